@@ -15,7 +15,7 @@ from typing import Any
 
 import nats
 import pytest
-from rig.process import PATIENCE, Process, environment, free_port
+from rig.process import PATIENCE, Process, environment, free_port, without_relay
 from rig.serve import Installation, Instance, installed
 from rig.servers import Nats, program
 
@@ -66,7 +66,7 @@ def differences(recorded: Any, seen: Any, path: str) -> Iterator[str]:
 def answer(shop: Installation, folder: Path, command: str) -> dict[str, Any]:
     result = subprocess.run(
         [program("WALJET_PROGRAM"), *command.split(), "--json"],
-        env=environment() | shop.variables,
+        env=environment() | without_relay() | shop.variables,
         cwd=folder,
         capture_output=True,
         text=True,

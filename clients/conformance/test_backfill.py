@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from rig.consumer import Consumer, Event
-from rig.process import Process, free_port, wait_for
+from rig.process import Process, free_port, wait_for, without_relay
 from rig.programs import Program, registered
 from rig.releases import built
 from rig.serve import Installation, Instance, installed
@@ -221,7 +221,8 @@ def test_the_repair_in_the_status_of_serve_needs_only_the_database() -> None:
         shop.lead()
         shop.wait_for_rows("waljet.consumer_type WHERE skipped IS NOT NULL", 1)
         shop.wait_for_rows("waljet.consumer_position WHERE done_to >= 25", 2)
-        status = Process(shop.folder / "status", [server("WALJET_PROGRAM"), "status"], variables=shop.variables)
+        variables = without_relay() | shop.variables
+        status = Process(shop.folder / "status", [server("WALJET_PROGRAM"), "status"], variables=variables)
         status.wait()
         [repair] = set(re.findall("consumers backfill .* --yes", status.out.read_text() + status.log.read_text()))
         assert "consumers backfill billing order.changed" in shop.waljet("trace", "order/1")

@@ -1,10 +1,11 @@
-"""A plugin for pytest that adds the logs of servers and workers to the report of a test that fails or hangs."""
+"""A plugin for pytest that keeps the logs of servers and workers when a test fails or hangs, and shows their ends."""
 
+import os
 from collections.abc import Generator
 
 import pytest
 
-from .process import LOGS
+from .process import LOGS, keep_logs
 
 MOST_LOGS = 12
 MOST_LINES = 20
@@ -16,9 +17,17 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     if report.failed:
         # Tests share servers, so the logs that were written last are taken.
         logs = sorted((log for log in LOGS if log.exists()), key=lambda log: log.stat().st_mtime)
+        if kept := keep_logs(logs):
+            (kept / "failure.txt").write_text(report.longreprtext, errors="backslashreplace")
         for log in logs[-MOST_LOGS:]:
             lines = log.read_text(errors="replace").splitlines()[-MOST_LINES:]
             report.sections.append((f"the last lines of {log.name}", "\n".join(lines)))
     # Some tests log half characters on purpose, and pytest-xdist cannot send those to its main process.
     report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """pytest itself would name a failed test only at the end of the run."""
+    if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
+        print(f"\nFAIL {report.nodeid}", flush=True)

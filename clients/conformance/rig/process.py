@@ -3,13 +3,16 @@
 import atexit
 import contextlib
 import ctypes
+import functools
 import os
 import pwd
+import re
+import shutil
 import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -97,6 +100,29 @@ class Process:
         wait_for(f"{self.name} {what}", check)
 
 
+def keep_logs(logs: Iterable[Path]) -> Path | None:
+    """Copies logs of the running test to the folder that ./test names, and returns their place."""
+    if "TEST_LOGS" not in os.environ:
+        return None
+    test = os.environ.get("PYTEST_CURRENT_TEST", "no test").rpartition("/test_")[2]
+    kept = Path(os.environ["TEST_LOGS"], re.sub(r"[^\w.]+", "-", test, flags=re.ASCII).strip("-")[:200])
+    kept.mkdir(parents=True, exist_ok=True)
+    for log in logs:
+        for file in log, log.with_suffix(".out"):
+            with contextlib.suppress(OSError):
+                shutil.copy(file, kept / f"{file.parent.name}-{file.name}")
+    return kept
+
+
+def run_patiently(arguments: Sequence[str], run: Callable[[], T]) -> T:
+    """`waljet status` gives each server 3 s, which a busy machine can exceed. Only then is the command repeated."""
+    for _ in range(3):
+        result = run()
+        if "status" not in arguments or "no answer within 3 s" not in str(result):
+            break
+    return result
+
+
 def wait_for(what: str, condition: Callable[[], T | None], patience: float = PATIENCE) -> T:
     """Returns the first result of the condition that is true."""
     deadline, pause = time.monotonic() + patience, 0.01
@@ -124,6 +150,12 @@ def free_port() -> int:
     holder.bind(("127.0.0.1", 0))
     atexit.register(holder.close)
     return int(holder.getsockname()[1])
+
+
+@functools.cache
+def without_relay() -> dict[str, str]:
+    """With these variables, a command finds no relay. At the default port, it could find one of the user."""
+    return {"WALJET_ADMIN__LISTEN": f"127.0.0.1:{free_port()}"}
 
 
 def listens(port: int) -> bool:

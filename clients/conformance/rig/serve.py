@@ -16,7 +16,7 @@ from typing import Any
 import nats
 import psycopg
 
-from .process import Process, free_port, wait_for
+from .process import Process, free_port, run_patiently, wait_for, without_relay
 from .programs import CLIENTS
 from .servers import Postgres, body_of, program, temporary_folder
 
@@ -184,12 +184,16 @@ class Installation:
         self, *arguments: str, beside: Instance | None = None, code: int = 0, variables: Mapping[str, str] | None = None
     ) -> str:
         """Runs a command in the folder of a process and without variables, or else on another machine."""
-        self._started += 1
-        name = self.folder / f"command-{self._started}"
         command: list[str | Path] = [program("WALJET_PROGRAM"), *arguments]
-        given = ({} if beside else self.variables) | dict(variables or {})
-        process = Process(name, command, variables=given, folder=beside.folder if beside else None)
-        ended, output = process.wait(), process.out.read_text() + process.log.read_text()
+        given = ({} if beside else without_relay() | self.variables) | dict(variables or {})
+
+        def run() -> tuple[int, str]:
+            self._started += 1
+            name = self.folder / f"command-{self._started}"
+            process = Process(name, command, variables=given, folder=beside.folder if beside else None)
+            return process.wait(), process.out.read_text() + process.log.read_text()
+
+        ended, output = run_patiently(arguments, run)
         assert ended == code, output
         return output
 

@@ -18,7 +18,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from .process import PATIENCE, Process, free_port, listens, server_user
+from .process import LOGS, PATIENCE, Process, free_port, keep_logs, listens, server_user
 
 
 def program(variable: str) -> Path:
@@ -34,6 +34,10 @@ def temporary_folder() -> Iterator[Path]:
     folder.chmod(0o755)
     try:
         yield folder
+    except (Exception, pytest.fail.Exception):
+        # The folder is gone when pytest makes its report.
+        keep_logs(log for log in LOGS.copy() if log.is_relative_to(folder))
+        raise
     finally:
         if os.environ.get("WALJET_KEEP"):
             print(f"kept: {folder}")

@@ -1,6 +1,7 @@
 """A service's surroundings: its database, NATS, the relay, and two dispatchers."""
 
 import contextlib
+import functools
 import subprocess
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from typing import Any
 
 import psycopg
 
-from .process import PATIENCE, Process, environment, free_port
+from .process import PATIENCE, Process, environment, free_port, run_patiently, without_relay
 from .servers import Nats, Pooler, Postgres, answers, program, temporary_folder
 
 ROLE = "worker"
@@ -72,14 +73,16 @@ class Service:
 
     def waljet(self, *arguments: str, code: int = 0, **variables: str) -> str:
         """Runs a command that has to end with `code`, and returns its output."""
-        result = subprocess.run(
+        run = functools.partial(
+            subprocess.run,
             [program("WALJET_PROGRAM"), *arguments],
-            env=environment() | self._variables | variables,
+            env=environment() | without_relay() | self._variables | variables,
             cwd=self.folder,
             capture_output=True,
             text=True,
             timeout=PATIENCE,
         )
+        result = run_patiently(arguments, run)
         assert result.returncode == code, f"waljet {' '.join(arguments)}:\n{result.stdout}{result.stderr}"
         return result.stdout
 

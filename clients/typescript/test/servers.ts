@@ -3,10 +3,10 @@
 import assert from "node:assert/strict";
 import { type ChildProcess, execFileSync, type SpawnOptions, spawn } from "node:child_process";
 import { once } from "node:events";
-import { chmodSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { chmodSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { connect } from "@nats-io/transport-node";
@@ -19,6 +19,8 @@ export const scratch = mkdtempSync(join(tmpdir(), "waljet-typescript-"));
 chmodSync(scratch, 0o1777);
 /** The running programs, each with a function that returns its output. */
 const children = new Map<ChildProcess, () => string>();
+/** The same for all programs that were started. */
+const outputs = new Map<ChildProcess, () => string>();
 
 export function required(variable: string): string {
   return process.env[variable] ?? assert.fail(`${variable} is not set: run the tests with "./run test"`);
@@ -64,6 +66,7 @@ export function start(command: string, args: string[], options: SpawnOptions = {
     });
   }
   children.set(child, () => output);
+  outputs.set(child, () => output);
   const closed = once(child, "close").finally(() => children.delete(child));
   const stop = async (signal: NodeJS.Signals = "SIGTERM") => {
     child.kill(signal);
@@ -82,7 +85,18 @@ function killAll(): void {
   for (const child of children.keys()) child.kill(child.spawnfile.endsWith("/postgres") ? "SIGQUIT" : "SIGKILL");
 }
 
+/** After a failure, saves what the programs have written in the folder that ./test names. */
+function keepLogs(exitCode: number): void {
+  const folder = process.env.TEST_LOGS;
+  if (exitCode === 0 || !folder) return;
+  mkdirSync(folder, { recursive: true });
+  for (const [child, output] of outputs) {
+    writeFileSync(join(folder, `${basename(child.spawnfile)}-${child.pid}.log`), output());
+  }
+}
+
 process.on("exit", killAll);
+process.on("exit", keepLogs);
 
 /** Runs a program to its end, and returns what it has printed. */
 export async function run(command: string, args: string[], options: SpawnOptions = {}): Promise<string> {

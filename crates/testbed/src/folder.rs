@@ -18,6 +18,7 @@ use std::{env, process};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::evidence::save_logs_in;
 use crate::spawn::{Account, is_root};
 
 /// A folder that belongs to the user that the servers run as.
@@ -58,6 +59,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
+        save_logs_in(&self.path);
         if env::var_os("WALJET_KEEP").is_some() {
             let _ = File::create(self.path.join("keep"));
             let _ = writeln!(std::io::stderr(), "kept {}", self.path.display());

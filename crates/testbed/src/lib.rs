@@ -39,8 +39,8 @@
 mod authority;
 mod binaries;
 mod comparison;
+mod evidence;
 mod folder;
-mod hang;
 mod http;
 mod log;
 mod nats;

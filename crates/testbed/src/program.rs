@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
-use crate::hang::show_log_if_hanging;
+use crate::evidence::note_log;
 use crate::log::{log_tail, read_log};
 use crate::process::send;
 use crate::spawn::{die_with_parent, on_spawner};
@@ -129,7 +129,7 @@ fn spawn(options: ProgramOptions) -> Result<Child> {
 
 fn spawn_here(options: &ProgramOptions) -> io::Result<Child> {
     let log = open_log(&options.log)?;
-    show_log_if_hanging(&options.log)?;
+    note_log(&options.log)?;
     let mut command = Command::new(&options.program);
     command.args(&options.args).current_dir(&options.dir).stdin(Stdio::null());
     command.stdout(log.try_clone()?).stderr(log);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::evidence::save_output;
 use crate::folder::Folder;
 use crate::program::without_ours;
 use crate::stream::{Counter, STREAM};
@@ -24,6 +25,9 @@ pub const SLOT: &str = "waljet";
 
 /// How long the relay may take to become ready on a busy machine.
 const READY: Duration = Duration::from_secs(120);
+
+/// A test may have frozen a server on purpose, so the last of these tries counts whatever it reports.
+const TRIES_OF_STATUS: u32 = 3;
 
 /// The programs to start.
 #[derive(Debug, Clone)]
@@ -140,14 +144,27 @@ impl Rig {
     }
 
     /// Runs a command of the relay to its end, with further environment variables.
+    ///
+    /// `status` gives each server 3 s, which a busy machine can exceed. It is repeated only if it reports that timeout.
     pub async fn waljet_with(&self, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
+        let has_timed_out = |printed: &[u8]| String::from_utf8_lossy(printed).contains("no answer within 3 s");
+        for _ in 1..TRIES_OF_STATUS {
+            let output = self.run_once(env, args).await?;
+            if !args.contains(&"status") || !(has_timed_out(&output.stdout) || has_timed_out(&output.stderr)) {
+                return Ok(output);
+            }
+        }
+        self.run_once(env, args).await
+    }
+
+    async fn run_once(&self, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
         let mut command = Command::new(&self.program);
         command.args(args).current_dir(self.folder.path());
         without_ours(&mut command);
         command.envs(env.iter().copied());
-        let shown = args.join(" ");
+        let shown = format!("waljet {}", args.join(" "));
         let output = tokio::task::spawn_blocking(move || command.output()).await?;
-        output.with_context(|| format!("run waljet {shown}"))
+        output.inspect(|output| save_output(&shown, output)).with_context(|| format!("run {shown}"))
     }
 
     /// Runs `init`, which must succeed.

@@ -15,7 +15,7 @@ use std::{io, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use crate::hang::show_log_if_hanging;
+use crate::evidence::note_log;
 
 /// A user and its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl ServerCommand {
 
     fn spawn_here(self, account: Account) -> io::Result<Child> {
         let log = File::options().create(true).append(true).open(&self.log)?;
-        show_log_if_hanging(&self.log)?;
+        note_log(&self.log)?;
         let mut command = Command::new(&self.program);
         command.args(&self.args).current_dir(&self.dir).stdin(Stdio::null());
         command.stdout(log.try_clone()?).stderr(log);

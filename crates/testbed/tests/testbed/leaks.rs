@@ -29,6 +29,7 @@ async fn start_servers_and_end_abnormally() {
     writeln!(out, "\nservers {postmaster} {server} {}", postgres.data_dir().display()).unwrap();
     out.flush().unwrap();
     match ending.as_str() {
+        "return" => {}
         "panic" => panic!("as planned"),
         "exit" => std::process::exit(3),
         "abort" => std::process::abort(),
@@ -93,4 +94,20 @@ fn a_test_that_is_ended_because_it_hangs_prints_the_logs_of_its_servers() {
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
     assert!(printed.contains("starting PostgreSQL") && printed.contains("client connections"), "{printed}");
+}
+
+#[test]
+#[ignore = "needs servers"]
+fn a_test_that_returns_without_a_panic_leaves_the_logs_of_its_servers() {
+    let saved = env::temp_dir().join(format!("waljet-saved-logs-{}", std::process::id()));
+    Command::new(env::current_exe().unwrap())
+        .args(["--exact", "leaks::start_servers_and_end_abnormally"])
+        .envs([(ENDING, "return"), ("NEXTEST", "1")])
+        .env("TEST_LOGS", &saved)
+        .output()
+        .unwrap();
+    let files = fs::read_dir(saved.join("leaks.start_servers_and_end_abnormally")).unwrap();
+    let logs: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    fs::remove_dir_all(saved).unwrap();
+    assert!(logs.contains("starting PostgreSQL") && logs.contains("client connections"), "{logs}");
 }
