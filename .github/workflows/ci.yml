@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lints, tests, share]
+        part: [lints, tests]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -34,6 +34,12 @@ jobs:
           key: ci-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'fuzz/Cargo.*', '.ci/cache', 'tools/**', '.github/actions/**') }}
           restore-keys: ci-${{ matrix.part }}-
       - run: .ci/run ${{ matrix.part }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-results-${{ matrix.part }}
+          path: target/test-results
+          if-no-files-found: ignore
 
   image:
     runs-on: ubuntu-24.04

@@ -8,7 +8,7 @@ on:
   workflow_call:
     inputs:
       forms:
-        description: The arguments of ./test for each job, as a JSON array
+        description: The names of the long forms, as a JSON array
         type: string
         required: true
 
@@ -17,7 +17,7 @@ permissions:
 
 jobs:
   long-form:
-    name: ./test ${{ matrix.form }}
+    name: ./test --long ${{ matrix.form }}
     runs-on: ubuntu-24.04
     # The oldest supported nats-server, 2.9, is a package of Debian 12. The init process collects the servers that tests kill.
     container:
@@ -27,7 +27,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        form: ${{ fromJSON(inputs.forms || '["--heavy", "--simulations", "--soak 10", "--matrix", "--poll", "--streaming", "--recipes", "--workers", "--newest", "--webhooks", "--year", "--real", "--mutants"]') }}
+        form: ${{ fromJSON(inputs.forms || '["heavy", "simulations", "soak", "matrix", "poll", "streaming", "recipes", "workers", "newest", "webhooks", "year", "real", "mutants"]') }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -43,4 +43,10 @@ jobs:
             chromium default-jdk-headless locales maven postgresql python3-pip python3-venv valgrind
         env:
           DEBIAN_FRONTEND: noninteractive
-      - run: ./test ${{ matrix.form }}
+      - run: ./test --long ${{ matrix.form }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-results-${{ matrix.form }}
+          path: target/test-results
+          if-no-files-found: ignore

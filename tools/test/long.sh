@@ -1,4 +1,4 @@
-# A part of ./test: the long forms, which are the third tier.
+# A part of ./test: the long forms.
 
 all_simulations='package(waljet-pipeline) & kind(test) | test(simulation::)'
 polling_simulation='package(waljet-pipeline) & kind(test) & test(/^polling::/)'
@@ -9,15 +9,26 @@ years=conformance/test_year.py
 # The long tests of these files keep all cores busy, or generate files in the clone that other tests read.
 files_that_run_alone='/test_(examples|faults|first_invoice|go|install|providers|readme|two_services_under_load)\.py'
 
+# Each of these is a function.
+forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real mutants'
+
+# long [NAME [ARGUMENT...]]
 long() {
-    resumes=1
-    side_by_side forms_with_servers simulations_in_idle_time
+    case ${1:-} in
+    '') side_by_side each_form_with_servers simulations_in_idle_time && return ;;
+    heavy | soak | workers | newest | real | mutants) ;;
+    simulations | matrix | poll | recipes | streaming | webhooks | year) [ $# = 1 ] || die "--long $1 takes no arguments" ;;
+    *) die "there is no long form $1; the names are: simulations $forms_with_servers" ;;
+    esac
+    "$@"
 }
 
 # Each form runs in a subshell, so that its variables do not reach the next one. It fails only if it cannot begin.
-forms_with_servers() {
-    (heavy "$fault_schedules | $all_recipes") && (soak 10) && (matrix) && (poll) && (recipes) && (workers) &&
-        (streaming) && (newest) && (webhooks) && (year) && (real) && (mutants)
+each_form_with_servers() {
+    left_to_other_forms="$fault_schedules | $all_recipes"
+    for form in $forms_with_servers; do
+        ("$form") || fail "the start of the long form $form"
+    done
 }
 
 # They need only the CPU, while the other forms often wait.
@@ -26,14 +37,11 @@ simulations_in_idle_time() {
     simulations
 }
 
-# heavy FILTER: runs the heavy tests, except those of the filter. It has several stages, so that Ctrl-C loses little.
+# heavy [ARGUMENT...]
 heavy() {
     use_everything release
     NEXTEST_TEST_THREADS=$((cores + 1))
-    for part in 1 2 3 4; do
-        stage "part $part of 4 of the heavy tests" \
-            rust --profile long --workspace --partition "hash:$part/4" --filterset "not default() - ($1)"
-    done
+    stage "the long Rust tests" rust --profile long --workspace --filterset "not default() - (${left_to_other_forms:-none()})" "$@"
 }
 
 simulations() {
@@ -52,14 +60,15 @@ simulate() {
         -p waljet-stream --filterset "$2"
 }
 
-# soak MINUTES [ARGUMENT...]
+# soak [MINUTES [ARGUMENT...]]
 soak() {
-    case ${1:-} in '' | *[!0-9]*) die "--soak wants a number of minutes, such as --soak 10" ;; esac
+    [ $# != 0 ] || set -- 10
+    case ${1:-} in '' | *[!0-9]*) die "soak wants a number of minutes, as in ./test --long soak 10" ;; esac
     # The runs go one after the other, and each prints what it has done.
     export WALJET_SOAK_MINUTES="$1" NEXTEST_TEST_THREADS=1 NEXTEST_SUCCESS_OUTPUT=immediate
     shift
     use_everything release
-    stage "the random fault schedules" rust --profile long --workspace --filterset "$fault_schedules" "$@"
+    stage "the random fault schedules" integration --profile long --filterset "$fault_schedules" "$@"
 }
 
 matrix() {
@@ -77,7 +86,7 @@ matrix() {
             set -- "$@" privileges::the_documented_privileges_are_enough \
                 pages::install::the_install_page_leads_from_fresh_servers_to_the_first_event \
                 init::a_producer_may_use_the_sequences_of_column_defaults \
-                consumers::first_time::an_event_takes_effect_once_at_each_isolation_level
+                first_time::an_event_takes_effect_once_at_each_isolation_level
             if [ "$(postgres_major "$WALJET_PG_BIN")" -ge 19 ]; then
                 set -- "$@" upgrades::postgres_19::the_default_wal_level_is_enough \
                     upgrades::postgres_19::a_publication_that_excepts_the_outbox_is_reported_and_its_events_follow
@@ -97,14 +106,14 @@ poll() {
     for version in 14 15 18; do
         WALJET_PG_BIN=$(postgres_folder "$version") || die "no PostgreSQL $version (see above)"
         # shellcheck disable=SC2086 # several words
-        stage "polling on PostgreSQL $version" rust --profile long --workspace --test main -- $suites
+        stage "polling on PostgreSQL $version" integration --profile long -- $suites
     done
 }
 
 streaming() {
     use_everything release
     export WALJET_STREAMING_ROUNDS="${WALJET_STREAMING_ROUNDS:-200}"
-    set -- rust --profile long --workspace --test main -- postgres::streaming::
+    set -- integration --profile long --filterset 'test(/^(postgres::)?streaming::/)'
     stage "streaming on the newest PostgreSQL" "$@"
     WALJET_PG_BIN=$(postgres_folder 14) || die "no PostgreSQL 14 (see above)"
     stage "streaming on PostgreSQL 14" "$@"
@@ -114,13 +123,13 @@ recipes() {
     # Each test runs up to four consumers at once. With all languages together, a consumer cannot even connect in time.
     export WALJET_RECIPES=long NEXTEST_TEST_THREADS="$cores" NEXTEST_SUCCESS_OUTPUT=final
     use_everything release
-    stage "the recipes" rust --profile long --workspace --test main --filterset "$all_recipes"
+    stage "the recipes" integration --profile long --filterset "$all_recipes"
 }
 
 webhooks() {
     export WALJET_WEBHOOKS=long NEXTEST_SUCCESS_OUTPUT=final
     use_everything release
-    stage "webhooks under faults" rust --profile long --workspace --test main -- webhooks::many::
+    stage "webhooks under faults" integration --profile long -- webhooks::many::
 }
 
 year() {
@@ -128,8 +137,8 @@ year() {
     use_program release
     keep_files_in_memory
     # A year mostly waits for leases to end, so several run at once. But the writers of ten years fill two slow cores.
-    stage "a year in twenty minutes" pytest --tier=long --numprocesses=$((cores < 5 ? cores * 2 + 1 : 10)) -rP "$years" -k sixty
-    stage "the incidents of a year after an upgrade" pytest --tier=long --numprocesses=2 -rP "$years" -k 'not sixty'
+    stage "a year in twenty minutes" pytest --only-long --numprocesses=$((cores < 5 ? cores * 2 + 1 : 10)) -rP "$years" -k sixty
+    stage "the incidents of a year after an upgrade" pytest --only-long --numprocesses=2 -rP "$years" -k 'not sixty'
 }
 
 # real [ARGUMENT...]
@@ -138,7 +147,7 @@ real() {
     use_program release
     keep_files_in_memory
     # The scenarios mostly wait for the timers of Patroni and NATS, so many run at once.
-    stage "beside real servers" pytest --tier=long --numprocesses=8 -raP conformance/real_servers.py "$@"
+    stage "beside real servers" pytest --only-long --numprocesses=8 -raP conformance/real_servers.py "$@"
     [ $# != 0 ] || stage "the commands for the client nats" pytest --long conformance/test_nats_commands.py
 }
 
@@ -152,7 +161,12 @@ mutants() {
 
 run_mutants() { tools/mutants/run --folder "$target/mutants" --results "$stage/results" "$@"; }
 
+# workers [ARGUMENT...]
 workers() {
+    if [ $# != 0 ]; then
+        chosen_clients release --long -rP "$@"
+        return
+    fi
     use_servers
     use_program release
     install_libraries
@@ -161,57 +175,17 @@ workers() {
     stage "projects with Jest, bundlers and frameworks of Node" typescript projects
 }
 
-# It has many stages, so that Ctrl-C loses little.
 long_tests_of_libraries() {
     # If they cannot be listed, the stage says why.
-    listed=$(clients/conformance/run --tier=long --ignore="$years" --collect-only -q) || listed=conformance::
+    listed=$(clients/conformance/run --only-long --ignore="$years" --collect-only -q) || listed=conformance::
     listed=$(echo "$listed" | sed -n 's/::.*//p' | sort -u)
     for file in $(echo "$listed" | grep -E "$files_that_run_alone"); do
-        stage "the long tests of clients/$file" pytest --tier=long -raP -k "not $outage" "$file"
+        stage "the long tests of clients/$file" pytest --only-long -raP -k "not $outage" "$file"
     done
-    for part in 1 2 3; do
-        files=$(echo "$listed" | grep -Ev "$files_that_run_alone" | awk "NR % 3 == $part % 3")
-        # shellcheck disable=SC2086 # several words
-        [ -z "$files" ] ||
-            stage "part $part of 3 of the other long tests in Python" pytest_tier long $((cores + 1)) -raP $files
-    done
+    files=$(echo "$listed" | grep -Ev "$files_that_run_alone")
+    # shellcheck disable=SC2086 # several words
+    stage "the other long tests in Python" parallel_pytest $((cores + 1)) --only-long -raP $files
 }
 
 # It only waits, for ten minutes.
-outage_of_a_provider() { stage "the outage of a provider" pytest --tier=long -rP -k "$outage"; }
-
-# share [NUMBER]: runs a sample of the long forms.
-share() {
-    parts=16
-    if [ $# = 0 ]; then
-        number=$(number_of_commit) || die "git finds no commit here; give a number, such as ./test --share 7"
-        set -- "$number"
-    fi
-    case $* in
-    '' | *[!0-9]* | 0?* | ??????????*) die "--share wants a number from 0 to 999999999, such as --share 7" ;;
-    esac
-    part=$(($1 % parts + 1))
-    repeat="repeat this share with: ./test ${postgres:+--postgres $postgres }--share $1"
-    echo "test: $repeat" >&2
-
-    use_everything release
-    export WALJET_SEED="$1" NEXTEST_TEST_THREADS=$((cores + 1))
-    stage "part $part of $parts of the heavy tests" share_of_heavy_tests
-    stage "part $part of $parts of the long tests in Python" \
-        pytest --tier=long --partition="$part/$parts" -q --ignore="$years" -k "not $outage"
-
-    # With it, the simulation of webhooks would run only one seed.
-    unset WALJET_SEED
-    export WALJET_SIM_FIRST_SEED="$1" WALJET_SIM_SEEDS=20 NEXTEST_STATUS_LEVEL=slow
-    stage "the simulations, with $WALJET_SIM_SEEDS seeds from $1 on" rust --workspace --filterset "$all_simulations"
-    echo "$repeat" >>"$work/summary"
-}
-
-# Tests with similar names cost about the same, so the parts take turns in the sorted list. With nextest's own partitions,
-# each skipped test would move the later ones to other parts.
-# A hundred losses of NATS take ten minutes, as the outage and a year do. Losses and years have short forms.
-share_of_heavy_tests() {
-    list_rust --workspace --filterset 'not default() - test(_after_a_hundred_losses)' || return 1
-    filter=$(awk "NR % $parts == $part % $parts" "$stage/chosen" | filter_of_names)
-    rust --profile long --workspace --filterset "$filter"
-}
+outage_of_a_provider() { stage "the outage of a provider" pytest --only-long -rP -k "$outage"; }

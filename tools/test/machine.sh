@@ -40,7 +40,7 @@ postgres_folder() {
         echo "${servers#*=}"
         return
     fi
-    [ "$versions" = --exact ] && servers=$(./tools.sh --exact "$1") || return 1
+    servers=$(./tools.sh --exact "$1") || return 1
     [ "$1" -ge 17 ] && variable=WALJET_PG_BIN || variable=WALJET_OLD_PG_BIN
     echo "$servers" | sed -n "s/^$variable=//p"
 }
@@ -63,7 +63,7 @@ keep_files_in_memory() {
 build() {
     built=$1
     shift
-    with_progress "building $built" cargo build --locked "$@" || die "the build failed"
+    prepare "building $built" cargo build --locked "$@"
 }
 
 # use_program debug | release: builds the program that the tests start, unless WALJET_PROGRAM names one.
@@ -77,7 +77,7 @@ use_program() {
         ;;
     # With other targets than those of ./demo, cargo would build some crates a second time.
     *) folder=debug && build "the debug program" --workspace --bin waljet --bin waljet-demo --test cli ;;
-    esac
+    esac || die "no test can run without the program"
     export WALJET_PROGRAM="$target/$folder/waljet"
 }
 

@@ -10,7 +10,7 @@ frameworks_of_node='@nestjs/cli @nestjs/common @nestjs/core @nestjs/platform-exp
 newest() {
     [ $# != 0 ] || set -- python typescript go projects
     for part; do
-        command -v "newest_$part" >/dev/null || die "--newest wants python, typescript, go or projects"
+        command -v "newest_$part" >/dev/null || die "--long newest wants python, typescript, go or projects"
     done
     use_servers
     use_program release

@@ -46,23 +46,46 @@ rust() {
         set -- "$@" --skip "$name"
     done
     echo "profile.default.junit.path = '$stage/junit.xml'" >"$stage/nextest.toml"
-    counted nextest run ${no_capture:+--no-capture} --tool-config-file "waljet:$stage/nextest.toml" "$@"
+    # A test's servers end before it is known whether it has passed, so all tests leave their logs at first.
+    TEST_LOGS=$reports/running
+    counted nextest run ${no_capture:+--no-capture} --tool-config-file "waljet:$stage/nextest.toml" "$@" || :
+    keep_logs_of_failed_tests
+    return "$runner_status"
 }
+
+keep_logs_of_failed_tests() {
+    sed -n 's/::/./g; s/^failed //p' "$stage/results" | while read -r name; do
+        [ ! -d "$TEST_LOGS/$name" ] || { mkdir -p "$reports/logs" && mv "$TEST_LOGS/$name" "$reports/logs"; }
+    done
+    rm -rf "$TEST_LOGS"
+}
+
+# integration ARGUMENT...: the same as `rust`, but it builds only the integration tests.
+integration() { rust --workspace --test guarantees --test main "$@"; }
 
 # each_of NAME...: runs these integration tests, one by one, so that a name without a test is an error.
 each_of() {
+    has_failed=
     for wanted; do
-        rust --workspace --test main --cargo-quiet -- --exact "$wanted" || return 1
+        integration --cargo-quiet -- --exact "$wanted" || has_failed=1
     done
+    [ -z "$has_failed" ]
 }
 
 # cargo writes no report for programs, so all examples together count as one test.
 rust_documentation() {
-    cargo test --workspace --locked --doc --quiet && echo passed >>"$stage/results"
+    cargo test --workspace --locked --doc --no-fail-fast --quiet && echo passed >>"$stage/results"
 }
 
 # pytest ARGUMENT...
 pytest() { counted clients/conformance/run --junit-xml="$stage/junit.xml" "$@"; }
+
+# parallel_pytest PROCESSES [ARGUMENT...]
+parallel_pytest() {
+    processes=$(($1 < 12 ? $1 : 12))
+    shift
+    pytest --numprocesses="$processes" -q --durations=10 "$@"
+}
 
 # typescript test | slow | heavy | projects
 typescript() {

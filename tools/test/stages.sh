@@ -1,6 +1,7 @@
-# A part of ./test: runs stages, remembers those that have passed, and prints the summary.
+# A part of ./test: runs stages, and prints the summary.
 #
-# Each stage has a folder $stage. Its file `results` has a line for each test: `passed`, `failed`, or `skipped REASON`.
+# Each stage has a temporary folder $stage. Its file `results` has a line for each test: `passed`, `failed NAME`, or
+# `skipped REASON`. The folder $reports stays until the same stage runs again.
 
 die() {
     echo "test: $*" >&2
@@ -9,97 +10,111 @@ die() {
 
 begin() {
     started=$(date +%s)
-    resumes=
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     trap 'exit 130' HUP INT TERM
     touch "$work/summary" "$work/results"
-    files_at_start=$(hash_of_files)
 }
 
-# It covers uncommitted changes, too. It is empty without git, and then no stage is remembered.
-hash_of_files() {
-    [ -e .git ] && git rev-parse --git-dir >/dev/null 2>&1 || return 0
-    git ls-files -z --cached --others --exclude-standard | xargs -0 cksum 2>/dev/null | sort | git hash-object --stdin
+# note TEXT: prints a line now, and again in the summary.
+note() { echo "test: $*" | tee -a "$work/summary" >&2; }
+
+# cost SINCE FILE: describes the time since that second, and the CPU time that `times` has written to the file.
+cost() {
+    awk -F '[ms ]+' -v took=$(($(date +%s) - $1)) '
+        { cpu += 60 * ($1 + $3) + $2 + $4 }
+        END { printf "%d s, with %d s of CPU time\n", took, cpu }' "$2"
 }
 
-# record_of NAME: prints the path of the file that has the results of this stage once it has passed.
-# With other servers, seeds or tools, a stage does not run the same tests, so it has another record.
-record_of() {
-    printf '%s' "$target/passed/$files_at_start/"
-    {
-        echo "$1"
-        env | grep '^WALJET_' | sort
-        rustc --version
-        for tool in python3 npm go javac valgrind; do command -v "$tool" || :; done
-    } | cksum | tr ' ' -
+# measured COMMAND...: runs it in a subshell, so that it changes no variable, and sets $took.
+measured() {
+    measured_since=$(date +%s) times_file=$(mktemp "$work/times.XXXXXX")
+    (
+        ("$@") && measured_status=0 || measured_status=$?
+        times >"$times_file"
+        exit "$measured_status"
+    ) && measured_status=0 || measured_status=$?
+    took=$(cost "$measured_since" "$times_file")
+    return "$measured_status"
+}
+
+# prepare WHAT COMMAND...: builds or installs something. A failure counts as a failed test.
+prepare() {
+    if measured with_progress "$@"; then
+        note "done: $1, in $took"
+    else
+        fail "$1"
+        return 1
+    fi
+}
+
+# fail WHAT: counts a failure outside of any stage.
+fail() {
+    note "FAILED: $1"
+    echo "failed $1" >>"$work/results"
 }
 
 # stage NAME COMMAND...: runs one part, and notes its results for the summary. Exit code 77 means that it cannot run here.
 stage() {
-    stage_name=$1 stage_start=$(date +%s) stage=$(mktemp -d "$work/stage.XXXXXX") record=$(record_of "$1")
+    stage_name=$1 stage=$(mktemp -d "$work/stage.XXXXXX")
+    reports=$target/test-results/$(printf %.100s "$1" | tr -cs '[:alnum:].' - | tr '[:upper:]' '[:lower:]')
     shift
-    if [ -n "$resumes" ] && [ -e "$record" ]; then
-        cat "$record" >>"$work/results"
-        echo "passed earlier, with the same files: $stage_name" >>"$work/summary"
-        return
-    fi
     echo "test: $stage_name" >&2
-    # An earlier pass must not hide a failure of this run.
-    rm -f "$record"
+    rm -rf "$reports"
+    mkdir -p "$reports"
     touch "$stage/results"
-    # In a subshell, so that a stage cannot change the variables of the next one.
-    ("$@") && stage_status=0 || stage_status=$?
+    export TEST_LOGS="$reports/logs"
+    measured "$@" && stage_status=0 || stage_status=$?
     if [ "$stage_status" = 0 ] && grep -q ^passed "$stage/results"; then
-        echo "passed: $stage_name, in $(($(date +%s) - stage_start)) s"
-        remember_stage
+        note "passed: $stage_name, in $took"
     elif [ "$stage_status" = 0 ] || [ "$stage_status" = 77 ]; then
-        echo "skipped: $stage_name"
+        note "skipped: $stage_name"
         [ -s "$stage/results" ] || echo "skipped all of the stage \"$stage_name\"" >"$stage/results"
     else
-        echo "FAILED: $stage_name"
+        note "FAILED: $stage_name, in $took; see $reports"
         # A build or a runner can fail without a failed test.
-        grep -q ^failed "$stage/results" || echo failed >>"$stage/results"
-    fi >>"$work/summary"
+        grep -q ^failed "$stage/results" || echo "failed $stage_name" >>"$stage/results"
+    fi
     cat "$stage/results" >>"$work/results"
 }
 
-# If a file was changed during the run, it is not known which version has passed.
-remember_stage() {
-    [ -n "$files_at_start" ] && [ "$(hash_of_files)" = "$files_at_start" ] || return 0
-    mkdir -p "${record%/*}"
-    cp "$stage/results" "$record"
-}
-
-# counted COMMAND...: runs a test runner that writes $stage/junit.xml, and adds that report to the results.
+# counted COMMAND...: runs a test runner that writes $stage/junit.xml, adds that report to the results, and keeps it.
 counted() {
-    rm -f "$stage/junit.xml"
     "$@" && runner_status=0 || runner_status=$?
-    [ ! -e "$stage/junit.xml" ] || awk -f tools/test/junit.awk "$stage/junit.xml" >>"$stage/results"
+    if [ -e "$stage/junit.xml" ]; then
+        awk -f tools/test/junit.awk "$stage/junit.xml" >>"$stage/results"
+        runners=$((${runners:-0} + 1))
+        mv "$stage/junit.xml" "$reports/junit-$runners.xml"
+    fi
     return "$runner_status"
 }
 
-# side_by_side FIRST SECOND: runs two functions at once. The output of the second one is shown when the first has ended.
+# side_by_side FIRST SECOND: runs two functions at once.
 side_by_side() {
     side=$(mktemp -d "$work/side.XXXXXX")
     touch "$side/output"
+    # Each progress bar would overwrite the lines of the other function.
+    export NEXTEST_HIDE_PROGRESS_BAR=true CARGO_TERM_PROGRESS_WHEN=never
     # This is a pipe and not `&`, because a command in the background ignores Ctrl-C.
     {
-        ("$2") >>"$side/output" 2>&1 </dev/null || touch "$side/has-failed"
+        ("$2") >>"$side/output" 2>&1 </dev/null || fail "$2"
         touch "$side/has-ended"
-    } | {
-        ("$1") </dev/null || touch "$side/has-failed"
-        follow_side <"$side/output"
-    }
-    [ ! -e "$side/has-failed" ] || exit 1
+    } | { follow_side <"$side/output" >&2; } | { ("$1") </dev/null || fail "$1"; }
 }
 
+# It prints only whole lines, so that they do not mix with those of the other function.
 follow_side() {
-    until [ -e "$side/has-ended" ]; do
-        cat
+    line='' has_ended=''
+    until [ -n "$has_ended" ]; do
         sleep 0.5
+        [ ! -e "$side/has-ended" ] || has_ended=1
+        while IFS= read -r piece; do
+            printf '%s\n' "$line$piece"
+            line=
+        done
+        line=$line$piece
     done
-    cat
+    printf %s "$line"
 }
 
 # with_progress WHAT COMMAND...: runs a command that can be silent for minutes, and says every 30 s that it still runs.
@@ -125,11 +140,13 @@ count() { grep -c "^$1" "$work/results" || :; }
 
 # finish: prints the summary, and ends with 1 if a test has failed, or with 77 if none could run.
 finish() {
+    times >"$work/times"
     {
         echo
         sed -n 's/^skipped //p' "$work/results" | sort | uniq -c | sed 's/^ *\([0-9]*\)/test: skipped \1:/'
-        sed 's/^/test: /' "$work/summary"
-        echo "test: took $(($(date +%s) - started)) s"
+        cat "$work/summary"
+        sed -n 's/^failed /test: failed: /p' "$work/results"
+        echo "test: took $(cost "$started" "$work/times")"
     } >&2
     echo "test: $(count passed) passed, $(count failed) failed, $(count skipped) skipped"
     [ "$(count failed)" = 0 ] || exit 1
