@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_fault::hint::command;
-use waljet_fault::{Check, Fault, Hint, hint};
+use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::units::format_duration;
 use waljet_postgres::error::PRIVILEGE;
 pub use waljet_postgres::timers::{Filter, Timer};
 use waljet_postgres::timers::{Late, MOST_COUNTED, Plan, TimerOptions, Timers};
+use waljet_relay::{RelayOptions, TimerMode};
 
 pub use self::list::{Listed, Listing, list};
 pub use self::resume::{Resumed, resume};
@@ -167,7 +168,20 @@ pub(crate) async fn check(config: &Config) -> Vec<Check> {
     if options.outbox.is_none() && !timers.are_used().await.unwrap_or(false) {
         return Vec::new();
     }
-    timers.check().await.into_iter().chain(timers.check_policies().await.ok().flatten()).collect()
+    let mut check = timers.check().await.ok();
+    if let Some(Check { finding, .. }) = &mut check
+        && let Finding::Warning { message, .. } = finding
+        && !are_wanted(&config.relay, &timers).await
+    {
+        *finding = Finding::Good(format!("not in use, and not ready for use ({message})"));
+    }
+    // A role that can get around a policy is a risk before it does so.
+    check.into_iter().chain(timers.check_policies().await.ok().flatten()).collect()
+}
+
+/// Returns whether the configuration asks for timers, or one may ever have been set. Only then do they get warnings.
+pub(crate) async fn are_wanted(relay: &RelayOptions, timers: &Timers) -> bool {
+    relay.timer_mode == TimerMode::On || timers.are_used().await.unwrap_or(true)
 }
 
 /// Finds the waiting timer with an id that `waljet.schedule` has returned, and the first `limit` of an aggregate.

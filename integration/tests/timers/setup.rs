@@ -28,6 +28,14 @@ async fn an_upgraded_relay_keeps_relaying_and_each_role_learns_which_grant_it_la
     init(&rig, "--grant-to relay --producer shop").await?;
     sql_on(&rig, &format!("{WITHOUT_TIMERS}; {DEFAULT_PRIVILEGES}")).await?;
     rig.start_relay()?;
+    // Nobody has asked for timers yet.
+    for command in ["check", "init"] {
+        let output = run_cli(&rig, &[command]).await?;
+        let text = output.out + &output.err;
+        let warns = |line: &str| line.starts_with("warning") && line.contains("timers");
+        ensure!(text.contains("timers") && !text.lines().any(warns), "{text}");
+    }
+    rig.set_raw("outbox.timers", "true")?;
     ensure!(remedy(&rig, "has no table for timers").await?.ends_with("waljet init --grant-to relay"));
     let by_relay = run_cli(&rig, &["init"]).await?;
     ensure!(by_relay.code == 0 && by_relay.err.contains("warning: timers are not set up"), "{}", by_relay.err);

@@ -1,23 +1,25 @@
 //! The part of the schema for timers, and its privileges.
 //!
-//! A relay works without it. So a role that may not create or grant it gets a warning, and `init` goes on.
+//! A relay works without it. So a role that may not create or grant it is told so, and `init` goes on.
 
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint, shell_option};
+use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_postgres::error::{PRIVILEGE, STANDBY};
+use waljet_postgres::timers::Timers;
 use waljet_postgres::{
-    ConnectOptions, Grantee, Outcome, TableName, grant, has_insert_policy, init_timers, mover_grants,
-    producers_without_timers, timer_grants,
+    Grantee, Outcome, TableName, grant, has_insert_policy, init_timers, mover_grants, producers_without_timers,
+    timer_grants,
 };
 use waljet_relay::RelayOptions;
 
 use super::roles::{Roles, service, statements};
 use super::{Step, StepReporter};
+use crate::timers::are_wanted;
 
 /// Creates the part, and grants what is missing.
 pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn StepReporter) -> Result<(), Fault> {
     let Some(outbox) = outbox(relay) else { return Ok(()) };
-    match Box::pin(create_and_grant(&relay.source.connect, &outbox, roles, reporter)).await {
+    match Box::pin(create_and_grant(relay, &outbox, roles, reporter)).await {
         Err(fault) if fault.code == STANDBY => {
             reporter.remark("timers are not set up, because a relay that reads a standby cannot fire them");
             Ok(())
@@ -25,7 +27,8 @@ pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn S
         Err(fault) if fault.code == PRIVILEGE => {
             let hint =
                 fault.advice.clone().unwrap_or_else(|| "let the owner of the database repeat the command".into());
-            reporter.warn(&hint!("timers are not set up: {}; to use them: {}", fault.summary(), hint));
+            let text = hint!("timers are not set up: {}; to use them: {}", fault.summary(), hint);
+            Box::pin(report_obstacle(relay, &text, reporter)).await;
             Ok(())
         }
         done => done,
@@ -47,11 +50,12 @@ pub(super) fn grants_sql(relay: &RelayOptions, roles: &Roles) -> String {
 }
 
 async fn create_and_grant(
-    connect: &ConnectOptions,
+    relay: &RelayOptions,
     outbox: &TableName,
     roles: &Roles,
     reporter: &dyn StepReporter,
 ) -> Result<(), Fault> {
+    let connect = &relay.source.connect;
     let done = init_timers(connect).await?;
     reporter.step((&done).into());
     let mut producer = service(&roles.producer, timer_grants());
@@ -59,11 +63,12 @@ async fn create_and_grant(
         && has_insert_policy(connect, outbox, role).await?
     {
         let statements: Vec<_> = grants.iter().map(|grant| grant.statement(connect.dbname(), role)).collect();
-        reporter.warn(&hint!(
+        let text = hint!(
             "role {role:?} gets no privileges for timers, because the row-level security of table {outbox} \
              would not apply to them; to allow them anyway: {}",
             statements.join(" ")
-        ));
+        );
+        Box::pin(report_obstacle(relay, &text, reporter)).await;
         producer = None;
     }
     for Grantee { role, grants, .. } in service(&roles.grant_to, mover_grants(outbox)).iter().chain(&producer) {
@@ -82,6 +87,18 @@ async fn create_and_grant(
         }
     }
     Ok(())
+}
+
+/// Says what keeps timers from working. That is no warning for a relay that uses none.
+async fn report_obstacle(relay: &RelayOptions, text: &Hint, reporter: &dyn StepReporter) {
+    if let Some(options) = relay.timers()
+        && let Ok(timers) = Timers::connect(&options).await
+        && !are_wanted(relay, &timers).await
+    {
+        reporter.advise(text);
+    } else {
+        reporter.warn(text);
+    }
 }
 
 /// Returns the table into which this relay moves timers.
