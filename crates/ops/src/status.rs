@@ -8,6 +8,7 @@ use tokio::time::timeout;
 use waljet_config::{Config, Effective};
 use waljet_event::headers::POSITION;
 use waljet_fault::{Check, Fault, Finding, Hint, Remedy};
+use waljet_jetstream::ModeChoice;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
@@ -161,6 +162,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.given_up = given_up;
         relay.report.answer = match relay.report.answer {
             Answer::Relay(said) => {
+                relay.report.remarks.extend(ways_out_of_serial(&config.relay, &said));
                 // A process does not store what the database has anyway.
                 let said = if config.relay.has_own_broker { said.with("consumers", &consumers) } else { *said };
                 Answer::Relay(Box::new(said.with_counts_of(&consumers)))
@@ -168,6 +170,19 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
             answer => answer,
         };
         Ok(relay)
+    })
+}
+
+/// Says how a relay gets its rate back that has fallen back to the mode `serial`. The built-in server has no other
+/// publisher than a replay, and needs the journal.
+fn ways_out_of_serial(relay: &RelayOptions, said: &RunningRelay) -> Option<Hint> {
+    let (stream, mode) = (&said.details.nats.stream, said.details.sink.mode.as_deref());
+    (mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.has_own_broker).then(|| {
+        Hint::from(format!(
+            "the relay sends one message at a time, because another publisher or a replay has written to stream \
+             {stream:?}; if that is too slow, set allow_batched on the stream (nats-server 2.14 or later), or set \
+             publisher.mode = \"lanes\", which keeps only the order of each aggregate, and has no journal"
+        ))
     })
 }
 
