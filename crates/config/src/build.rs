@@ -39,7 +39,7 @@ pub(super) fn build(values: &Effective) -> Config {
     let tracing = build_tracing(values);
     let matters = |ignored: &&Ignored| tracing.is_some() || ignored.path == opentelemetry::ENDPOINT;
     let ignored = values.ignored.iter().filter(matters).map(|ignored| ignored.why.clone()).collect();
-    let relay = RelayOptions {
+    let mut relay = RelayOptions {
         invocation: Invocation::default(),
         source: build_source(values, &outbox, &assumed, &route),
         poll: PollOptions {
@@ -58,7 +58,8 @@ pub(super) fn build(values: &Effective) -> Config {
             row_headers: outbox.message_prefix.is_some()
                 || outbox.tables.iter().any(|table| table.columns.headers.is_some()),
             atomic: values.is("publisher.mode", "atomic"),
-            notes: values.bool("nats.notes"),
+            // The stream of a built-in server is ours alone.
+            notes: values.bool("nats.notes") || values.has_own_nats,
             ..StreamOptions::default()
         },
         lane: LaneOptions {
@@ -151,6 +152,7 @@ pub(super) fn build(values: &Effective) -> Config {
         },
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
+    relay.stream.has_journal = relay.against_journal().is_none();
     Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,

@@ -24,6 +24,7 @@ pub(crate) fn build(values: &Effective, relay: &RelayOptions) -> Dispatch {
     let options = Options {
         databases: or_default(databases, &[relay.source.connect.direct()]),
         journal: relay.against_journal().is_none().then(|| relay.source.connect.clone()),
+        has_notes: relay.stream.notes,
         archive: waljet_relay::journal::archive(relay),
         nats: relay.nats.clone(),
         stream: relay.stream.stream.clone(),

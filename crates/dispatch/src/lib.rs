@@ -64,6 +64,8 @@ pub struct Options {
     pub databases: Vec<ConnectOptions>,
     /// The database of the outbox, if its relay may have a journal. That knows the stream at any time of the past.
     pub journal: Option<ConnectOptions>,
+    /// Whether the relay writes notes into the settings of its stream. If not, its readers ask the journal.
+    pub has_notes: bool,
     /// Gives the events that the store of `stream` has evicted, if that is a cache.
     pub archive: Option<Arc<dyn Archive>>,
     /// The server with the stream and the workers.

@@ -164,7 +164,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         STREAM_OVERLAP,
         "Another stream already stores subjects to which the relay publishes, and two streams must not share a \
-         subject. Edit the subjects of the other stream, or choose another prefix in `route.subject`.",
+         subject. Choose another prefix in `route.subject`. If that stream is meant for these events, name it in \
+         `nats.stream`.",
     ),
     (
         STREAM_CAPTURES_REPLIES,
@@ -259,7 +260,7 @@ pub const CODES: &[(Code, &str)] = &[
     (
         ACK_STREAM,
         "A message was acknowledged by a stream other than `nats.stream`, so that other stream stores the message's \
-         subject. Remove the subject from the other stream with `nats stream edit`.",
+         subject. Choose another prefix in `route.subject`, or name that stream in `nats.stream`.",
     ),
     (
         MODE_CHANGE,
@@ -334,6 +335,13 @@ const STORE_FAILURES: [(&str, Code, &str); 5] = [
     ("message too large", MESSAGE_TOO_LARGE, TOO_LARGE_FOR_FILE),
 ];
 const TOO_LARGE_FOR_FILE: &str = "write a smaller event: JetStream stores no message over 32 MiB in a file";
+
+/// Returns what to do if another stream stores the relay's subjects. Its own publishers may need them there.
+pub(crate) fn overlap_hint(other: &str) -> String {
+    format!(
+        "choose another prefix in route.subject; or, if no other relay uses {other}, set nats.stream to that stream"
+    )
+}
 
 /// Returns how to fix a fault of `code` that concerns `stream`, as a command or a setting.
 pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {

@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Fault, shell_word};
+use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::upkeep::LISTED;
 use waljet_pipeline::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
 use waljet_stream::{Message, RefillNote, note_copies, places};
@@ -84,14 +85,23 @@ impl StreamOfJournal {
     ///
     /// # Errors
     ///
-    /// The user may not update the stream, or any fault of a request.
+    /// The user may not update the stream, `nats.notes` forbids it, or any fault of a request.
     pub async fn finish_settings(&self, lost: &Map<String, Value>) -> Result<(), Fault> {
-        let later = edits::after_refill(lost);
+        let mut later = edits::after_refill(lost);
+        if !self.options.notes {
+            // The service may have created the new stream with all of them.
+            let (_, present) = self.api()?.state_and_settings(self.name()).await?;
+            later.retain(|name, value| present[name] != *value);
+        }
         if later.is_empty() {
             return Ok(());
         }
         let hint =
             format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(later.clone()));
+        if !self.options.notes {
+            let what = format!("stream {:?} is not changed, because nats.notes is false", self.name());
+            return Err(Fault::new(REFILL, what).hint(hint));
+        }
         let add = |settings: &mut Value| later.into_iter().for_each(|(name, value)| settings[name] = value);
         let edited = self.api()?.apart().await.edit(self.name(), add).await;
         edited.map_err(|error| error.fault("restore the last settings of the stream", self.name()).hint(hint))
@@ -159,6 +169,7 @@ impl JournaledStream for StreamOfJournal {
                 false => "a limit for each subject".to_owned(),
             });
             let takes_events = check_accepts(&info, self.name(), &self.options.subject_space).is_ok();
+            let compare = if self.options.notes { edits::of } else { edits::of_service };
             Ok(StreamState {
                 name: self.name().to_owned(),
                 created: info.created.clone(),
@@ -170,7 +181,7 @@ impl JournaledStream for StreamOfJournal {
                 max_age: Some(nanos(config.max_age)).filter(|age| !age.is_zero()),
                 is_full: is_full(&info, api.server().max_payload as u64),
                 servers: self.servers(&api, &info),
-                settings: takes_events.then(|| edits::of(settings, &planned(&api, &self.options))),
+                settings: takes_events.then(|| compare(settings, &planned(&api, &self.options))),
                 unsuitable,
             })
         })
@@ -331,6 +342,9 @@ impl JournaledStream for StreamOfJournal {
 
     fn announce_copies<'a>(&'a self, copies: &'a Copies) -> Call<'a, ()> {
         Box::pin(async move {
+            if !self.options.notes {
+                return Ok(());
+            }
             let api = self.api()?;
             let note = |settings: &mut Value| note_copies(copies, settings, api.has_metadata());
             // `waljet init` has done it for a new stream, and needed no permission to update it.
@@ -347,6 +361,9 @@ impl JournaledStream for StreamOfJournal {
 
     fn announce<'a>(&'a self, continues: Option<(&'a str, u64)>) -> Call<'a, ()> {
         Box::pin(async move {
+            if !self.options.notes {
+                return Ok(());
+            }
             let note = continues.map(|(history, until)| RefillNote { history: Some(history.to_owned()), until });
             let api = self.api()?;
             let change = |settings: &mut Value| {

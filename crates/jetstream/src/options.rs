@@ -222,6 +222,8 @@ pub struct StreamOptions {
     pub atomic: bool,
     /// Whether waljet may write into its settings. A service that creates it at each start fails after any change.
     pub notes: bool,
+    /// Whether the relay is configured to keep a journal of it. Without notes, the stream does not show that.
+    pub has_journal: bool,
 }
 
 /// The broker's own default, which is longer than a restart of the relay.
@@ -240,6 +242,7 @@ impl Default for StreamOptions {
             row_headers: true,
             atomic: false,
             notes: true,
+            has_journal: true,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The codes of the faults that the pipeline detects itself.
 
-use waljet_fault::Remedy::AcceptGap;
+use waljet_fault::Remedy::Init;
 use waljet_fault::{Code, Hint, hint};
 
 /// A replication message is not what the protocol describes.
@@ -230,7 +230,9 @@ pub const CODES: &[(Code, &str)] = &[
          database lost stay in the stream. After a restore, a move or a failover, `waljet repair --yes` publishes \
          the events that the database has and the stream lacks; [Backup and \
          restore](../run/recovery.md#backup-and-restore) has all steps. If the stream belongs to another database, \
-         correct `postgres.url`, or use another stream.",
+         correct `postgres.url`, or give this database a stream of its own with `nats.stream` and `route.subject`. \
+         Only if the other database will never publish again, take over its stream with `waljet repair --yes \
+         --accept-gap`. The relay of that database then no longer starts.",
     ),
     (
         OTHER_CLUSTER,
@@ -384,8 +386,23 @@ pub const CODES: &[(Code, &str)] = &[
     ),
 ];
 
-/// Returns the hint for a stream that contains events of another database.
+/// Returns the hint for a stream that contains events of another database. It does not offer to accept the gap, since
+/// the relay of that database would then stop at this very fault.
 #[must_use]
 pub fn other_databases_stream() -> Hint {
-    hint!("use another stream for this database, or continue with this one: {}", AcceptGap)
+    hint!(
+        "{}; if this database replaces the other one, read: {}",
+        own_stream(),
+        hint::command(format!("docs errors {STREAM_AHEAD}"))
+    )
+}
+
+/// Says how a database gets a stream of its own. A name alone is not enough, since two streams cannot share a subject.
+#[must_use]
+pub fn own_stream() -> Hint {
+    hint!(
+        "use another stream for this database: set nats.stream to a new name, and route.subject to a new prefix, such \
+         as \"billing.{{aggregate_type}}.{{event_type}}\", then run {}",
+        Init
+    )
 }

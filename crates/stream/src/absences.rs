@@ -1,17 +1,25 @@
 //! What the relay's journal says about the sequences that a stream lacks. NATS cannot say why one is empty.
 
 use std::fmt::Debug;
+use std::future::ready;
 use std::ops::RangeInclusive;
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::Copies;
+use crate::{Copies, RefillNote};
 
-/// The journal of a relay. A reader asks it only after it has found an empty sequence.
+/// The journal of a relay.
 pub trait Journal: Debug + Send + Sync {
-    /// Reads what is known about the stream that was first created at the time `history`, if anything is.
+    /// Reads what is known about the stream that was first created at the time `history`, if anything is. A reader
+    /// asks only after it has found an empty sequence.
     fn absences<'a>(&'a self, stream: &'a str, history: &'a str) -> BoxFuture<'a, Result<Option<Absences>, Fault>>;
+
+    /// Returns the note that a stream would have, if its relay is configured to write none. `last` is its last sequence.
+    /// A reader asks at each look at the stream, so the answer has to be cached.
+    fn note<'a>(&'a self, _stream: &'a str, _created: &'a str, _last: u64) -> BoxFuture<'a, Option<RefillNote>> {
+        Box::pin(ready(None))
+    }
 }
 
 /// Why sequences are empty. All ranges are in rising order.

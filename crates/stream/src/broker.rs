@@ -89,6 +89,9 @@ struct Config {
     description: String,
     sources: Option<Vec<Value>>,
     subjects: Option<Vec<String>>,
+    /// What the journal says in place of a note in these settings.
+    #[serde(skip)]
+    note_of_journal: Option<RefillNote>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -122,7 +125,8 @@ impl Info {
     }
 
     fn note(&self) -> Option<RefillNote> {
-        RefillNote::find(&self.config.metadata, &self.config.description)
+        let Config { note_of_journal, metadata, description, .. } = &self.config;
+        note_of_journal.clone().or_else(|| RefillNote::find(metadata, description))
     }
 
     /// Returns when the first stream with these sequences was created.
@@ -177,6 +181,7 @@ impl Broker {
     /// There is none, or it cannot be read by position.
     pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
         let mut broker = Self::new(Arc::new(requests.clone()), stream.unwrap_or_default(), subjects);
+        broker.journal.clone_from(&requests.journal);
         if broker.stream.is_empty() {
             let subject = broker.subjects.first().map_or(">", String::as_str);
             let names: Names = requests
@@ -212,7 +217,7 @@ impl Broker {
         }
         broker.check_transform(&info.config)?;
         let archive = requests.archive.filter(|shared| shared.archive.stream() == broker.stream);
-        Ok(Self { journal: requests.journal, archive, ..broker })
+        Ok(Self { archive, ..broker })
     }
 
     /// Takes the stream of an archive, for a reader without a connection to NATS. It ends where the archive does.
@@ -303,9 +308,16 @@ impl Broker {
             sleep(ASK_AGAIN).await;
             answer = self.store.info(&self.stream, json!({})).await;
         }
-        let info = answer.map_err(|refused| self.unless_it_comes_back(refused))?;
+        let mut info = answer.map_err(|refused| self.unless_it_comes_back(refused))?;
+        info.config.note_of_journal = self.note_of_journal(&info).await;
         self.can_be_refilled.store(info.note().is_some(), Ordering::Relaxed);
         Ok(info)
+    }
+
+    /// A refill tells the journal of a new stream before it stores anything. So the journal is asked after NATS.
+    async fn note_of_journal(&self, Info { created, config, state }: &Info) -> Option<RefillNote> {
+        let allows_journal = config.retention == "limits" && config.max_msgs_per_subject <= 0;
+        self.journal.as_ref().filter(|_| allows_journal)?.note(&self.stream, created, state.last_seq).await
     }
 
     /// A missing stream is no gap if a relay refills it. Any request can be the first one that finds it missing.

@@ -14,6 +14,12 @@ pub(crate) fn set(name: &str, text: Option<String>, settings: &mut Value, has_me
     let mut description = format!("{before}{}", rest.split_once(']').map_or("", |(_, after)| after));
     if let Some(metadata) = settings.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove(name);
+        // When a service creates its stream again, nats-server 2.10 takes an empty map for another setting than none.
+        if metadata.is_empty()
+            && let Some(all) = settings.as_object_mut()
+        {
+            all.remove("metadata");
+        }
     }
     match text {
         Some(text) if has_metadata => settings["metadata"][name] = json!(text),

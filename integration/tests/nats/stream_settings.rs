@@ -43,7 +43,7 @@ async fn each_stream(mut rig: Rig) -> Result<()> {
     // The hint, and that two streams cannot have the same subjects.
     rig.set("nats.stream", "OTHER")?;
     let message = "subjects of \"outbox.>\" belong to stream OUTBOX";
-    found(&rig, "stream-overlap").await?.says(&[message]).hints(&["nats stream edit OUTBOX", "route.subject"]);
+    found(&rig, "stream-overlap").await?.says(&[message]).hints(&["nats.stream", "route.subject"]);
     rig.set("route.subject", "events.{aggregate_type}")?;
     rig.init().await?;
     good(&rig).await?;

@@ -104,7 +104,8 @@ async fn another_database_behind_the_same_stream_is_a_gap_until_the_operator_say
     let reported = run_ends(&mut rig, 4, "stream-not-of-this-database").await?;
     reported
         .says(&["stream \"OUTBOX\"", &position, &format!("{new}:1")])
-        .hints(&["another stream", "waljet repair --yes --accept-gap"]);
+        .hints(&["another stream", "waljet docs errors stream-not-of-this-database"]);
+    ensure!(run_cli(&rig, &["docs", "errors", "stream-not-of-this-database"]).await?.out.contains("--accept-gap"));
     status_names_the_gap(&rig, "stream-not-of-this-database", "another stream").await?;
     stored(&rig, 3).await?;
     rig.start_relay_with(&["run", "--accept-gap"])?;

@@ -15,3 +15,4 @@ mod rows;
 mod settings;
 mod shop;
 mod whole_machine;
+mod without_notes;

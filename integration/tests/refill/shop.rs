@@ -56,7 +56,10 @@ impl Shop {
         rig.set("postgres.url", &own)?;
         rig.set("postgres.on_gap", "catch-up")?;
         rig.set("dispatch.databases", &format!("{own},{}", other(&own)))?;
-        settings.iter().try_for_each(|(key, value)| rig.set(key, value))?;
+        settings.iter().try_for_each(|(key, value)| match *value {
+            "true" | "false" => rig.set_raw(key, value),
+            text => rig.set(key, text),
+        })?;
         rig.allow_webhooks()?;
         let permissions = run_cli(&rig, &["config", "nats-permissions", "--for", "process"]).await?.out;
         rig.nats.reload(&logins(&format!("{{ user: process, password: secret\n{permissions} }}"))).await?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use waljet_event::Position;
-use waljet_fault::{Fault, shell_word};
+use waljet_fault::Fault;
 use waljet_pipeline::{Ack, PublisherMode, StoredEvent};
 
 use crate::connect::api_error::ApiError;
@@ -212,8 +212,7 @@ impl Generation {
                     error::ACK_STREAM,
                     format!("could not publish {event}: stream {other:?} acknowledged it, expected {stream:?}"),
                 );
-                let hint = format!("remove the subject from the other stream: nats stream edit {}", shell_word(&other));
-                Ending::known(token, fault.hint(hint))
+                Ending::known(token, fault.hint(error::overlap_hint(&other)))
             }
             Answer::Error { err_code, description } => {
                 let fault = error::broker_fault(err_code, &description, &format!("publish {event}"), stream);

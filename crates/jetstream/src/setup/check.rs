@@ -137,7 +137,7 @@ async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
     }
     let others = others.join(", ");
     let what = format!("subjects of {:?} belong to stream {others}", options.subject_space);
-    let hint = format!("nats stream edit {others} with other subjects, or another prefix in route.subject");
+    let hint = error::overlap_hint(&others);
     Some(Check::fault("other streams", Fault::new(error::STREAM_OVERLAP, what).hint(hint)))
 }
 
@@ -303,20 +303,20 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             edit("--no-allow-rollup").into(),
         );
     }
-    checks.push(replicas(info, stream));
+    checks.push(replicas(info, options));
     checks
 }
 
 /// Says what the failure of one server does to the stream.
-fn replicas(info: &StreamInfo, stream: &str) -> Check {
-    let (name, count) = ("stream replicas", info.config.num_replicas);
+fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
+    let (name, stream, count) = ("stream replicas", &options.stream, info.config.num_replicas);
     let ClusterInfo { name: cluster, leader, .. } = info.cluster.clone().unwrap_or_default();
     let leader = leader.as_deref().unwrap_or("nobody");
     if count > 1 {
         return Check::good(name, format!("{count}, led by {leader}"));
     }
     let raise = format!("nats stream edit {} --replicas=3", shell_word(stream));
-    let can_refill = info.note().is_some() && info.allows_journal();
+    let can_refill = info.allows_journal() && if options.notes { info.note().is_some() } else { options.has_journal };
     let loss = if can_refill {
         "after a power failure, the stream needs a refill from the journal"
     } else {

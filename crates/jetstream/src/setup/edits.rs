@@ -40,6 +40,16 @@ pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
     edited.map(|(name, value)| (name.clone(), json!({ "planned": planned[name], "actual": value }))).collect()
 }
 
+/// The same for a stream that a service sets up. Its next start would fail at a better stream than the one it asks for.
+pub(crate) fn of_service(actual: Value, planned: &Value) -> Map<String, Value> {
+    let edited =
+        ["storage", "persist_mode", "allow_batched"].into_iter().filter(|name| actual[*name] != planned[*name]);
+    let mut edits: Map<String, Value> =
+        edited.map(|name| (name.to_owned(), json!({ "planned": planned[name], "actual": actual[name] }))).collect();
+    edits.extend(of(actual, planned));
+    edits
+}
+
 /// Returns the planned settings with the edits that a stream can have during a refill.
 pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
     let mut settings = planned.clone();

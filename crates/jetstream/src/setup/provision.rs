@@ -3,8 +3,9 @@
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, hint, shell_word};
+use waljet_fault::{Action, Fault, Hint, hint, shell_word};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
 use super::edits;
@@ -102,7 +103,7 @@ pub struct Done {
     pub outcome: Outcome,
     /// What the operator has to know about its settings.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
+    pub warning: Option<Hint>,
 }
 
 /// The result for an object.
@@ -111,7 +112,7 @@ pub struct Done {
 pub enum Outcome {
     /// It did not exist, and was created.
     Created,
-    /// It existed, and was not changed.
+    /// It existed. A warning says if it was changed.
     Existed,
 }
 
@@ -141,17 +142,40 @@ pub fn init<'a>(
         let connection = Connection::open(nats, &[], Reconnect::Once).await?;
         let (api, name) = (Api::new(&connection, nats, nats.connect_timeout), &options.stream);
         let (outcome, warning) = match api.find_stream("read the stream", name).await? {
-            None => create(&api, options, inherited).await?,
+            None => create(&api, options, inherited).await.map(|(outcome, text)| (outcome, text.map(Hint::from)))?,
             Some(info) => {
-                let wanted = inherited.filter(|_| info.allows_journal()).map(|_| RefillNote::default());
-                if wanted.is_some() != info.note().is_some() {
-                    api.set_note(name, wanted.as_ref()).await.ok();
-                }
-                (Outcome::Existed, None)
+                let is_wanted = options.notes && inherited.is_some() && info.allows_journal();
+                let warning = match (info.note(), is_wanted) {
+                    (None, true) => add_note(&api, name).await,
+                    (Some(_), false) => remove_note(&api, name).await.filter(|_| !options.notes),
+                    _ => None,
+                };
+                (Outcome::Existed, warning)
             }
         };
         Ok(vec![Done { what: format!("stream {name:?}"), outcome, warning }])
     })
+}
+
+/// Returns a report if that has changed the stream.
+async fn add_note(api: &Api, name: &str) -> Option<Hint> {
+    api.set_note(name, Some(&RefillNote::default())).await.ok()?;
+    let setting = if api.has_metadata() { "metadata" } else { "description" };
+    Some(hint!(
+        "stream {name:?} was changed: its {setting} now has the note waljet.journal, so a service that creates the \
+         stream at each start will fail; to undo this, set nats.notes = false, and run: {}",
+        Init
+    ))
+}
+
+/// Returns a warning if the note stays.
+async fn remove_note(api: &Api, name: &str) -> Option<Hint> {
+    let remove = |settings: &mut Value| {
+        RefillNote::set(None, settings, api.has_metadata());
+        note_copies(&Copies::new(), settings, api.has_metadata());
+    };
+    let fault = api.edit(name, remove).await.err()?.fault("remove the note waljet.journal from the stream", name);
+    Some(hint!("{}; as a user of NATS that may update the stream, run: {}", fault.summary(), Init))
 }
 
 /// Creates the stream, and returns the [warning](Done::warning) with the outcome.
@@ -162,7 +186,7 @@ async fn create(
 ) -> Result<(Outcome, Option<String>), Fault> {
     let (name, planned) = (&options.stream, planned(api, options));
     let create = |mut settings: Value| async move {
-        if let Some(Inherited { note, copies, .. }) = inherited {
+        if let Some(Inherited { note, copies, .. }) = inherited.filter(|_| options.notes) {
             RefillNote::set(Some(note), &mut settings, api.has_metadata());
             note_copies(copies, &mut settings, api.has_metadata());
         }
@@ -208,7 +232,7 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
                 "could not create stream {name:?} on {:?}: stream {others} already stores such subjects",
                 options.subject_space
             );
-            (error::STREAM_OVERLAP, hint!("set nats.stream to {others}, or choose another prefix in route.subject"))
+            (error::STREAM_OVERLAP, error::overlap_hint(&others).into())
         }
         10005 | 10074 => {
             let replicas = options.replicas;

@@ -65,7 +65,7 @@ pub(super) async fn create(
     let report = |done: &waljet_jetstream::Done| {
         let is_new = done.outcome == waljet_jetstream::Outcome::Created;
         reporter.step(if is_new { Step::Created(&done.what) } else { Step::Exists(&done.what) });
-        done.warning.iter().for_each(|warning| reporter.warn(&warning.into()));
+        done.warning.iter().for_each(|warning| reporter.warn(warning));
         is_new
     };
     let inherited = journal::for_new_stream(relay).await?;
@@ -81,7 +81,7 @@ pub(super) async fn create(
             }
             // The operator can still prevent what the refill would do to other streams.
             let checks = waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await;
-            warn_of(checks.unwrap_or_default(), reporter);
+            warn_of(&checks.unwrap_or_default(), reporter);
         }
     }
     let had_bucket = match Store::new(relay, SharedControl::default()) {

@@ -5,6 +5,7 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::{Job, Reporter};
+use waljet_pipeline::error::own_stream;
 use waljet_postgres::risks::{self, Risks};
 use waljet_postgres::{
     ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
@@ -20,16 +21,16 @@ pub fn warn_of_subscribers<'a>(
     reporter: &'a dyn Reporter,
 ) -> Job<'a, ()> {
     Box::pin(async move {
-        warn_of(subscribers::check(database, relay).await?, reporter);
+        warn_of(&subscribers::check(database, relay).await?, reporter);
         Ok(())
     })
 }
 
 /// Prints the warnings among these checks.
-pub(super) fn warn_of(checks: Vec<Check>, reporter: &dyn Reporter) {
+pub(super) fn warn_of<'a>(checks: impl IntoIterator<Item = &'a Check>, reporter: &dyn Reporter) {
     for check in checks {
-        if let Finding::Warning { message, .. } = check.finding {
-            reporter.warn(&hint!("{message}; {}", check.advice.unwrap_or_default()));
+        if let Finding::Warning { message, .. } = &check.finding {
+            reporter.warn(&hint!("{message}; {}", check.advice.clone().unwrap_or_default()));
         }
     }
 }
@@ -72,10 +73,13 @@ pub(super) async fn of_slot(
     };
     if let Ok(Some(last)) = gap::last_stored(relay).await {
         let stream = &relay.stream.stream;
-        return Ok(vec![hint!(
-            "slot {name:?} is new, and the last event in stream {stream:?} is at {last}: events that were committed in \
+        return Ok(vec![
+            hint!(
+                "slot {name:?} is new, and the last event in stream {stream:?} is at {last}: events that were committed in \
              between are in no slot; compare the ids in the table with Nats-Msg-Id in the stream"
-        )]);
+            ),
+            of_used_stream(relay),
+        ]);
     }
     let flags = if failover { "--backfill --failover" } else { "--backfill" };
     let warn = |ExistingRows { table, count }| {
@@ -101,6 +105,8 @@ pub(super) async fn of_polling(
     unsent: Option<Vec<ExistingRows>>,
 ) -> Result<Vec<Hint>, Fault> {
     let gap = if options.create_slot { gap::find(relay).await } else { None };
+    let is_stream_used =
+        unsent.is_some() && !relay.has_own_broker && matches!(gap::last_stored(relay).await, Ok(Some(_)));
     let unsent =
         unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
             hint!(
@@ -112,5 +118,11 @@ pub(super) async fn of_polling(
     let faults = faults.into_iter().chain(gap).map(|Fault { message, code, advice: hint, .. }| {
         hint!("the relay will not start: {message} [{code}]; {}", hint.unwrap_or_default())
     });
-    Ok(faults.chain(unsent).collect())
+    Ok(faults.chain(unsent).chain(is_stream_used.then(|| of_used_stream(relay))).collect())
+}
+
+/// This is only a warning: the database may have moved, and two databases of one server can share a stream.
+fn of_used_stream(relay: &RelayOptions) -> Hint {
+    let stream = &relay.stream.stream;
+    hint!("stream {stream:?} already has events; if they are another database's, {}", own_stream())
 }

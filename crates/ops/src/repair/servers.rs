@@ -77,7 +77,7 @@ pub async fn create_stream(relay: &RelayOptions, reporter: &dyn Reporter) -> Res
         bucket.store().init(&relay.stream).await?;
     }
     for warning in init::create_stream(relay).await?.iter().flat_map(|done| &done.warning) {
-        reporter.warn(&warning.into());
+        reporter.warn(warning);
     }
     Ok(())
 }

@@ -13,6 +13,8 @@ use super::{Outbox, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
 
 const NAME: &str = "journal";
+const WITHOUT_NOTES: &str = "nats.notes is false, so only readers with access to the journal wait for a refill: after \
+    a loss, another service's dispatcher and the Rust crate without a dispatcher stop at a gap";
 /// For how many of the newest messages the rows are looked up, and how many bytes of pages are read for them.
 const SAMPLE: u64 = 1000;
 const SAMPLE_BYTES: usize = 512 * 1024;
@@ -50,13 +52,20 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
         return Ok(vec![off(&format!("stream {:?} has {setting}", state.name))]);
     }
     let mut checks = vec![extent(config, &state).await?];
-    if !stream.has_note().await? {
+    if !config.stream.notes {
+        checks.push(Check::good(NAME, WITHOUT_NOTES));
+    } else if !stream.has_note().await? {
         let message = format!(
             "stream {:?} does not tell its readers that it can be refilled: after a loss, some of them stop until they \
              are restarted",
             state.name
         );
-        checks.push(Check::warning(NAME, message, hint!("{}, as a user of NATS that may update the stream", Init)));
+        let hint = hint!(
+            "{}, as a user of NATS that may update the stream; but if your service sets up the stream, set \
+             nats.notes = false",
+            Init
+        );
+        checks.push(Check::warning(NAME, message, hint));
     }
     checks.extend(holes(config).await?.map(|holes| Check::warning(NAME, holes.describe(), holes.hint)));
     checks.extend(removed_rows(config, &state));

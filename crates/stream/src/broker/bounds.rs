@@ -48,12 +48,16 @@ impl Broker {
         space: &SubjectSpace,
         after: u64,
     ) -> Result<(Self, Bounds), Refused> {
-        let (store, info) = Observed::open(requests.clone(), name).await?;
+        let (store, mut info) = Observed::open(requests.clone(), name).await?;
         // All subjects also means those that were stored before the stream got its transform.
         let filters = places(space, info.config.subject_transform.as_ref().filter(|_| !space.covers(">")));
         let mut broker = Self::new(Arc::new(store), name.to_owned(), filters);
         broker.archive = requests.archive.clone().filter(|shared| shared.archive.stream() == name);
         broker.awaits_refill = false;
+        broker.journal.clone_from(&requests.journal);
+        info.config.note_of_journal = broker.note_of_journal(&info).await;
+        // Only that note is worth a question to the database, which may be down.
+        broker.journal.take_if(|_| info.config.note_of_journal.is_none());
         let bounds = broker.bounds(info, after).await?;
         Ok((broker, bounds))
     }

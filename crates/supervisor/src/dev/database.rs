@@ -119,8 +119,8 @@ impl<'a> Database<'a> {
         }
         let mut is_stream_own = owner != Owner::Other;
         if !owns_server && (is_reset || owner == Owner::Nobody) {
-            // A user of NATS who may not change streams can do everything but a reset.
-            is_stream_own = Stream::connect(config).await?.mark_as_own().await.is_ok();
+            // A user of NATS who may not change streams can do everything but a reset, as with `nats.notes = false`.
+            is_stream_own = config.relay.stream.notes && Stream::connect(config).await?.mark_as_own().await.is_ok();
         }
         let identity = self.identity().await?;
         if backfill {

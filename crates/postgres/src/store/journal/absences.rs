@@ -1,10 +1,10 @@
-//! What the readers of a stream may know about its empty sequences.
+//! What the readers of a stream may know about its empty sequences, and about the stream that it continues.
 
 use waljet_fault::Fault;
 use waljet_pipeline::journal::Head;
 use waljet_schema::journal::IS_READABLE;
 
-use super::{JournalTable, copies, ranges};
+use super::{END, JournalTable, copies, ranges};
 use crate::connect::control::{parsed, text};
 use crate::sql::quote_literal;
 
@@ -38,5 +38,31 @@ impl JournalTable {
         let Some(row) = rows.pop() else { return Ok(None) };
         let (deleted, holes) = (ranges(text(&row, "deleted"))?, ranges(text(&row, "holes"))?);
         Ok(Some(Head { floor: parsed(&row, "floor")?, deleted, holes, copies: copies(&row)?, ..Head::default() }))
+    }
+
+    /// Reads the creation time, the history, the end and `refilled_to` of the journal for streams with this name. It
+    /// prefers that of the stream with this creation time. `None` if there is none, or the role may not read it.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn lineage(&self, stream: &str, created: &str) -> Result<Option<Head>, Fault> {
+        let context = "read which stream the journal describes";
+        if self.rows(context, IS_READABLE).await?.is_empty() {
+            return Ok(None);
+        }
+        let [stream, created] = [stream, created].map(quote_literal);
+        let sql = format!(
+            "SELECT stream_created, history, refilled_to, {END} AS last FROM waljet.journal j \
+             WHERE stream = {stream} ORDER BY stream_created = {created} DESC, last DESC LIMIT 1"
+        );
+        let Some(row) = self.rows(context, &sql).await?.pop() else { return Ok(None) };
+        Ok(Some(Head {
+            created: parsed(&row, "stream_created")?,
+            history: parsed(&row, "history")?,
+            refilled_to: parsed(&row, "refilled_to")?,
+            end: parsed(&row, "last")?,
+            ..Head::default()
+        }))
     }
 }
