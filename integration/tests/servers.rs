@@ -7,8 +7,10 @@ mod choice;
 mod existing_slot;
 mod hints;
 mod roles;
+mod second_service;
 mod subscribers;
 mod unnamed_slot;
+mod unnamed_table;
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::sql_on;

@@ -52,6 +52,8 @@ pub struct Servers {
     pub withheld: Option<&'static str>,
     /// Whether the user has set `postgres.slot`.
     pub names_slot: bool,
+    /// Whether the user has named any outbox table.
+    pub names_table: bool,
 }
 
 impl Servers {
@@ -69,6 +71,7 @@ impl Servers {
             is_store_elsewhere: false,
             withheld: None,
             names_slot: values.is_given("postgres.slot"),
+            names_table: values.is_given("outbox.table") || values.is_given("outbox.tables.0.table"),
         }
     }
 }

@@ -8,7 +8,7 @@ mod standing;
 use waljet_config::Config;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Hint, Remedy, hint};
-use waljet_job::halt;
+use waljet_job::{Reporter, halt};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::Installation;
 
@@ -16,7 +16,7 @@ use self::standing::Facts;
 pub use self::standing::{Applicant, Standing};
 use crate::consumers::database_name;
 use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
-use crate::servers::OtherSlots;
+use crate::servers::{Choice, OtherSlots, UnnamedSlot, follow_slot};
 
 /// Returns what the configured database is to an applicant who may use it.
 ///
@@ -31,15 +31,21 @@ pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fa
     admit_to(&installation, config, applicant).await
 }
 
-/// Admits the relay of `waljet run`, and notes that in the database, so that a failover cannot make it ask.
+/// Admits the relay of `waljet run`, and notes that in the database, so that a failover cannot make it ask. If no
+/// slot is named, the relay may get that of an earlier run.
 ///
 /// # Errors
 ///
 /// As for [`admit`].
-pub async fn admit_run(config: &Config) -> Result<Standing, Fault> {
-    let installation = Installation::inspect(&config.relay.source).await?;
-    let standing = admit_to(&installation, config, Applicant::Other).await?;
-    name_other_slots(&installation, config).await;
+pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<Standing, Fault> {
+    let mut installation = Installation::inspect(&choice.config.relay.source).await?;
+    match Box::pin(follow_slot(choice, &installation, UnnamedSlot::OfOnlyRun, reporter)).await {
+        Ok(true) => installation = Installation::inspect(&choice.config.relay.source).await?,
+        Ok(false) => {}
+        Err(fault) if fault.action == Action::Retry => return Err(fault),
+        Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not look for other slots"),
+    }
+    let standing = admit_to(&installation, &choice.config, Applicant::Other).await?;
     // A relay that cannot write the note works nevertheless, and gets the warning.
     Ok(match (installation.note_run().await, standing) {
         (Ok(()), Standing::OwnForNow(_)) => Standing::Own,

@@ -8,6 +8,7 @@ mod database;
 mod installation;
 mod nats;
 mod slot;
+mod table;
 
 use waljet_config::database_url::exported;
 use waljet_config::secret::printable_urls;
@@ -16,7 +17,9 @@ use waljet_fault::Fault;
 use waljet_job::{Failure, Job, Reporter, halt};
 
 pub use self::installation::{OfServe, with_source_of_serve};
-pub(crate) use self::slot::OtherSlots;
+pub use self::slot::UnnamedSlot;
+pub(crate) use self::slot::{OtherSlots, follow as follow_slot};
+pub(crate) use self::table::OtherTables;
 use crate::error::TWO_SERVERS;
 
 /// Reads the configuration of a command.

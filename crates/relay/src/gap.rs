@@ -4,7 +4,9 @@ use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, hint};
-use waljet_pipeline::error::{CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream};
+use waljet_pipeline::error::{
+    CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream, own_stream,
+};
 use waljet_pipeline::gap::{self, SlotView};
 use waljet_pipeline::{BrokerView, Checkpoint, Checkpoints, compare_stream, database_went_back, pending_gap};
 use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
@@ -39,11 +41,12 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
                 .message
                 .push_str(&format!("; stream {:?} already has events, the last one at {last}", config.stream.stream));
             fault.set_advice(Some(hint!("{} publishes the rows that the stream lacks", command("init --backfill"))));
-            return;
+            return offer_own_stream(config, fault, last).await;
         }
         describe_loss(fault, &config.source.slot, &config.stream.stream, &last);
-        if let Ok(Some(stored)) = checkpoint::load(config).await {
-            gap::add_time(fault, &stored);
+        match checkpoint::load(config).await {
+            Ok(Some(stored)) => gap::add_time(fault, &stored),
+            _ => offer_own_stream(config, fault, last).await,
         }
     } else if !config.polls()
         && let Ok(Some(stored)) = checkpoint::load(config).await
@@ -70,6 +73,18 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         fault.message = message;
         fault.set_advice(advice);
     }
+}
+
+/// Without a checkpoint, the stream's `last` event may be another service's. Its position shows only the cluster.
+async fn offer_own_stream(config: &RelayOptions, fault: &mut Fault, last: Position) {
+    let advice = match waljet_postgres::identify(&config.source.connect).await {
+        Ok(own) if own.system_id != last.history.system_id => other_databases_stream(),
+        _ => {
+            let repair = fault.advice.clone().unwrap_or_default();
+            hint!("{}; but if these events are another database's, {}", repair, own_stream())
+        }
+    };
+    fault.set_advice(Some(advice));
 }
 
 /// Explains a missing slot that was never that of the stream's relay. It looks lost, but a repair would create a second one.

@@ -1,13 +1,13 @@
 //! `waljet run`, `waljet dispatch` and `waljet deliver`: parts whose servers an operator has set up.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tracing::warn;
 use waljet_config::{Config, Inputs};
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, Invocation};
 use waljet_job::{Exit, Failure, Job, Shutdown};
 use waljet_ops::admission::{self, Applicant};
 use waljet_ops::error::MAY_BE_COPY;
@@ -42,7 +42,7 @@ impl Run {
     /// Runs until it is stopped, or until a person has to act.
     pub fn run<'a>(&'a self, signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
         Box::pin(async move {
-            let set_up = SetUp { run: self, limit: Cell::new(FIRST_ANSWER), is_done: Cell::new(false) };
+            let set_up = SetUp { run: self, host, limit: Cell::new(FIRST_ANSWER), admitted: OnceCell::new() };
             let plan = Plan {
                 config: &self.config,
                 role: self.role,
@@ -54,8 +54,8 @@ impl Run {
                 probes: Probes::new(host, None),
                 traces,
             };
-            supervise(plan, signals).await?;
-            if self.has_relay() && !set_up.is_done.get() { Err(unreached()) } else { Ok(()) }
+            supervise(plan, signals).await.map_err(|failure| set_up.with_slot(failure))?;
+            if self.has_relay() && set_up.admitted.get().is_none() { Err(unreached()) } else { Ok(()) }
         })
     }
 
@@ -67,29 +67,39 @@ impl Run {
 /// The setup only admits the process. It waits for the database, since a copy often starts together with its processes.
 struct SetUp<'a> {
     run: &'a Run,
+    host: &'a dyn Host,
     /// How long the next try may take.
     limit: Cell<Duration>,
-    is_done: Cell<bool>,
+    /// The flags of the installation, once the process is admitted.
+    admitted: OnceCell<Invocation>,
 }
 
 impl Installation for SetUp<'_> {
     fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
         Box::pin(async move {
-            self.admit().await?;
-            let Run { config, inputs, .. } = self.run;
+            let mut choice = Choice { config: Config::clone(&self.run.config), inputs: self.run.inputs.clone() };
+            self.admit(&mut choice).await?;
+            let Choice { config, inputs } = &choice;
             let polling = if self.run.has_relay() { with_source_of_serve(config, inputs).await } else { None };
-            let (config, inputs) = match polling {
-                Some(Choice { config, inputs }) => (Arc::new(config), inputs),
-                None => (Arc::clone(config), inputs.clone()),
-            };
-            self.is_done.set(true);
-            Ok(Box::new(OnlyTurn(Prepared::new(config, inputs, OnGap::AsConfigured))) as Box<dyn Turn>)
+            let Choice { config, inputs } = polling.unwrap_or(choice);
+            self.admitted.get_or_init(|| inputs.invocation.clone());
+            Ok(Box::new(OnlyTurn(Prepared::new(Arc::new(config), inputs, OnGap::AsConfigured))) as Box<dyn Turn>)
         })
     }
 }
 
 impl SetUp<'_> {
-    async fn admit(&self) -> Result<(), Failure> {
+    /// Lets the hints name a slot that the relay has found by itself, since `waljet repair` does not look for it.
+    fn with_slot(&self, mut failure: Failure) -> Failure {
+        if let Some(Invocation { slot: Some(slot), publication, .. }) = self.admitted.get() {
+            for fault in &mut failure.faults {
+                fault.set_advice(fault.advice.clone().map(|advice| advice.with_slot(slot, publication.as_deref())));
+            }
+        }
+        failure
+    }
+
+    async fn admit(&self, choice: &mut Choice) -> Result<(), Failure> {
         let Run { config, role, .. } = self.run;
         // Such a dispatcher works without the database of the outbox.
         if matches!(role, Role::Dispatcher) && config.dispatch.names_databases {
@@ -97,7 +107,7 @@ impl SetUp<'_> {
         }
         let admitted = async {
             match role {
-                Role::Relay(_) => admission::admit_run(config).await,
+                Role::Relay(_) => admission::admit_run(choice, self.host).await,
                 Role::Dispatcher | Role::Deliverer => admission::admit(config, Applicant::Other).await,
             }
         };

@@ -46,7 +46,7 @@ use waljet_fault::{Fault, Invocation, Runner};
 use waljet_job::error::START;
 use waljet_job::units::{parse_duration, parse_time as time};
 use waljet_job::{Exit, Failure, Shutdown, halt};
-use waljet_ops::servers::{Access, Choice, OfServe};
+use waljet_ops::servers::{Access, Choice, OfServe, UnnamedSlot};
 use waljet_ops::{Caller, Effect, Outcome, runner};
 
 use crate::progress::Terminal;
@@ -109,7 +109,7 @@ pub(crate) struct Global {
     only_reads: bool,
     /// Whether it takes the slot of the database's only relay, if none is named.
     #[arg(skip)]
-    finds_slot: bool,
+    unnamed_slot: UnnamedSlot,
     /// The slot and the publication that hints name, once the database was asked.
     #[arg(skip)]
     names: OnceCell<(Option<String>, Option<String>)>,
@@ -172,7 +172,7 @@ impl Global {
     fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
         wait(choice.settle(self.access, &load, &self.terminal()))?;
         let runtime = runtime()?;
-        let is_served = runtime.block_on(choice.follow(self.needs_of_serve, self.finds_slot, &self.terminal()));
+        let is_served = runtime.block_on(choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()));
         if matches!(is_served, Ok(true)) && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
             self.runner.set(Runner::Serve { has_command: false });
         } else if self.needs_runner && is_served.is_ok() {
@@ -379,6 +379,15 @@ impl Command {
         }
     }
 
+    fn unnamed_slot(&self) -> UnnamedSlot {
+        match self {
+            Self::Init(_) => UnnamedSlot::OfOnlyRun,
+            Self::Check(_) | Self::Replay(_) => UnnamedSlot::OfOnlyRelay,
+            _ if self.only_reads() => UnnamedSlot::OfOnlyRelay,
+            _ => UnnamedSlot::IsDefault,
+        }
+    }
+
     fn only_reads(&self) -> bool {
         match self {
             // It tests the privileges of the relay.
@@ -415,7 +424,7 @@ impl Command {
 pub(crate) fn dispatch(cli: &mut Cli) -> Result<ExitCode, Failure> {
     cli.global.access = cli.command.access();
     cli.global.only_reads = cli.command.only_reads();
-    cli.global.finds_slot = cli.global.only_reads || matches!(cli.command, Command::Check(_) | Command::Replay(_));
+    cli.global.unnamed_slot = cli.command.unnamed_slot();
     cli.global.needs_runner = cli.command.needs_runner();
     cli.global.needs_of_serve = cli.command.needs_of_serve();
     cli.global.runner.set(cli.command.runner());

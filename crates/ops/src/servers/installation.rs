@@ -10,7 +10,7 @@ use waljet_postgres::error::SILENT;
 use waljet_postgres::installation::Installation;
 use waljet_relay::Call;
 
-use super::{Choice, built_in, slot};
+use super::{Choice, UnnamedSlot, built_in, slot};
 use crate::problem::why_unread;
 use crate::{running_relay, served};
 
@@ -39,7 +39,7 @@ pub enum OfServe {
 
 impl Choice {
     /// Takes the stored settings, the slot and the source of the installation. Returns whether `waljet serve` runs that.
-    pub fn follow<'a>(&'a mut self, needs: OfServe, reads: bool, reporter: &'a dyn Reporter) -> Job<'a, bool> {
+    pub fn follow<'a>(&'a mut self, needs: OfServe, unnamed: UnnamedSlot, reporter: &'a dyn Reporter) -> Job<'a, bool> {
         Box::pin(async move {
             if needs == OfServe::Nothing || self.config.servers.process.is_some() {
                 return Ok(false);
@@ -73,7 +73,7 @@ impl Choice {
             if let Some(Fault { message, advice: hint, .. }) = served::unseen_consumers(&self.config) {
                 reporter.warn(&hint!("{message}; {}", hint.unwrap_or_default()));
             }
-            let followed = slot::follow(self, &installation, reads, reporter).await;
+            let followed = slot::follow(self, &installation, unnamed, reporter).await;
             let place = slot::follow_serve(self, &installation).await;
             if let Some(fault) = followed.as_ref().err().or(place.as_ref().err()) {
                 reporter
@@ -147,7 +147,10 @@ mod tests {
         let config = waljet_config::parsed(&format!("[postgres]\nurl = \"postgres://a@{address}/c\"\n"));
         let inputs = Inputs { flags: vec![("nats.url", "--nats", format!("nats://{address}"))], ..Inputs::default() };
         let mut choice = Choice { inputs, config };
-        assert!(matches!(choice.follow(OfServe::Status, true, &waljet_job::Silent).await, Ok(false)));
+        assert!(matches!(
+            choice.follow(OfServe::Status, UnnamedSlot::OfOnlyRelay, &waljet_job::Silent).await,
+            Ok(false)
+        ));
         assert!(choice.config.redacts_all);
     }
 }

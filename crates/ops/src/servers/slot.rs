@@ -1,10 +1,11 @@
 //! Lets a command read the outbox as the relay of its database does: with its slot and its publication, or by polling.
 
 use waljet_config::Config;
-use waljet_fault::{Fault, Hint, hint};
+use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_job::Reporter;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::{Installation, Place, Relay, Relays};
+use waljet_postgres::publication::fingerprint;
 use waljet_postgres::publication_of;
 use waljet_relay::CheckpointStore;
 
@@ -12,6 +13,18 @@ use super::Choice;
 
 /// The checkpoint of `waljet dev`, whose stream ends with its process.
 const OF_DEV: &str = "waljet_dev";
+
+/// Which slot a command uses if it names none, and the default one has no installation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum UnnamedSlot {
+    /// The default one.
+    #[default]
+    IsDefault,
+    /// That of the only relay. This is for commands that do not move the slot.
+    OfOnlyRelay,
+    /// The same, but only if `waljet run` has read exactly this outbox through it, and published to this stream.
+    OfOnlyRun,
+}
 
 /// The slots that a command may mean if it names none, and the default one has no installation.
 pub(crate) struct OtherSlots {
@@ -51,19 +64,30 @@ impl OtherSlots {
     }
 }
 
-/// Changes to the only other slot if the command `reads`, and otherwise names the others.
-pub(super) async fn follow(
+/// Changes to the only other slot if the command may, and otherwise names the others. Returns whether it has changed.
+pub(crate) async fn follow(
     choice: &mut Choice,
     installation: &Installation,
-    reads: bool,
+    unnamed: UnnamedSlot,
     reporter: &dyn Reporter,
-) -> Result<(), Fault> {
-    let Some(others) = OtherSlots::find(installation, &choice.config).await? else { return Ok(()) };
-    let Some(Relay { slot, publication, .. }) = others.only.as_ref().filter(|_| reads) else {
-        reporter.warn(&others.warning());
-        return Ok(());
-    };
-    reporter.remark(&format!("using --slot {slot}, which the relay of this database has"));
+) -> Result<bool, Fault> {
+    let Some(others) = OtherSlots::find(installation, &choice.config).await? else { return Ok(false) };
+    if let Some(relay) = others.only.as_ref().filter(|_| unnamed != UnnamedSlot::IsDefault) {
+        let changed = Box::pin(as_relay(choice, installation, relay)).await?;
+        if unnamed == UnnamedSlot::OfOnlyRelay || Box::pin(continues_run(&changed.config, relay)).await? {
+            reporter.remark(&format!("using --slot {}, which the relay of this database has", relay.slot));
+            *choice = *changed;
+            return Ok(true);
+        }
+    }
+    reporter.warn(&others.warning());
+    Ok(false)
+}
+
+/// Returns the configuration with the slot of a relay, and with its publication and source unless others are named.
+async fn as_relay(given: &Choice, installation: &Installation, relay: &Relay) -> Result<Box<Choice>, Fault> {
+    let Relay { slot, publication, .. } = relay;
+    let mut choice = Box::new(Choice { inputs: given.inputs.clone(), config: given.config.clone() });
     choice.inputs.invocation.slot = Some(slot.clone());
     choice.assume("postgres.slot", slot);
     let source = &choice.config.relay.source;
@@ -71,8 +95,21 @@ pub(super) async fn follow(
     if let Some(name) = name.filter(|name| *name != source.publication && publication.is_some()) {
         choice.assume("postgres.publication", &name);
         choice.inputs.invocation.publication = Some(choice.config.relay.source.publication.clone());
+        choice.config.relay.invocation.clone_from(&choice.inputs.invocation);
     }
-    follow_polling(choice, installation).await
+    follow_polling(&mut choice, installation).await?;
+    Ok(choice)
+}
+
+/// Returns whether a relay is that of `waljet run`, and has read exactly what this configuration would. With fewer
+/// tables or another stream, we would confirm events that it has yet to publish.
+async fn continues_run(config: &Config, relay: &Relay) -> Result<bool, Fault> {
+    let source = &config.relay.source;
+    let unfit = |fault: Fault| if fault.action == Action::Retry { Err(fault) } else { Ok(None) };
+    Ok(relay.is_established
+        && relay.polls() == config.relay.polls()
+        && (relay.polls() || fingerprint(source).await.or_else(unfit)? == relay.publication)
+        && !unless_denied(Installation::inspect(source).await?.place().await)?.is_some_and(|place| place.is_of_slot))
 }
 
 /// Takes the source that `waljet serve` has chosen, and returns its note. `None` if it has never used the database.

@@ -17,6 +17,8 @@ pub struct Relay {
     pub publication: Option<String>,
     /// Whether that publication has only other tables than the configured ones.
     pub has_other_tables: bool,
+    /// Whether its checkpoint names the stream and the source, and, if it polls, the configured tables are set up for polling.
+    pub is_established: bool,
     /// Whether its slot is being read. `None` if it has no slot.
     pub is_active: Option<bool>,
 }
@@ -57,6 +59,8 @@ impl Installation {
         // has no stream yet. A name with a slash belongs to the count of dead letters.
         let sql = format!(
             "SELECT json_agg(found ORDER BY slot) FROM (SELECT slot, publication, active AS is_active,
+                (num_nulls(stream, publication) = 0 AND (publication <> '{POLLED}' OR ARRAY[0{tables}]::oid[] <@ (
+                    ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgname = 'waljet_xid') || 0::oid))) IS TRUE AS is_established,
                 (publication !~ format('^({POLLED})?$|(^| )(%s):', concat_ws('|', 0{tables}))) IS TRUE AS has_other_tables
             FROM waljet.checkpoint LEFT JOIN pg_replication_slots ON slot_name = slot AND database = current_database()
             WHERE slot = {slot} OR slot NOT LIKE '%/%' AND coalesce(stream = {stream}, true)) found"

@@ -8,7 +8,7 @@ use waljet_event::Lsn;
 use waljet_fault::Fault;
 
 use crate::connect::control::{Control, flag, parsed, text};
-use crate::options::SourceOptions;
+use crate::options::{SourceOptions, TableName};
 use crate::setup::publication::Published;
 use crate::setup::slot;
 use crate::sql::quote_literal;
@@ -83,6 +83,32 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
         let has_had_rows = has_had_rows(&control, source).await?;
         control.keep();
         Ok(Some(ExistingSlot { reader: state.active_pid, configured, others, unrelated, has_had_rows }))
+    })
+}
+
+/// Returns those of some tables that the slot sends through its publication, if no configured table exists.
+pub fn sent_in_place_of_outbox<'a>(
+    source: &'a SourceOptions,
+    others: &'a [TableName],
+) -> BoxFuture<'a, Result<Vec<TableName>, Fault>> {
+    Box::pin(async move {
+        let [slot, publication] = [source.slot.as_str(), source.publication.as_str()].map(quote_literal);
+        let (control, outbox, mut sent) = (source.connect.turn().await?, tables(source), Vec::new());
+        for table in others {
+            // A publication may list the partitions in place of their table.
+            let sql = format!(
+                "SELECT FROM pg_replication_slots, pg_publication_tables
+                JOIN pg_namespace n ON nspname = schemaname JOIN pg_class c ON relnamespace = n.oid AND relname = tablename
+                WHERE slot_name = {slot} AND database = current_database() AND pubname = {publication}
+                    AND {} IN (c.oid, pg_partition_root(c.oid)::oid) AND num_nonnulls(VARIADIC {outbox}) = 0 LIMIT 1",
+                table.oid()
+            );
+            if !control.rows("read which tables the slot sends", &sql).await?.is_empty() {
+                sent.push(table.clone());
+            }
+        }
+        control.keep();
+        Ok(sent)
     })
 }
 
