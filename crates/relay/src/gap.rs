@@ -114,6 +114,9 @@ fn ask_for_catch_up(fault: &mut Fault) {
 /// Returns the gap at which a relay has ended, or would end at its start. `None` also if the servers do not say.
 pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
+        if let Some(fault) = crate::takeover::unfinished_backfill(config).await {
+            return Some(fault);
+        }
         let stored = checkpoint::load(config).await;
         let lost = if config.polls() {
             matches!(stored, Ok(None)).then(|| Fault::new(CHECKPOINT_MISSING, "the relay has no checkpoint"))
@@ -235,6 +238,9 @@ pub fn last_stored(config: &RelayOptions) -> Call<'_, Result<Option<Position>, F
 /// reports.
 pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
+        if let Some(fault) = crate::takeover::unfinished_backfill(config).await {
+            return Some(fault);
+        }
         if config.polls() {
             return waljet_postgres::polling_gap(&config.source).await.ok()?;
         }
