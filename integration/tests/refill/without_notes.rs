@@ -2,7 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use waljet_integration::{LIMIT, broker, good, insert, newest, oldest, repair, run_cli, succeeds, until_true};
+use waljet_integration::formats::succeeds;
+use waljet_integration::{LIMIT, broker, good, insert, newest, oldest, repair, run_cli, until_true};
 use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
 use super::losses::{SMALL_FILES, by_sequence, cut_power, damage_first_file, lose_disk, until_holes, until_journaled};

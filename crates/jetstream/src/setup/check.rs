@@ -95,24 +95,26 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
     let (stream, space, filters) = (&options.stream, &options.subject_space, &info.config.subjects);
     let taken = filters.join(", ");
     let inboxes = format!("{}.>", inbox_prefix.unwrap_or("_INBOX"));
+    let has_replies = |filter: &&String| subject::overlap(filter, &inboxes) || *filter == ">";
+    // The command replaces the list, and the other subjects may be those of another publisher.
+    let kept = filters.iter().filter(|filter| !space.covers(filter) && !has_replies(filter));
+    let mut all: Vec<String> = kept.cloned().collect();
+    for own in space.filters() {
+        if !all.iter().any(|filter| subject::covers(filter, own)) {
+            all.push(own.clone());
+        }
+    }
     let mut checks = Vec::new();
-    if let Some(wide) = filters.iter().find(|filter| subject::overlap(filter, &inboxes) || *filter == ">") {
+    if let Some(wide) = filters.iter().find(has_replies) {
         let what = format!("stream {stream:?} stores {wide:?}, which includes replies of the broker");
         let fault = Fault::new(error::STREAM_CAPTURES_REPLIES, what);
-        checks.push(Check::fault("stream subjects", fault.hint(set_subjects(stream, space.filters()))));
+        let hint = format!("add what other publishers need of {wide:?} to this list: {}", set_subjects(stream, &all));
+        checks.push(Check::fault("stream subjects", fault.hint(hint)));
     } else if space.is_within(filters) {
         checks.push(Check::good("stream subjects", format!("{taken} covers {space}")));
     } else {
         let what = format!("stream {stream:?} stores {taken}, expected {space}");
         let fault = Fault::acting(error::STREAM_SUBJECTS, Action::Halt, what);
-        // The command replaces the list, and the other subjects may be those of another relay.
-        let kept = filters.iter().filter(|filter| !space.covers(filter));
-        let mut all: Vec<String> = kept.cloned().collect();
-        for own in space.filters() {
-            if !all.iter().any(|filter| subject::covers(filter, own)) {
-                all.push(own.clone());
-            }
-        }
         let hint = hint!(
             "if another relay uses this stream, set nats.stream to a new name and run {}; otherwise: {}",
             Init,
@@ -147,15 +149,14 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
     let (stream, space, name) = (&options.stream, &options.subject_space, "publisher mode");
     let others = info.config.subjects.iter().map(String::as_str).filter(|filter| !space.covers(filter));
     let others: Vec<&str> = others.collect();
-    let narrow =
-        format!("give the outbox a stream of its own, or narrow this one: {}", set_subjects(stream, space.filters()));
+    let own = "give the outbox a stream of its own, with nats.stream and another prefix in route.subject";
     if options.atomic {
         return match atomic::unsupported(server, info, stream) {
             None if others.is_empty() => Check::good(name, "atomic: each transaction in one batch"),
             None => Check::warning(
                 name,
                 format!("atomic, one transaction at a time: stream {stream:?} also stores {}", others.join(", ")),
-                narrow,
+                own,
             ),
             Some((why, hint)) => {
                 let what = format!("publisher.mode is atomic: {why}");
@@ -172,7 +173,7 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
                 "auto is lanes, one event of each key at a time: stream {stream:?} also stores {}, and {why}",
                 others.join(", ")
             ),
-            format!("{hint}; or {narrow}"),
+            format!("{hint}; or {own}"),
         ),
     }
 }
