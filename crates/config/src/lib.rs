@@ -9,6 +9,7 @@ mod build;
 mod check;
 pub mod database_url;
 mod deliver;
+pub mod detected;
 mod discovery;
 mod dispatch;
 mod environment;

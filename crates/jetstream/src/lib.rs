@@ -33,6 +33,7 @@ pub use publish::open::works_with_other_publishers;
 pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{StreamMessage, read_in_bulk};
 pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
+pub use read::existing::{ExistingStream, existing_streams};
 pub use read::expiry::{Expiry, expiry};
 pub use read::find::{SeekResult, SeekTarget, find_commit, find_event};
 pub use read::removed::remains;

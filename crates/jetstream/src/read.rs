@@ -2,6 +2,7 @@
 
 pub(crate) mod bulk;
 pub(crate) mod durable;
+pub(crate) mod existing;
 pub(crate) mod expiry;
 pub(crate) mod find;
 pub(crate) mod readback;

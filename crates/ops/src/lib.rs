@@ -12,6 +12,7 @@ pub mod check;
 pub mod consumers;
 pub mod copy;
 pub mod dead_letters;
+pub mod detect;
 pub mod dev_locks;
 pub mod durable;
 pub mod error;

@@ -43,7 +43,6 @@ pub use error::CODES;
 pub use options::{Messages, PolledTable, SourceOptions, SourceTable, TableName};
 pub use outbox::candidates::{event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
-pub use outbox::columns::{TableColumn, table_columns};
 pub use outbox::limits::{AgeColumns, survey_tables};
 pub use outbox::lookup::RowLookup;
 pub use outbox::readers::reader_positions;
@@ -52,6 +51,7 @@ pub use outbox::row::{
     RowOptions, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id, reusable_ids,
     rows_not_stored, wait_for_writers,
 };
+pub use outbox::sample::{SampledColumn, TableSample};
 pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
 pub use setup::check::access::check_access;

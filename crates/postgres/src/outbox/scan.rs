@@ -240,7 +240,11 @@ async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> 
 }
 
 /// Returns the relay's own code that turns rows into messages, ready for the rows of one table.
-fn assembler(making: MessageOptions, table: &TableName, columns: Vec<ColumnLayout>) -> Result<Assembler, Fault> {
+pub(super) fn assembler(
+    making: MessageOptions,
+    table: &TableName,
+    columns: Vec<ColumnLayout>,
+) -> Result<Assembler, Fault> {
     let mut assembler = Assembler::new(&making.outbox, making.route, making.headers);
     let layout = layout::table(Oid(0), table, columns);
     assembler.step(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;

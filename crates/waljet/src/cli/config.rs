@@ -1,16 +1,32 @@
-//! `waljet config`: shows the values in use, validates them, lists all keys, or prints the permissions in NATS.
+//! `waljet config`: detects, shows or validates a configuration, lists all keys, or prints the permissions in NATS.
 
 use clap::{Subcommand, ValueEnum};
+use waljet_config::detected::parse_table;
 use waljet_config::{is_subject_prefix, read, reference, show, show_json};
 use waljet_job::{Exit, Failure};
+use waljet_ops::detect::detect;
 use waljet_ops::nats_permissions::{self, DEFAULT_INBOX, Permissions};
+use waljet_postgres::TableName;
 
-use super::{Global, load, read_quietly};
+use super::{Global, load, read_quietly, wait};
 use crate::render::{data, note};
 
 /// Show, check or explain the configuration.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Print a configuration for the outbox table and the stream that you already have; only reads.
+    ///
+    /// The command looks at the table's columns, at a sample of its rows, and at the streams in NATS. A comment marks each
+    /// doubt. Standard error shows some rows as messages, and the next commands. With `--slot`, the relay continues
+    /// where the present reader of that slot stops.
+    Detect {
+        /// An outbox table, as schema.name; repeat the flag for several [default: the only one that looks like an outbox]
+        #[arg(long, value_name = "NAME", value_parser = table)]
+        table: Vec<TableName>,
+        /// Print JSON: the configuration, its doubts, the messages and the next commands
+        #[arg(long)]
+        json: bool,
+    },
     /// Print the value of every key and where it comes from, without secrets
     Show {
         /// Print JSON: an object with the value and the origin of each key
@@ -44,6 +60,10 @@ pub(crate) enum User {
     Worker,
 }
 
+fn table(text: &str) -> Result<TableName, &'static str> {
+    parse_table(text).ok_or("expected a table such as public.outbox")
+}
+
 fn inbox_prefix(text: &str) -> Result<String, &'static str> {
     let is_valid = is_subject_prefix(text) && !text.contains(char::is_control);
     is_valid.then(|| text.to_owned()).ok_or("expected tokens separated by dots, without wildcards")
@@ -52,6 +72,10 @@ fn inbox_prefix(text: &str) -> Result<String, &'static str> {
 /// Runs the command.
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     match command {
+        Command::Detect { table, json } => {
+            let choice = global.settle(read_quietly(global.inputs())?)?;
+            return global.print(wait(detect(&choice, table))?, *json, |detected| detected.config.clone());
+        }
         Command::Show { json } => {
             // The values are of use even if they are wrong, or if a server does not answer.
             let choice = read_quietly(global.inputs()).and_then(|choice| global.settle(choice));

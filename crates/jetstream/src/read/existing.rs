@@ -1,0 +1,44 @@
+//! Lists the streams that an account has already.
+
+use futures_util::future::BoxFuture;
+use waljet_fault::Fault;
+
+use crate::connect::api::Api;
+use crate::connect::client::{Connection, Reconnect};
+use crate::options::NatsOptions;
+use crate::publish::fast;
+
+/// A stream to which events can be published.
+#[derive(Clone, Debug, Default)]
+pub struct ExistingStream {
+    /// Its name.
+    pub name: String,
+    /// The filters of the subjects that it stores.
+    pub subjects: Vec<String>,
+    /// Whether the mode `fast` works with it.
+    pub takes_batches: bool,
+    /// Whether its settings have a note of waljet.
+    pub has_note: bool,
+}
+
+/// Returns the streams, without buckets and mirrors, and without those that the user may not read.
+pub fn existing_streams(nats: &NatsOptions) -> BoxFuture<'_, Result<Vec<ExistingStream>, Fault>> {
+    Box::pin(async move {
+        let connection = Connection::open(nats, &[], Reconnect::Once).await?;
+        let api = Api::new(&connection, nats, nats.connect_timeout);
+        let (mut streams, mut refusal) = (Vec::new(), None);
+        for name in api.streams().await.map_err(|error| error.fault("look for streams", ">"))? {
+            match api.state(&name).await {
+                Ok(info) if info.config.subjects.iter().all(|filter| filter.starts_with('$')) => {}
+                Ok(info) => streams.push(ExistingStream {
+                    takes_batches: fast::unsupported(&api.server().version, &info, &name).is_none(),
+                    has_note: info.note().is_some(),
+                    subjects: info.config.subjects,
+                    name,
+                }),
+                Err(fault) => refusal = Some(fault),
+            }
+        }
+        refusal.filter(|_| streams.is_empty()).map_or(Ok(streams), Err)
+    })
+}

@@ -1,0 +1,158 @@
+//! Writes the configuration for an outbox and a stream that exist already. It only reads.
+//!
+//! This file asks the servers. `plan` decides, with `columns` and `subjects`; `setting` writes the result; and `preview`
+//! tries it on the sampled rows.
+
+mod columns;
+mod mark;
+mod names;
+pub(crate) mod plan;
+mod preview;
+pub(crate) mod setting;
+mod subjects;
+#[cfg(test)]
+mod tests;
+
+use serde::Serialize;
+use serde_json::Value;
+use waljet_config::Effective;
+use waljet_config::detected::{read_back, server_settings, table_text};
+use waljet_config::error::CONFIG_MISSING;
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint, shell_option};
+use waljet_jetstream::existing_streams;
+use waljet_job::{Failure, Job, halt};
+use waljet_postgres::error::{COLUMN_MISSING, TABLE_MISSING};
+use waljet_postgres::existing_slot::{self, Configured};
+use waljet_postgres::installation::Installation;
+use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, event_tables, outbox_tables};
+
+use self::columns::Essentials;
+pub use self::mark::Mark;
+pub use self::preview::{Message, Preview};
+pub use self::setting::Setting;
+use crate::servers::Choice;
+use crate::{Outcome, Redaction};
+
+/// A configuration, and what it would do.
+#[derive(Debug, Serialize)]
+pub struct Detected {
+    /// The text of the file.
+    pub config: String,
+    /// The same as values.
+    pub settings: Vec<Setting>,
+    /// What becomes of the rows of each table.
+    pub tables: Vec<Preview>,
+    /// The next commands, with comments between them.
+    pub next: Vec<Hint>,
+}
+
+/// Detects the configuration for these tables, or for the only outbox if none is named.
+pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome<Detected>> {
+    Box::pin(async move {
+        let (given, relay) = (waljet_config::read(&choice.inputs).0, &choice.config.relay);
+        let tables = Box::pin(sample(&relay.source.connect, named)).await?;
+        let (mut streams, unread) = match existing_streams(&relay.nats).await {
+            Ok(streams) => (streams, None),
+            Err(fault) => (Vec::new(), Some(fault.summary())),
+        };
+        streams.retain(|stream| !given.is_given("nats.stream") || stream.name == relay.stream.stream);
+        let mut settings = plan::plan(&tables, &streams);
+        let stream = settings.iter().find(|setting| setting.key == "nats.stream").map(|found| found.value.clone());
+        let detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
+
+        add_servers(&mut settings, &given);
+        let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
+        let has_slot = Box::pin(add_slot(&mut settings, &source, &given)).await?;
+        let mut lines = Vec::new();
+        if let Some(why) = unread {
+            lines.push(format!("warning: the streams could not be read: {why}"));
+            let doubt = "NATS could not be asked. If you have a stream, set NATS_URL and repeat the detection.";
+            settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
+        }
+
+        let redaction = Redaction::of(&choice.config);
+        let tables: Vec<_> =
+            tables.iter().map(|table| Preview::of(table, &detected, &redaction)).collect::<Result<_, _>>()?;
+        let next = preview::next_steps(&tables, stream.as_ref().and_then(Value::as_str), has_slot);
+        lines.extend(tables.iter().flat_map(Preview::lines));
+        lines.push("next, read the comments in the configuration, and then:".to_owned());
+        let steps = next.iter().map(|step| hint!("  {}", step));
+        let remarks: Vec<_> = lines.into_iter().map(|line| Hint::from(line).escaped()).chain(steps).collect();
+        Ok(Outcome::of(Detected { config: setting::toml(&settings), settings, tables, next }).remarks(remarks))
+    })
+}
+
+async fn sample(connect: &ConnectOptions, named: &[TableName]) -> Result<Vec<TableSample>, Fault> {
+    let names = if named.is_empty() { outbox_tables(connect).await? } else { named.to_vec() };
+    if named.is_empty() && names.len() != 1 {
+        let what = if names.is_empty() { "no table looks" } else { "several tables look" };
+        let what = format!("{what} like an outbox in {}", connect.describe());
+        let candidates = if names.is_empty() { event_tables(connect).await? } else { names };
+        return Err(with_candidates(halt(CONFIG_MISSING, what), &candidates));
+    }
+    let mut tables: Vec<TableSample> = Vec::new();
+    for name in &names {
+        let mut table = TableSample::without_rows(connect, name).await?;
+        if table.columns.is_empty() {
+            let what = format!("there is no table {name} in {}", connect.describe());
+            return Err(with_candidates(halt(TABLE_MISSING, what), &event_tables(connect).await?));
+        }
+        table.read_rows(connect).await?;
+        let Essentials { id, payload } = Essentials::of(&table);
+        if id.is_none() || payload.is_none() {
+            let part = if id.is_none() { "a unique id" } else { "a payload" };
+            let hint = "add such a column, write [outbox.columns] yourself, or name another table with --table";
+            return Err(halt(COLUMN_MISSING, format!("no column of {name} looks like {part}")).hint(hint));
+        }
+        if tables.iter().all(|earlier| earlier.name != *name) {
+            tables.push(table);
+        }
+    }
+    Ok(tables)
+}
+
+fn with_candidates(mut fault: Fault, candidates: &[TableName]) -> Fault {
+    let names: Vec<_> = candidates.iter().map(table_text).collect();
+    let detect = |name: &str| command(format!("config detect {}", shell_option("--table", name)));
+    let Some(first) = names.first() else {
+        return fault.hint(hint!("name your table with {}, or create one with {}", detect("NAME"), command("init")));
+    };
+    fault.message = format!("{}; candidates: {}", fault.message, names.join(", "));
+    fault.hint(hint!("name each of your outbox tables with a --table, as in: {}", detect(first)))
+}
+
+/// Keeps what the present file says about the servers. Variables stay variables, since they differ between machines.
+fn add_servers(settings: &mut Vec<Setting>, given: &Effective) {
+    for (key, value) in server_settings(given) {
+        let doubt = format!("{key} has a secret, and is left out. Set it again, here or in the environment.");
+        settings.retain(|detected| detected.key != key);
+        settings.push(Setting::new(key, value.clone()).doubt_if(value.is_none(), doubt));
+    }
+}
+
+/// Adds the publication of a named slot, and returns whether that slot exists. Other slots are only proposed: reading
+/// one takes its changes away from the program to which it belongs.
+async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &Effective) -> Result<bool, Fault> {
+    if !given.is_given("postgres.slot") {
+        for slot in Installation::inspect(source).await?.usable_slots().await? {
+            let doubt =
+                format!("If slot {slot:?} is that of your present relay, repeat the detection with --slot {slot}.");
+            settings.push(Setting::new("postgres.slot", Value::Null).doubt(doubt));
+        }
+        return Ok(false);
+    }
+    let Some(slot) = existing_slot::inspect(source).await? else {
+        let doubt = "This database has no usable slot of that name, and a new one has no earlier events.";
+        settings.push(Setting::new("postgres.slot", Value::Null).doubt(doubt));
+        return Ok(false);
+    };
+    if let [first, others @ ..] = slot.others.as_slice()
+        && slot.configured != Configured::Fits
+        && !given.is_given("postgres.publication")
+    {
+        let doubt = "Several publications send the outbox. Name the one that your present relay reads.";
+        settings.push(Setting::new("postgres.publication", first.name.as_str()).doubt_if(!others.is_empty(), doubt));
+    }
+    Ok(true)
+}

@@ -1,0 +1,68 @@
+//! Finds the column in which a poller marks the rows that it has sent.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use waljet_postgres::SampledColumn;
+use waljet_postgres::sql::quote_literal;
+
+use super::columns::TIMES;
+use super::names::{self, has_type, is_one_of, named, texts};
+
+/// Values of a status with which a row waits, and those with which a poller has given it up.
+const WAITING: &str = "pending new created scheduled ready queued waiting unsent unpublished unprocessed notpublished";
+const GIVEN_UP: &str = "dead deadletter deadlettered discarded cancelled canceled skipped";
+
+/// How a poller tells the rows apart.
+#[derive(Debug, Serialize)]
+pub struct Mark {
+    /// The column.
+    pub column: String,
+    /// The SQL condition for the rows that it has not sent; `None` if the values do not show that.
+    pub unsent: Option<String>,
+}
+
+/// Prefers a time or a flag to a status, which can have values that the sample lacks.
+pub(super) fn find(columns: &[SampledColumn]) -> Option<Mark> {
+    let status = named(columns, names::STATUS).find(|column| has_type(column, "text int2 int4 int8 bool"));
+    let has_sent = status.into_iter().flat_map(texts).any(|value| is_one_of(value, names::SENT));
+    // A poller that has a status may leave the time empty.
+    let is_kept = |column: &&SampledColumn| !has_sent || texts(column).next().is_some();
+    let direct = named(columns, names::SENT).filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
+    let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting(status))))?;
+    Some(Mark { column: column.name.clone(), unsent })
+}
+
+/// Returns the column with a time before which a poller would not send a row.
+pub(super) fn due_at(columns: &[SampledColumn]) -> Option<String> {
+    named(columns, names::DUE_AT).find(|column| has_type(column, TIMES)).map(|column| column.name.clone())
+}
+
+fn unset(column: &SampledColumn) -> Option<String> {
+    let name = &column.sql_name;
+    match column.type_name.as_str() {
+        "bool" => Some(format!("{name} IS NOT TRUE")),
+        "int2" | "int4" | "int8" => Some(format!("coalesce({name}, 0) = 0")),
+        _ => {
+            let begins_empty = column.is_nullable && column.default.as_ref().is_none_or(|sql| sql.starts_with("NULL"));
+            begins_empty.then(|| format!("{name} IS NULL"))
+        }
+    }
+}
+
+fn waiting(status: &SampledColumn) -> Option<String> {
+    let (name, values) = (&status.sql_name, texts(status).collect::<BTreeSet<_>>());
+    let literals = |words| values.iter().filter(move |value| is_one_of(value, words)).map(|value| quote_literal(value));
+    let condition = if literals(names::SENT).next().is_some() {
+        // This includes the rows that the poller has claimed, or would try again.
+        let ended: Vec<_> = literals(names::SENT).chain(literals(GIVEN_UP)).collect();
+        format!("{name} NOT IN ({})", ended.join(", "))
+    } else {
+        // The condition runs with the rights of whoever pastes it, so it takes only a plain word from the default.
+        let first = status.default.as_ref().and_then(|sql| sql.split("::").next()).map(|sql| sql.trim_matches('\''));
+        let first = first.filter(|word| *word != "NULL" && word.chars().all(|c| c.is_alphanumeric() || c == '_'));
+        format!("{name} = {}", first.map(quote_literal).or_else(|| literals(WAITING).next())?)
+    };
+    let begins_empty = status.is_nullable && status.default.is_none();
+    Some(if begins_empty { format!("{condition} OR {name} IS NULL") } else { condition })
+}

@@ -1,0 +1,67 @@
+//! The usual names of an outbox's columns. Each list has the most likely name first, in lower case and without signs.
+
+use waljet_postgres::SampledColumn;
+
+pub(super) const EVENT_ID: &str =
+    "natsmsgid msgid eventid messageid uuid guid ulid dedupid dedupkey dedupekey deduplicationid idempotencykey";
+pub(super) const AGGREGATE_TYPE: &str = "aggregatetype entitytype streamtype resourcetype aggregatename aggregate";
+pub(super) const AGGREGATE_ID: &str = "partitionkey orderingkey messagekey aggregateid aggregatekey aggregaterootid \
+    aggregateidentifier key entityid streamid resourceid groupid";
+pub(super) const EVENT_TYPE: &str = "eventtype messagetype eventname type name event kind action payloadtype";
+pub(super) const SUBJECT: &str = "subject topic routingkey destination channel";
+/// Where an event goes in another broker. For lack of a type, this still tells events apart.
+pub(super) const QUEUE: &str = "queue exchange stream";
+pub(super) const PAYLOAD: &str = "payload body data content envelope value message event";
+pub(super) const HEADERS: &str = "headers header metadata meta attributes properties";
+pub(super) const TENANT: &str = "tenantid tenant";
+pub(super) const SCHEMA_VERSION: &str = "schemaversion eventversion";
+pub(super) const CONTENT_TYPE: &str = "contenttype";
+pub(super) const CREATED_AT: &str = "created creation create inserted added enqueued occurred occured timestamp";
+/// The name of a mark, or a value of a status.
+pub(super) const SENT: &str = "published sent processed dispatched delivered relayed completed completion done \
+    succeeded success";
+pub(super) const STATUS: &str = "status state publishstatus deliverystatus";
+pub(super) const DUE_AT: &str = "available scheduled due visible notbefore deliver publish send process run";
+
+/// What a name may have around it, as in `event_payload_json` and `OccurredOnUtc`.
+const BEFORE: &str = "event message msg outbox record nats kafka serialized target destination is date";
+const AFTER: &str = "json bytes name at on utc atutc onutc time date timestamp after for";
+
+/// Returns the columns that have one of the names, the most likely one first.
+pub(super) fn named<'a>(
+    columns: &'a [SampledColumn],
+    names: &str,
+) -> impl Iterator<Item = &'a SampledColumn> + use<'a> {
+    let mut found: Vec<_> = columns.iter().filter_map(|column| Some((rank(&column.name, names)?, column))).collect();
+    found.sort_by_key(|(rank, _)| *rank);
+    found.into_iter().map(|(_, column)| column)
+}
+
+/// Returns whether a text is one of the names.
+pub(super) fn is_one_of(text: &str, names: &str) -> bool {
+    rank(text, names).is_some()
+}
+
+/// Returns the place of a text in the list, and then its length: `type` comes before `type_name`.
+fn rank(text: &str, names: &str) -> Option<(usize, usize)> {
+    let text = text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+    let allows = |list: &str, part: &str| part.is_empty() || list.split(' ').any(|word| word == part);
+    let fits =
+        |name| text.split_once(name).is_some_and(|(before, after)| allows(BEFORE, before) && allows(AFTER, after));
+    Some((names.split(' ').position(fits)?, text.len()))
+}
+
+/// Returns whether a column has one of these types.
+pub(super) fn has_type(column: &SampledColumn, types: &str) -> bool {
+    types.split(' ').any(|name| name == column.type_name)
+}
+
+/// Returns the values of a column that are not NULL.
+pub(super) fn texts(column: &SampledColumn) -> impl Iterator<Item = &str> {
+    column.values.iter().flatten().map(String::as_str)
+}
+
+/// Returns whether each row of the sample has a value that is not blank.
+pub(super) fn is_filled(column: &SampledColumn) -> bool {
+    column.values.iter().all(|value| value.as_ref().is_some_and(|text| !text.trim().is_empty()))
+}

@@ -1,0 +1,91 @@
+//! Puts the decisions about columns and subjects together. Like them, it asks no server.
+
+use serde_json::Value;
+use waljet_config::detected::table_text;
+use waljet_event::headers::CONTENT_TYPE;
+use waljet_jetstream::ExistingStream;
+use waljet_pipeline::Columns;
+use waljet_postgres::TableSample;
+
+use super::columns;
+use super::names::{self, named, texts};
+use super::setting::Setting;
+use super::subjects::{self, Subjects};
+
+/// Returns the settings for these tables. The stream is one of `streams`, or a new one.
+pub(crate) fn plan(tables: &[TableSample], streams: &[ExistingStream]) -> Vec<Setting> {
+    let Subjects { columns: subjects, stream, filters } = subjects::decide(tables, streams);
+    let mut all = Vec::new();
+    for (index, (table, subject)) in tables.iter().zip(&subjects).enumerate() {
+        let settings =
+            [Setting::new("table", table_text(&table.name))].into_iter().chain(columns::map(table, *subject));
+        all.extend(settings.map(|setting| Setting { key: format!("{}.{}", section(index), setting.key), ..setting }));
+    }
+    all.extend(filters);
+    if subjects.iter().any(Option::is_none) {
+        all.push(template(tables, streams, &all));
+    }
+    all.extend(header_columns(tables));
+    all.extend(stream.into_iter().flat_map(of_stream));
+    all
+}
+
+/// Returns the section of the table with this index.
+pub(crate) fn section(index: usize) -> String {
+    index.checked_sub(1).map_or_else(|| "outbox".to_owned(), |further| format!("outbox.tables.{further}"))
+}
+
+fn template(tables: &[TableSample], streams: &[ExistingStream], settings: &[Setting]) -> Setting {
+    let is_of_debezium = |table: &TableSample| {
+        let mut types = named(&table.columns, "aggregatetype").flat_map(texts);
+        has_preset(table, "debezium") && !types.any(|text| text.contains('.'))
+    };
+    let has_whole_types = settings.iter().all(|of| !of.key.ends_with(".aggregate_type") || of.value == "");
+    let template = if tables.iter().all(is_of_debezium) {
+        "outbox.event.{column.aggregatetype}"
+    } else if has_whole_types {
+        "outbox.{event_type}"
+    } else {
+        "outbox.{aggregate_type}.{event_type}"
+    };
+    let may_have_subject = |table: &TableSample| table.rows() == 0 && named(&table.columns, names::SUBJECT).count() > 0;
+    let streams: Vec<_> = streams.iter().take(10).map(|of| format!("{} {:?}", of.name, of.subjects)).collect();
+    Setting::new("route.subject", template)
+        .doubt("No column is known to have the whole subject. Write here the subjects that your consumers expect.")
+        .doubt_if(!streams.is_empty(), format!("Set nats.stream if one of these has them: {}.", streams.join(", ")))
+        .doubt_if(
+            tables.iter().any(may_have_subject),
+            "A column may have the subject, but no row shows that. Repeat the detection when the table has a row, or \
+             with your stream's name in WALJET_NATS__STREAM.",
+        )
+}
+
+/// Consumers of Debezium and Watermill expect the id in headers of their own.
+fn header_columns(tables: &[TableSample]) -> Option<Setting> {
+    let mut all = Vec::new();
+    for (preset, header) in [("debezium", "id"), ("watermill", "uuid:_watermill_message_uuid")] {
+        all.extend(tables.iter().any(|table| has_preset(table, preset)).then(|| header.to_owned()));
+    }
+    let content_type = tables.iter().find_map(|table| named(&table.columns, names::CONTENT_TYPE).next());
+    all.extend(content_type.map(|column| format!("{}:{CONTENT_TYPE}", column.name)));
+    (!all.is_empty()).then(|| Setting::new("headers.columns", all))
+}
+
+fn has_preset(table: &TableSample, preset: &str) -> bool {
+    let preset = Columns::preset(preset);
+    preset.required().chain(preset.sequence.as_deref()).all(|name| table.columns.iter().any(|found| found.name == name))
+}
+
+fn of_stream(stream: &ExistingStream) -> Vec<Setting> {
+    let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
+    // A service that sets up its stream at each start fails if the settings differ from its own.
+    all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));
+    all.extend((!stream.takes_batches).then(|| {
+        Setting::new("publisher.mode", Value::Null).doubt(
+            "If others publish to the relay's subjects, it can change to the mode serial, which is several times \
+             slower. Two ways avoid that: allow_batched in the stream's settings (nats-server 2.14), or mode = \
+             \"lanes\", which keeps only the order of each key, and cannot refill the stream.",
+        )
+    }));
+    all
+}

@@ -1,0 +1,83 @@
+//! The decisions of a detection, and their form in TOML.
+
+use serde::Serialize;
+use serde_json::Value;
+use waljet_fault::{plain_output, plain_text};
+
+/// A comment continues on the next line after this many bytes.
+const WIDTH: usize = 110;
+
+/// The decision about one key of the configuration.
+#[derive(Clone, Debug, Serialize)]
+pub struct Setting {
+    /// Its path, such as `outbox.columns.id` or `outbox.tables.0.table`.
+    pub key: String,
+    /// Its value; null if only a person can set it.
+    pub value: Value,
+    /// What a person should check.
+    pub doubts: Vec<String>,
+}
+
+impl Setting {
+    pub(super) fn new(key: impl Into<String>, value: impl Into<Value>) -> Self {
+        Self { key: key.into(), value: value.into(), doubts: Vec::new() }
+    }
+
+    pub(super) fn doubt(self, text: impl Into<String>) -> Self {
+        self.doubt_if(true, text)
+    }
+
+    pub(super) fn doubt_if(mut self, applies: bool, text: impl Into<String>) -> Self {
+        self.doubts.extend(applies.then(|| text.into()));
+        self
+    }
+
+    fn section_and_name(&self) -> (&str, &str) {
+        self.key.rsplit_once('.').unwrap_or_default()
+    }
+}
+
+/// Writes the settings, with each doubt as a comment above its key. Sections come in the order of their first keys.
+pub(crate) fn toml(settings: &[Setting]) -> String {
+    let mut sections: Vec<&str> = Vec::new();
+    for (section, _) in settings.iter().map(Setting::section_and_name) {
+        if !sections.contains(&section) {
+            sections.push(section);
+        }
+    }
+    let write = |section: &str| {
+        let mut text = match section.strip_prefix("outbox.tables.") {
+            Some(rest) if rest.ends_with(".columns") => "[outbox.tables.columns]\n".to_owned(),
+            Some(_) => "[[outbox.tables]]\n".to_owned(),
+            None => format!("[{section}]\n"),
+        };
+        for setting in settings.iter().filter(|setting| setting.section_and_name().0 == section) {
+            text.extend(setting.doubts.iter().map(|doubt| comment(doubt)));
+            if !setting.value.is_null() {
+                text.push_str(&format!("{} = {}\n", setting.section_and_name().1, literal(&setting.value)));
+            }
+        }
+        text
+    };
+    sections.into_iter().map(write).collect::<Vec<_>>().join("\n")
+}
+
+/// JSON's strings, numbers and booleans are also those of TOML, once all control characters are escaped.
+fn literal(value: &Value) -> String {
+    match value {
+        Value::Array(items) => format!("[{}]", items.iter().map(literal).collect::<Vec<_>>().join(", ")),
+        _ => plain_output(&value.to_string()).into_owned(),
+    }
+}
+
+fn comment(doubt: &str) -> String {
+    let (mut text, mut line_begin) = ("# Check:".to_owned(), 0);
+    for word in plain_text(doubt).split(' ') {
+        if text.len() - line_begin + word.len() > WIDTH {
+            line_begin = text.len();
+            text.push_str("\n#");
+        }
+        text.extend([" ", word]);
+    }
+    text + "\n"
+}

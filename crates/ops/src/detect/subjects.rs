@@ -1,0 +1,102 @@
+//! Decides which column is the whole subject, and which stream stores the events.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use waljet_event::Subject;
+use waljet_event::filter::{covers, overlap};
+use waljet_jetstream::ExistingStream;
+use waljet_pipeline::check_subject_filter;
+use waljet_postgres::{SampledColumn, TableSample};
+
+use super::columns::Essentials;
+use super::names::{self, is_filled, is_one_of, named, texts};
+use super::setting::Setting;
+
+/// The subjects of tables without a column for them.
+const DEFAULT_SUBJECTS: &str = "outbox.>";
+
+/// Where the events go.
+pub(super) struct Subjects<'a> {
+    /// The column with the subject, for each table.
+    pub(super) columns: Vec<Option<&'a SampledColumn>>,
+    /// The stream, if it exists.
+    pub(super) stream: Option<&'a ExistingStream>,
+    /// `route.subjects`, if a table has such a column.
+    pub(super) filters: Option<Setting>,
+}
+
+/// Compares the values of the tables with the subjects of the streams.
+pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream]) -> Subjects<'a> {
+    let mut columns: Vec<_> = tables.iter().map(|table| column(table, streams)).collect();
+    let values: Vec<&str> = columns.iter().flatten().flat_map(|column| texts(column)).collect();
+    let stored = |stream: &ExistingStream| values.iter().filter(|value| filter_in(stream, value).is_some()).count();
+    let has_default = |stream: &ExistingStream| stream.subjects.iter().any(|filter| overlap(filter, DEFAULT_SUBJECTS));
+    let has_empty_column = columns.iter().flatten().any(|column| column.values.is_empty());
+    let stream = match streams {
+        [only] if has_empty_column && values.is_empty() && only.subjects != [DEFAULT_SUBJECTS] => Some(only),
+        _ => streams.iter().filter(|stream| stored(stream) > 0).max_by_key(|stream| stored(stream)),
+    };
+    let filter = |value: &&str| stream.map_or_else(|| own_filter(value), |stream| filter_in(stream, value));
+    let mut filters: BTreeSet<String> = values.iter().filter_map(filter).collect();
+    let of_stream = || stream.into_iter().flat_map(|stream| &stream.subjects);
+    if has_empty_column {
+        filters.extend(of_stream().filter(|filter| check_subject_filter(filter).is_ok()).cloned());
+    }
+    if filters.is_empty() {
+        columns.fill(None);
+        return Subjects { columns, stream: streams.iter().find(|stream| has_default(stream)), filters: None };
+    }
+    let has_template = columns.iter().any(Option::is_none);
+    if has_template {
+        filters.retain(|filter| !covers(DEFAULT_SUBJECTS, filter));
+        filters.insert(DEFAULT_SUBJECTS.to_owned());
+    }
+    let unused: Vec<_> = of_stream().filter(|filter| !filters.contains(*filter)).collect();
+    let setting = Setting::new("route.subjects", Vec::from_iter(filters))
+        .doubt_if(has_template, "One of these has to include route.subject, and the stream has to store all of them.")
+        .doubt_if(has_empty_column, "A table has no row that shows its subjects. Remove those of other publishers.")
+        .doubt_if(stream.is_none(), "These are the subjects of the sample. A row with another one becomes a dead letter.")
+        .doubt_if(
+            stream.is_some() && values.iter().any(|value| filter(value).is_none()),
+            "The stream does not store the subjects of all rows. Such rows become dead letters: a relay has one stream.",
+        )
+        .doubt_if(
+            !unused.is_empty(),
+            format!("The stream also has {unused:?}. Add those that rows can have, or such rows become dead letters."),
+        );
+    Subjects { columns, stream, filters: Some(setting) }
+}
+
+/// Takes the column whose values the streams store, or else one whose name and values are those of a subject.
+fn column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a SampledColumn> {
+    let essentials = Essentials::of(table);
+    let fits = |column: &&SampledColumn| column.type_name == "text" && !essentials.has(column);
+    let is_stored = |value: &&str| streams.iter().any(|stream| filter_in(stream, value).is_some());
+    let evidence = |column: &'a SampledColumn| {
+        let (has_name, stored) = (is_one_of(&column.name, names::SUBJECT), texts(column).filter(is_stored).count());
+        (stored > if has_name { 0 } else { table.rows() / 2 }).then_some((Reverse((stored, has_name)), column))
+    };
+    let best = table.columns.iter().filter(fits).filter_map(evidence).min_by_key(|(rank, _)| *rank);
+    let has_subjects =
+        |column: &&SampledColumn| is_filled(column) && texts(column).all(|text| own_filter(text).is_some());
+    best.map(|(_, column)| column).or_else(|| named(&table.columns, names::SUBJECT).filter(fits).find(has_subjects))
+}
+
+/// Returns the filter with which a stream stores a subject. A wildcard as its first token becomes that of the subject.
+fn filter_in(stream: &ExistingStream, subject: &str) -> Option<String> {
+    let found = stream.subjects.iter().find(|filter| covers(filter, subject))?;
+    Subject::new(subject).ok()?;
+    let filter = match found.strip_prefix('*') {
+        Some(rest) => format!("{}{rest}", subject.split('.').next()?),
+        None => found.clone(),
+    };
+    check_subject_filter(&filter).is_ok().then_some(filter)
+}
+
+/// Returns the filter for a new stream. An address of another broker, such as `queue:orders`, gets none.
+fn own_filter(subject: &str) -> Option<String> {
+    let is_word = |token: &str| !token.is_empty() && token.chars().all(|c| c.is_alphanumeric() || "-_".contains(c));
+    let filter = subject.split_once('.').map_or_else(|| subject.to_owned(), |(first, _)| format!("{first}.>"));
+    (subject.split('.').all(is_word) && check_subject_filter(&filter).is_ok()).then_some(filter)
+}
