@@ -105,8 +105,10 @@ impl Collector {
             digest.add(name, value);
             match name {
                 headers::MSG_ID => event.id = Some(value),
-                // Debezium's outbox event router, and CloudEvents in NATS and in Kafka.
-                "id" | "ce-id" | "ce_id" if self.other_relay => event.id = event.id.or(Some(value)),
+                // Debezium's outbox event router, CloudEvents in NATS and in Kafka, and Watermill.
+                "id" | "ce-id" | "ce_id" | "_watermill_message_uuid" if self.other_relay => {
+                    event.id = event.id.or(Some(value));
+                }
                 headers::REPLAY_ID => event.copy_of = Some(value),
                 headers::POSITION => event.position = value.parse().ok(),
                 headers::COMMIT_TIME => event.commit_time = Some(value),

@@ -29,6 +29,8 @@ pub(super) struct Limits {
     pub(super) rows_up_to: Option<i64>,
     /// The cleanup may have removed the rows of messages that were stored before this time.
     pub(super) cleaned: Option<i64>,
+    /// Whether some subjects of another relay's stream were not read. A row that waljet refuses may have one of them.
+    pub(super) omits_subjects: bool,
     /// How far the times in the rows may be ahead of UTC.
     pub(super) zone_margin: i64,
     /// The digest of each earlier history, with the LSN from which the database lacks its commits.
@@ -93,7 +95,14 @@ impl Comparison<'_> {
     }
 
     fn finish_id(&mut self) -> Result<(), Fault> {
+        // A row from before the relay is not compared.
+        if !self.report.other_relay && self.other(Kind::OtherRow).is_some() {
+            self.rows.clear();
+        }
         self.messages.sort_unstable_by_key(|message| message.sequence);
+        let has_row = !self.rows.is_empty() || self.other(Kind::OtherRow).is_some();
+        self.report.has_ids |= !self.messages.is_empty();
+        self.report.has_common_id |= has_row && (!self.messages.is_empty() || self.other(Kind::Copy).is_some());
         if self.rows.is_empty() {
             self.without_row();
         } else if self.messages.len() > self.rows.len() {
@@ -160,6 +169,8 @@ impl Comparison<'_> {
             self.report.rows.dropped += 1;
         } else if row.kind() == Kind::RefusedRow && !self.report.other_relay || self.other(Kind::DeadLetter).is_some() {
             self.report.rows.dead_letters += 1;
+        } else if row.kind() == Kind::RefusedRow && self.limits.omits_subjects {
+            self.report.rows.unknown += 1;
         } else if let Some(committed) = self.other(Kind::InSlot).and_then(|waiting| waiting.time) {
             if committed >= self.limits.overdue {
                 self.report.rows.in_flight += 1;
@@ -212,6 +223,7 @@ mod tests {
     use crate::entry::Content;
 
     const LIMITS: Limits = Limits {
+        omits_subjects: false,
         span: 0..100,
         expired: None,
         overdue: 0,

@@ -77,6 +77,12 @@ pub struct Report {
     pub(super) overdue: u64,
     #[serde(skip)]
     pub(super) other_relay: bool,
+    /// Whether any message has an id, also outside the time span.
+    #[serde(skip)]
+    pub(super) has_ids: bool,
+    /// Whether any message has the id of a row.
+    #[serde(skip)]
+    pub(super) has_common_id: bool,
 }
 
 /// Where the events of the rows are. The rest of the total is missing.
@@ -89,6 +95,8 @@ pub(super) struct RowCounts {
     pub(super) dead_letters: u64,
     pub(super) dropped: u64,
     pub(super) expired: u64,
+    /// Another relay may have published these, in messages that cannot be recognized.
+    pub(super) unknown: u64,
 }
 
 /// The stored events that violate no schema.
@@ -172,6 +180,37 @@ impl Report {
         });
     }
 
+    /// Says what the messages of another relay cannot show. Only an id ties a message to its row.
+    pub(super) fn doubt_other_relay(&mut self) {
+        if let count @ 1.. = self.rows.unknown {
+            self.doubts.push(hint!(
+                "{count} rows would be dead letters with this configuration, and their messages may have subjects \
+                 that were not read: add those to route.subjects"
+            ));
+        }
+        let (missing, unexpected) = (self.count(Difference::Missing), self.count(Difference::Unexpected));
+        let without_id = self.messages_without_id;
+        // With waljet's own cleanup, it is normal that all rows are gone.
+        let is_cleaned = missing + unexpected == 0 && self.messages_without_row > 0;
+        if !self.has_common_id && (self.has_ids && !is_cleaned || without_id > 0) {
+            let why = if self.has_ids {
+                "no message has the id of a row. Either that relay sends other ids than outbox.columns.id, or it \
+                 deletes its rows"
+            } else {
+                "its messages have no ids. Let it send the row's id as Nats-Msg-Id"
+            };
+            self.doubts.push(hint!("cannot tell whether the other relay loses events: {why}"));
+            self.rows.unknown += missing;
+            self.messages_without_row += unexpected;
+            for kind in [Difference::Missing, Difference::Unexpected] {
+                self.found[kind as usize] = (0, Vec::new());
+            }
+        } else if without_id > 0 && missing > 0 {
+            self.doubts
+                .push(hint!("cannot tell whether missing events are among the {without_id} messages without an id"));
+        }
+    }
+
     /// Returns the report for programs.
     pub fn json(&self) -> Value {
         let mut report = json!(self);
@@ -207,12 +246,14 @@ impl Report {
             (self.rows.dead_letters, "dead letters"),
             (self.rows.dropped, "dropped by a rule"),
             (self.rows.expired, "expired"),
+            (self.rows.unknown, "unknown"),
             (self.count(Difference::Missing), "missing"),
         ]);
         let schemas = self.schemas.iter().flat_map(|of| {
             [(of.valid, "valid"), (of.without_schema, "without a schema"), (of.beyond_limits, "beyond the limits")]
         });
-        let is_expected = self.count(Difference::Unexpected) + self.count(Difference::LostCommit) == 0;
+        let is_expected =
+            self.count(Difference::Unexpected) + self.count(Difference::LostCommit) + self.rows.unknown == 0;
         let rowless = if is_expected { "without a row (expected, as after a cleanup)" } else { "without a row" };
         let mut lines = vec![
             ("compared", format!("{tables} with {}", self.against)),

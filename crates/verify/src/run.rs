@@ -15,10 +15,10 @@ use waljet_job::{Failure, Job, Reporter, halt};
 use waljet_pipeline::CloudEventMode;
 use waljet_postgres::error::POLL_SEQUENCE;
 use waljet_postgres::{
-    RowTime, ScanOptions, TableScan, end_of_wal, last_position, polling_faults, server_time, switch_points,
+    RowTime, ScanOptions, TableScan, end_of_wal, last_position, polling_faults, presence, server_time, switch_points,
 };
-use waljet_relay::RelayOptions;
 use waljet_relay::journal::archive;
+use waljet_relay::{CheckpointStore, RelayOptions};
 use waljet_stream::reader::{Absence, Absent, Detail, Record, Stream};
 
 use super::collect::Collector;
@@ -42,7 +42,7 @@ const ATTEMPTS: u64 = 5;
 pub enum Against {
     /// The relay's own stream.
     Own,
-    /// The stream of another relay.
+    /// The stream of another relay, unless it is the own one of a relay that is set up.
     Stream(String),
     /// A file with the output of another relay.
     File(Dump),
@@ -82,6 +82,10 @@ async fn read_and_compare(
     reporter: &dyn Reporter,
 ) -> Result<Report, Failure> {
     let began = server_time(&config.source.connect).await?;
+    let against = match against {
+        Against::Stream(name) if name == config.stream.stream && is_set_up(config).await? => Against::Own,
+        against => against,
+    };
     let mut report = Report::default();
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
     report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
@@ -105,6 +109,9 @@ async fn read_and_compare(
     collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
+    if report.other_relay {
+        report.doubt_other_relay();
+    }
     report.doubts.extend(report.schemas.as_ref().and_then(SchemaCounts::doubt).map(Hint::from));
     let mut note = |text: &str| report.notes.push(text.to_owned());
     if report.other_relay && report.rows.dropped > 0 {
@@ -127,6 +134,13 @@ async fn read_and_compare(
         note("rows that the cleanup has removed cannot be compared; retention.keep sets how long they stay");
     }
     Ok(report)
+}
+
+/// Returns whether `init` has set up a relay. Until then, the configured stream is that of the relay which it replaces,
+/// and so may the slot be.
+async fn is_set_up(config: &RelayOptions) -> Result<bool, Fault> {
+    let found = presence::read(&config.source.connect, &config.source.slot).await?;
+    Ok(found.has_relay && (found.has_tables || config.checkpoint.store != CheckpointStore::Postgres))
 }
 
 struct Run<'a> {
@@ -178,6 +192,8 @@ impl Run<'_> {
             let doubt = |fault: &Fault| hint!("the order is not known: {}; see {}", fault.message, command("check"));
             self.report.doubts.extend(faults.iter().filter(|fault| fault.code == POLL_SEQUENCE).map(doubt));
         }
+        let note = Box::pin(pending::earlier_rows(config, &mut self.collector)).await?;
+        self.report.notes.extend(note);
         Box::pin(pending::dead_letters(config, &mut self.collector)).await?;
         self.read_stream(&mut reader).await?;
         if let Err(fault) = self.find_lost_commits().await {
@@ -204,6 +220,14 @@ impl Run<'_> {
     async fn other_stream(&mut self, name: &str) -> Result<(), Fault> {
         let mut reader = self.open(name, &">".into()).await?;
         let last = reader.stream.bounds.last;
+        let (own, stored) = (&self.config.stream, &reader.stream.bounds.subjects);
+        // The other subjects of a shared stream have the events of other services, whose ids may equal those of the rows.
+        self.limits.omits_subjects = name == own.stream
+            && own.subject_space.is_within(stored)
+            && !stored.iter().all(|filter| own.subject_space.covers(filter));
+        if self.limits.omits_subjects {
+            reader = self.open(name, &own.subject_space).await?;
+        }
         // A service that calls the broker itself may do so before its commit.
         sleep(self.options.wait).await;
         if let Some(start) = self.read_tables().await? {

@@ -56,7 +56,7 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
         let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until 1h");
         return Err(usage(fault.hint(hint!("for example: {}", command("verify --since 24h --until 1h")))));
     }
-    let against = against(args.against.as_deref(), &config.relay.stream.stream).map_err(usage)?;
+    let against = against(args.against.as_deref()).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
     let options = Options { since, until, wait, max_lag, limit };
     let report = super::wait(verify(&config.relay, against, schemas, options, &global.terminal()))?;
@@ -64,12 +64,11 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     global.print(Outcome::of(json).shows_fault(!report.is_ok()), args.json, |_| text(&report))
 }
 
-fn against(typed: Option<&str>, own: &str) -> Result<Against, Fault> {
+fn against(typed: Option<&str>) -> Result<Against, Fault> {
     let Some(typed) = typed else { return Ok(Against::Own) };
     let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
     match typed.strip_prefix("stream:") {
         None => Dump::open(Path::new(typed)).map(Against::File),
-        Some(name) if name == own => Ok(Against::Own),
         Some(name) if name.is_empty() || name.len() > 255 || name.contains(is_forbidden) => {
             Err(halt(VERIFY, format!("{name:?} is not the name of a stream"))
                 .hint("for example: --against stream:SHADOW"))
