@@ -1,5 +1,8 @@
 //! The two outbox tables that most teams have. Neither has a column for the type of the aggregate.
 
+mod detect;
+mod present_relay;
+
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{
     LIMIT, PrintedFault, Readers, good, keep_streams, messages, newest, run_cli, sql_on, take_streams_back, until_true,
@@ -49,7 +52,7 @@ async fn text_of(rig: &Rig, query: &str) -> Result<String> {
 /// Returns the settings of the section that a command has proposed.
 fn proposal(printed: &str) -> Vec<(&str, &str)> {
     let lines = printed.lines().skip_while(|line| *line != "[outbox.columns]").skip(1);
-    lines.map_while(|line| line.split_once(" = ")).collect()
+    lines.filter(|line| !line.starts_with('#')).map_while(|line| line.split_once(" = ")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
