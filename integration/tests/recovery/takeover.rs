@@ -12,7 +12,8 @@ use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use serde_json::Value;
 use waljet_integration::{
-    LIMIT, broker, edit_stream, messages, newest, run_cli, slot_free, sql_on, stored, stream_config,
+    END, LIMIT, broker, edit_stream, messages, newest, position, run_cli, slot_free, sql_on, stored, stream_config,
+    until_true,
 };
 use waljet_testbed::{Rig, STREAM};
 
@@ -92,8 +93,21 @@ async fn interrupt_backfill(rig: &mut Rig) -> Result<()> {
 async fn run_for_a_moment(rig: &mut Rig) -> Result<()> {
     rig.start_relay()?;
     rig.ready().await?;
-    rig.settle(LIMIT).await?;
+    until_confirmed(rig).await?;
     rig.relay()?.terminate(LIMIT).map(drop)
+}
+
+/// Waits until the relay has passed all rows. The stream has fewer events than that.
+async fn until_confirmed(rig: &Rig) -> Result<()> {
+    let has_passed = if rig.polls() {
+        "SELECT bool_and(pg_visible_in_snapshot(xid, snapshot::pg_snapshot)) FROM outbox, waljet.checkpoint".to_owned()
+    } else {
+        format!(
+            "SELECT bool_and(confirmed_flush_lsn - '0/0' >= {}) FROM pg_replication_slots",
+            position(rig, END).await?
+        )
+    };
+    until_true(rig, &has_passed).await.with_context(|| rig.log())
 }
 
 async fn lose_slot(rig: &Rig) -> Result<()> {

@@ -169,7 +169,7 @@ impl Recording {
         let declare = format!(
             "DECLARE earlier NO SCROLL CURSOR FOR
             SELECT hash & {BUCKET_MASK} AS bucket, array_agg(hash) AS hashes, count(*), max(time) AS newest
-            FROM (SELECT {} AS hash, CASE WHEN pg_typeof({}) = ANY ('{{int2,int4,int8}}') THEN {} END AS time
+            FROM (SELECT {} AS hash, CASE WHEN pg_typeof({}) = ANY ('{{int2,int4,int8}}'::regtype[]) THEN {} END AS time
                 FROM {} WHERE ({is_own}) IS NOT TRUE OFFSET 0) found GROUP BY 1",
             hash(name, id),
             quote_ident(id),

@@ -7,7 +7,9 @@ use waljet_integration::{
 };
 use waljet_testbed::{Rig, STREAM, connect};
 
-use super::{BACKFILL, done, forecast, has_published, interrupt_backfill, lose_slot, team, write, write_sent};
+use super::{
+    BACKFILL, done, forecast, has_published, interrupt_backfill, lose_slot, team, until_confirmed, write, write_sent,
+};
 
 const RUN: [&str; 3] = ["run", "--with", "dispatch,deliver"];
 
@@ -16,7 +18,7 @@ async fn works_up_to(rig: &mut Rig, last: u32) -> Result<()> {
     rig.start_relay_with(&RUN)?;
     let has_all = format!("SELECT count(*) >= {last} FROM seen JOIN outbox o ON o.id::text = seen.id");
     until_true(rig, &has_all).await.with_context(|| rig.log())?;
-    rig.settle(LIMIT).await?;
+    until_confirmed(rig).await?;
     has_published(rig, 1..=last).await?;
     rig.relay()?.terminate(LIMIT)?;
     slot_free(rig).await

@@ -4,7 +4,8 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, fails, keep_streams, repair, run_cli, sql_on, take_streams_back, until_true};
 
 use super::{
-    BACKFILL, FOR_POLLING, done, expire, forecast, has_published, lose_slot, run_for_a_moment, team, write, write_sent,
+    BACKFILL, FOR_POLLING, done, expire, forecast, has_published, lose_slot, run_for_a_moment, team, until_confirmed,
+    write, write_sent,
 };
 
 const NO_JOURNAL: (&str, &str) = ("checkpoint.journal", "false");
@@ -91,7 +92,7 @@ async fn without_a_record_a_new_column_keeps_the_limit_of_the_time() -> Result<(
     rig.up().await?;
     write(&rig, 1..=3).await?;
     until_true(&rig, "SELECT count(*) > 0 FROM waljet.journal WHERE boundary::text LIKE '%time%'").await?;
-    rig.settle(LIMIT).await?;
+    until_confirmed(&rig).await?;
     rig.relay()?.terminate(LIMIT)?;
     lose_slot(&rig).await?;
     write(&rig, 4..=6).await?;
