@@ -21,6 +21,7 @@ use waljet_tls::Weakness;
 pub use self::standby::StandbyChecks;
 use crate::init::Parts;
 use crate::overview::durable_consumers;
+use crate::servers::OtherTables;
 use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, timers};
 
 /// The results of all checks.
@@ -114,6 +115,8 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             // In a copy, the other faults follow from this one.
             let of_admission = Box::pin(admission::check(config)).await;
             preflight.postgres.splice(1..1, of_admission);
+            let other_tables = Box::pin(OtherTables::find(config)).await.ok().flatten();
+            preflight.postgres.extend(other_tables.map(|tables| tables.warning()));
             preflight.postgres.extend(subscribers::check(&source.connect, Some(source)).await.unwrap_or_default());
             match risks::read(source).await {
                 Ok(risks) => preflight.postgres.extend(risks.problems.into_iter().chain(risks.remarks)),
