@@ -15,7 +15,7 @@ use waljet_fault::{Action, Fault, Hint, hint};
 use super::plan::Past;
 use super::{KeptSlot, Missing, Remains, RowAge};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
-use crate::journal::Limits;
+use crate::journal::{Head, Limits};
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
 
 /// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A
@@ -76,6 +76,11 @@ pub trait Rows {
     /// Returns whether the stream has removed no event of this relay.
     fn stream_has_all(&self) -> impl Future<Output = Result<bool, Fault>> {
         async { self.broker().is_whole().await }
+    }
+
+    /// Returns the last sequence that the stream of a journal had before the relay began; 0 if that is not known.
+    fn sequence_before_relay(&self, _journal: &Head) -> u64 {
+        0
     }
 
     /// Returns what stored limits say about the columns that are configured now.

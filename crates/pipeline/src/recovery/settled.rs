@@ -126,6 +126,8 @@ impl<'a> Ledger<'a> {
         if known.is_some() {
             return Ok(sorted);
         }
+        // The journal has never had the expired messages of an earlier publisher, and needs none of them.
+        let forgotten_to = if forgotten_to <= site.sequence_before_relay(&self.head) { 0 } else { forgotten_to };
         let reaches_boundary = forgotten_to <= settled_to;
         let has_all = forgotten_to == 0 || reaches_boundary && limits.is_none();
         let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);

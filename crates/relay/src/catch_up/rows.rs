@@ -19,7 +19,7 @@ use waljet_event::{Position, Timestamp};
 use waljet_fault::{Fault, Finding};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
-use waljet_pipeline::journal::Limits;
+use waljet_pipeline::journal::{Head, Limits};
 use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, Remains, RowAge, RowId, Rows};
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
 use waljet_postgres::{
@@ -122,6 +122,11 @@ impl<O> Rows for Servers<O> {
         }
         let Some(before) = &self.stream_before else { return Ok(false) };
         Ok(has_all_since(&stream_state(&self.config).await?, before))
+    }
+
+    fn sequence_before_relay(&self, journal: &Head) -> u64 {
+        let before = self.stream_before.as_ref().filter(|before| before.created == journal.history);
+        before.map_or(0, |before| before.sequence)
     }
 
     fn fit(&self, limits: Limits) -> Limits {
