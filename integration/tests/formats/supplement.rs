@@ -20,7 +20,9 @@ async fn metrics_of_durable_consumers_and_rare_commands_of_targets_keep_their_fo
 
     rig.allow_webhooks()?;
     ensure!(run_cli(&rig, &["init", "--with", "deliver"]).await?.code == 0);
-    sql_on(&rig, "INSERT INTO waljet.target (name, url) VALUES ('acme', 'http://127.0.0.1:1/')").await?;
+    // No deliverer runs, so nothing is sent there.
+    let url = format!("http://127.0.0.1:{}/", rig.admin_port());
+    sql_on(&rig, &format!("INSERT INTO waljet.target (name, url) VALUES ('acme', '{url}')")).await?;
     std::fs::write(rig.config().with_file_name("headers.json"), r#"{"headers": {"X-Key": "1"}}"#)?;
     // The help does not list `--yes` for this command.
     for command in ["targets credentials acme --from headers.json --json", "targets resend acme --dead --yes --json"] {
