@@ -64,7 +64,7 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
             if !request.effect.is_confirmed() && !relay.outbox.tables.is_empty() {
-                repair.count_missing(relay).await;
+                repair.count_missing(relay, needs_table).await;
             }
             repair.in_the_way = running;
         } else if is_unproven {
@@ -212,7 +212,7 @@ impl Repair {
         Ok(())
     }
 
-    async fn count_missing(&mut self, relay: &RelayOptions) {
+    async fn count_missing(&mut self, relay: &RelayOptions, needs_table: bool) {
         let stream = if relay.has_own_broker || self.steps.iter().any(|step| step.kind == StepKind::CreateStream) {
             StreamFound::Replaced
         } else if self.awaits_refill {
@@ -220,7 +220,7 @@ impl Repair {
         } else {
             StreamFound::Intact
         };
-        match forecast(relay, stream).await {
+        match forecast(relay, stream, needs_table).await {
             Ok(missing) => self.missing = Some(missing),
             Err(fault) => self.unchecked.push(hint!("how many rows will be published: {}", fault.summary())),
         }

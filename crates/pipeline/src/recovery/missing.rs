@@ -22,6 +22,8 @@ pub struct Missing {
     pub uncertain_aggregates: u64,
     /// Further rows, at which the catch-up stops until `postgres.in_doubt` is set.
     pub rows_in_doubt: u64,
+    /// The most messages that a refill stores again before that.
+    pub refill: u64,
 }
 
 impl Missing {

@@ -5,9 +5,11 @@ use waljet_fault::{Check, Fault, hint};
 use waljet_job::Job;
 use waljet_pipeline::journal::Journal;
 use waljet_pipeline::recovery::{Forecast, Missing};
-use waljet_postgres::{identify, installation::row_filters};
+use waljet_postgres::identify;
+use waljet_postgres::installation::row_filters;
 
 use super::site::Servers;
+use crate::takeover::stream_state;
 use crate::{Call, RelayOptions, checkpoint, journal};
 
 /// What a repair has found out about the stream.
@@ -21,8 +23,9 @@ pub enum StreamFound {
     Replaced,
 }
 
-/// Counts the rows that a catch-up would publish now, after a refill. It only reads.
-pub fn forecast(config: &RelayOptions, stream: StreamFound) -> Job<'_, Missing, Fault> {
+/// Counts the rows that a catch-up would publish now, after a refill. It only reads. `needs_table` says that
+/// more than the stream is damaged.
+pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -> Job<'_, Missing, Fault> {
     Box::pin(async move {
         let mut servers = Servers::read(config).await?;
         servers.narrow(row_filters(&config.source).await?);
@@ -33,6 +36,9 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound) -> Job<'_, Missing, 
             Some(table) => journal::usable_head(table).await?.filter(|head| head.end >= confirmed),
             None => None,
         };
+        let kept = if servers.has_stream { stream_state(config).await?.last } else { 0 };
+        let refill = head.as_ref().map_or(0, |head| (head.end + 1).saturating_sub(head.floor.max(kept + 1)));
+        let is_from_slot = !needs_table && head.is_some();
         let forecast = Forecast {
             history: identify(&config.source.connect).await?,
             // Without a journal, a new stream gets all rows.
@@ -42,7 +48,10 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound) -> Job<'_, Missing, 
             rows_have_xid: servers.config.tables().all(|(table, _)| table.columns.xid.is_some()),
             in_doubt: config.in_doubt,
         };
-        Box::pin(forecast.count(&mut servers)).await
+        let counted = Box::pin(forecast.count(&mut servers)).await?;
+        // The slot knows its rows and their order.
+        let counted = if is_from_slot { Missing { rows: counted.rows, ..Missing::default() } } else { counted };
+        Ok(Missing { refill, ..counted })
     })
 }
 

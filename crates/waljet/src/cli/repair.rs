@@ -59,8 +59,10 @@ fn text(repair: &Repair) -> String {
         rows.push(("found", "nothing to repair".to_owned()));
     }
     if let Some(missing) = repair.missing {
-        let refill = if repair.awaits_refill { ", in addition to what a refill brings back" } else { "" };
-        rows.push(("to publish", format!("{} of the outbox{refill}", counted(missing.rows, "row"))));
+        if repair.awaits_refill && missing.refill > 0 {
+            rows.push(("to refill", format!("up to {}", counted(missing.refill, "message"))));
+        }
+        rows.push(("to publish", format!("{} of the outbox", counted(missing.rows, "row"))));
         if missing.rows_in_doubt > 0 {
             let doubt = counted(missing.rows_in_doubt, "further row");
             rows.push(("in doubt", format!("{doubt}; set postgres.in_doubt to \"publish\" or \"skip\"")));

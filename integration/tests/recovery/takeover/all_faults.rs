@@ -45,6 +45,8 @@ async fn meets_each_fault(rig: &mut Rig) -> Result<()> {
     works_up_to(rig, 110).await?;
     take_streams_back(rig, &kept).await?;
     write(rig, 111..=120).await?;
+    let plan = run_cli(rig, &["repair"]).await?.out;
+    ensure!(plan.contains("up to 10 messages") && plan.contains(" 10 rows of the outbox"), "{plan}");
     works_up_to(rig, 120).await.context("after the lost end")?;
 
     // A removal that no relay has seen before a restart of NATS is a hole. This one has a backfilled event.
