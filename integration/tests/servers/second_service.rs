@@ -25,7 +25,7 @@ async fn a_new_installation_is_led_to_a_stream_of_its_own_and_the_first_relay_co
         ("near", database(&rig, "near").await?, "wal", &same_server[..]),
         ("near_polled", database(&rig, "near_polled").await?, "poll", &same_server[1..]),
         ("far", far.url(), "wal", &other_server[..]),
-        ("far_polled", format!("{}2", far.url()), "poll", &other_server[1..3]),
+        ("far_polled", format!("{}2", far.url()), "poll", &[("init", 0), ("repair --yes", 4)][..]),
     ] {
         let waljet = format!(
             "WALJET_ADMIN__LISTEN=off WALJET_POSTGRES__SOURCE={source} DATABASE_URL={url} waljet --slot {name}"
@@ -37,6 +37,11 @@ async fn a_new_installation_is_led_to_a_stream_of_its_own_and_the_first_relay_co
         connect(&url).await?.batch_execute(EVENT).await?;
         let waljet = format!("WALJET_NATS__STREAM={name} WALJET_ROUTE__SUBJECT='{name}.{{event_type}}' {waljet}");
         terminal.run(&format!("{waljet} init"))?;
+        if source == "poll" {
+            // The first `init` could not rule out an earlier relay of this database, and has stored a gap.
+            says(&terminal, &format!("{waljet} run"), 4, &["waljet repair --yes"])?;
+            terminal.run(&format!("{waljet} repair --yes"))?;
+        }
         let second = terminal.start(&format!("{waljet} run"))?;
         let arrived = wait_for(name, LIMIT, async || anyhow::Ok(messages_in(&rig, name).await?.len() == 1)).await;
         ensure!(arrived.is_ok(), "{name}: {}", second.log());

@@ -1,7 +1,7 @@
 //! A relay has got its slot from a flag, and a later command is typed without that.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, newest, slot_free, sql_on, stored, until_true};
+use waljet_integration::{LIMIT, newest, sql_on, stored, until_true};
 
 use super::{EVENT, count, printed, says, shell};
 
@@ -72,7 +72,7 @@ async fn init_and_run_continue_the_only_run_if_they_would_read_and_write_the_sam
 
     // The repair does not look for the slot, so the hint has to name it.
     relay.terminate(LIMIT)?;
-    slot_free(&rig).await?;
+    until_true(&rig, "SELECT NOT active FROM pg_replication_slots").await?;
     sql_on(&rig, &format!("SELECT pg_drop_replication_slot('my_slot'); {EVENT}")).await?;
     let repair = format!("waljet repair --yes {FLAGS}");
     says(&terminal, "waljet run", 4, &[&repair])?;

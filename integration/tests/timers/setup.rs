@@ -32,7 +32,7 @@ async fn an_upgraded_relay_keeps_relaying_and_each_role_learns_which_grant_it_la
     for command in ["check", "init"] {
         let output = run_cli(&rig, &[command]).await?;
         let text = output.out + &output.err;
-        let warns = |line: &str| line.starts_with("warning") && line.contains("timers");
+        let warns = |line: &str| line.starts_with("warn") && line.contains("timers");
         ensure!(text.contains("timers") && !text.lines().any(warns), "{text}");
     }
     rig.set_raw("outbox.timers", "true")?;
