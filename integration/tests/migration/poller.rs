@@ -110,7 +110,8 @@ async fn three_commands_replace_a_poller_and_the_way_back_sends_no_row_twice() -
                 }
                 "systemctl stop waljet" => _ = relay.take().unwrap().terminate(LIMIT)?,
                 _ if line.starts_with("waljet ") => {
-                    ensure!(enter(&rig, line)?.wait(LIMIT)?.success(), "{line}: {}", rig.log());
+                    let mut command = enter(&rig, line)?;
+                    ensure!(command.wait(LIMIT)?.success(), "{line}: {}", command.log());
                 }
                 _ => psql.batch_execute(line).await?,
             }
