@@ -259,7 +259,7 @@ fn toml_text(json: &serde_json::Value) -> String {
 /// Writes a table as it is typed in the configuration.
 pub(super) fn table_text(table: &TableName) -> String {
     let part = |text: &str| {
-        if text.contains(['.', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
+        if text.contains(['.', '"', ' ']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
     };
     format!("{}.{}", part(&table.schema), part(&table.name))
 }

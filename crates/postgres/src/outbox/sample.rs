@@ -13,8 +13,8 @@ use crate::sql::quote_ident;
 
 /// About this many pages from all over the table show which values it has.
 const RANDOM_PAGES: u32 = 128;
-/// So many pages at its end usually have the newest rows.
-const LAST_PAGES: u32 = 8;
+/// So many pages at its end usually have the newest rows. The server adds up to 64 empty ones at a time.
+const LAST_PAGES: u32 = 72;
 /// A value with more bytes is read as `{}`. It can only be a payload or headers, and would need further pages.
 const LONGEST_VALUE: u32 = 2000;
 

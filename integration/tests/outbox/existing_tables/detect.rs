@@ -112,7 +112,8 @@ async fn without_exactly_one_outbox_it_lists_candidates_and_it_needs_no_nats() -
     rig.set("nats.url", &format!("nats://127.0.0.1:{}", closed.port()))?;
     rig.set("postgres.url", &url)?;
     let both = ["config", "detect", "--json", "--table", "events", "--table", "a_outbox"];
-    fails(&rig, &both, 1, "postgres-privilege").await?.fix(&rig).await?;
+    let refused = fails(&rig, &both, 1, "postgres-privilege").await?;
+    sql_on(&rig, &refused.hint).await?;
     let printed = output(&rig, &both).await?;
     assert!(!printed.contains("hunter2") && printed.contains("NATS could not be asked"), "{printed}");
     let report: Value = serde_json::from_str(&printed)?;
