@@ -113,6 +113,7 @@ impl Examples {
             ["dead-letters", "discard", "17", ..] => {
                 self.dead_letter(18).await.map(|()| command.replace("17", "18"))?
             }
+            ["config", "detect", ..] => command.replace("waljet.toml", "detected.toml"),
             ["verify", .., "stream:OLD"] => self.event().await.map(|_| command.replace("OLD", STREAM))?,
             ["verify", "--since", since, "--until", until, "--against", file] => {
                 self.terminal.clone().run(&format!("waljet tail --json --raw --count 1 > {file}"))?;

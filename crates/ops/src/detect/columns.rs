@@ -34,11 +34,7 @@ impl<'a> Essentials<'a> {
 /// The stream drops an event whose id it has seen. So a constraint counts for more than a name: an `event_id` may also
 /// be that of a concert, or be shared by one row for each receiver.
 fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
-    let fits = |column: &&SampledColumn| {
-        has_type(column, KEYS)
-            && is_filled(column)
-            && texts(column).collect::<HashSet<_>>().len() == column.values.len()
-    };
+    let fits = |column: &&SampledColumn| has_type(column, KEYS) && is_distinct(column);
     let is_certain = |column: &&SampledColumn| column.is_unique && (!column.is_nullable || column.default.is_some());
     let by_name = || named(columns, names::EVENT_ID).chain(named(columns, "id")).filter(fits);
     by_name()
@@ -47,6 +43,11 @@ fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
         .or_else(|| columns.iter().filter(fits).find(is_certain))
         .or_else(|| by_name().next())
         .or_else(|| columns.iter().filter(fits).find(|column| column.is_serial))
+}
+
+/// Returns whether each row has a value of its own. A service can write others even into a serial column.
+fn is_distinct(column: &SampledColumn) -> bool {
+    is_filled(column) && texts(column).collect::<HashSet<_>>().len() == column.values.len()
 }
 
 fn payload(columns: &[SampledColumn]) -> Option<&SampledColumn> {
@@ -79,7 +80,7 @@ pub(super) fn map(table: &TableSample, subject: Option<&SampledColumn>) -> Vec<S
     all.push(headers(find(names::HEADERS, DOCUMENTS), id));
     all.push(column("tenant_id", find(names::TENANT, KEYS)));
     all.push(column("schema_version", find(names::SCHEMA_VERSION, KEYS)));
-    let sequence = columns.iter().find(|column| column.is_serial && is_filled(column));
+    let sequence = columns.iter().find(|column| column.is_serial && is_distinct(column));
     all.push(column("sequence", sequence).doubt_if(
         sequence.is_none(),
         "No column counts the rows, so a backfill or a repair orders them by created_at and their place in the table.",

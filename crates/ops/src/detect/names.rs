@@ -16,7 +16,8 @@ pub(super) const HEADERS: &str = "headers header metadata meta attributes proper
 pub(super) const TENANT: &str = "tenantid tenant";
 pub(super) const SCHEMA_VERSION: &str = "schemaversion eventversion";
 pub(super) const CONTENT_TYPE: &str = "contenttype";
-pub(super) const CREATED_AT: &str = "created creation create inserted added enqueued occurred occured timestamp";
+pub(super) const CREATED_AT: &str =
+    "created creation create inserted added enqueued captured occurred occured timestamp";
 /// The name of a mark, or a value of a status.
 pub(super) const SENT: &str = "published sent processed dispatched delivered relayed completed completion done \
     succeeded success";

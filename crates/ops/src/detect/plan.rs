@@ -15,11 +15,18 @@ use super::subjects::{self, Subjects};
 /// Returns the settings for these tables. The stream is one of `streams`, or a new one.
 pub(crate) fn plan(tables: &[TableSample], streams: &[ExistingStream]) -> Vec<Setting> {
     let Subjects { columns: subjects, stream, filters } = subjects::decide(tables, streams);
-    let mut all = Vec::new();
+    let mut all: Vec<Setting> = Vec::new();
     for (index, (table, subject)) in tables.iter().zip(&subjects).enumerate() {
         let settings =
             [Setting::new("table", table_text(&table.name))].into_iter().chain(columns::map(table, *subject));
         all.extend(settings.map(|setting| Setting { key: format!("{}.{}", section(index), setting.key), ..setting }));
+    }
+    if stream.is_some_and(|stream| !stream.has_note) {
+        let doubt = "This column alone becomes the body. Compare it with a message in your stream. If your present \
+            relay adds an envelope, your consumers need a column with that envelope, which a trigger can fill.";
+        for payload in all.iter_mut().filter(|setting| setting.key.ends_with(".payload")) {
+            payload.doubts.push(doubt.to_owned());
+        }
     }
     all.extend(filters);
     if subjects.iter().any(Option::is_none) {

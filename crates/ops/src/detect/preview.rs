@@ -101,7 +101,7 @@ pub(super) fn next_steps(tables: &[Preview], stream: Option<&str>, has_slot: boo
     let conditions: Vec<_> = tables.iter().map(|table| table.mark.as_ref()?.unsent.as_deref()).collect();
     let mut steps = Vec::new();
     if let Some(stream) = stream {
-        steps.push("# see whether your present relay loses events".into());
+        steps.push("# see whether your present relay loses events, or sends other bodies (changed)".into());
         steps.push(command(format!("verify --since 24h --until 1m --against stream:{}", shell_word(stream))));
     }
     steps.push("# stop your present relay".into());

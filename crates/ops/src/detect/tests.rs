@@ -53,6 +53,7 @@ fn names_types_constraints_and_rows_decide_about_the_columns() {
         ("id int8 unique; dedup_key text null unique", "id=id"),
         ("no int8 serial unique; MessageId uuid = a | b", "id=MessageId?"),
         ("no int8 serial unique; MessageId uuid = a | a", "id=no"),
+        ("version int4 serial = 1 | 1", "sequence=?"),
         ("sequence_number int8 null", "sequence=?"),
         ("event text; metadata jsonb; doc jsonb", "payload=doc? event_type=event headers=metadata?"),
         ("type text; event text = {}", "payload=event event_type=type"),
@@ -76,12 +77,13 @@ fn names_types_constraints_and_rows_decide_about_the_columns() {
 
 #[test]
 fn the_streams_decide_about_the_subjects() {
-    let cases: [(&str, &[&str], &str); 12] = [
+    let cases: [(&str, &[&str], &str); 13] = [
         ("topic text = a.x | b.y", &["c.>", "a.> b.*"], "subjects=[a.>,b.*] stream=a.> notes=false mode=null?"),
         ("topic text = a.x", &["a.> b.>"], "columns.subject=topic subjects=[a.>]? route.subject=-"),
         ("topic text = a.x | a.y | b.x", &["b.>", "a.>"], "subjects=[a.>]? stream=a.>"),
         ("topic text = kafka; what text = a.x", &["a.>"], "columns.subject=what"),
         ("type text = a.x; subject text = a.y", &["a.>"], "columns.subject=subject event_type=type"),
+        ("topic text = a.x; body text = x", &["a.>"], "payload=body?"),
         ("topic text = a.x", &["*.x"], "subjects=[a.x]?"),
         ("topic text = a.x | b", &[], "subjects=[a.>,b]? stream=- notes=-"),
         ("topic text = _INBOX.x", &[], "columns.subject=- event_type=topic?"),
