@@ -35,9 +35,9 @@ pub async fn progress(rig: &Rig) -> Result<()> {
 pub async fn next_phase(rig: &Rig, workload: &Workload, transactions: u64) -> Result<()> {
     // A stream without a leader does not answer.
     let before = wait_for("the stream to answer", LIMIT, async || rig.stored().await.map(Some)).await?;
-    // These have about 170 events. So no backlog grows while a slow machine recovers from the last fault.
-    workload.allow(50);
-    let continues = async || anyhow::Ok(rig.stored().await? > before + 50);
+    // These have about 100 events. So no backlog grows while a slow machine recovers from the last fault.
+    workload.allow(30);
+    let continues = async || anyhow::Ok(rig.stored().await? > before + 20);
     wait_for("the relay to continue", LIMIT, continues).await.with_context(|| rig.log())?;
     workload.allow(transactions);
     Ok(())

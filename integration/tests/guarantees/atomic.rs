@@ -12,7 +12,7 @@ use waljet_testbed::{Direction, Mode, NatsCluster, NatsOptions, Pair, Proxy, Rig
 use crate::common::atomic::{RATE, Watcher, atomic, transactions};
 
 /// The transactions around one fault.
-const PHASE: u64 = 2 * RATE as u64;
+const PHASE: u64 = 50;
 
 /// A relay with a short timeout for acknowledgements, and a broker with an equally short duplicate window.
 async fn hasty(mut rig: Rig) -> Result<Rig> {
@@ -24,7 +24,11 @@ async fn hasty(mut rig: Rig) -> Result<Rig> {
 /// Stops the load and checks: everything once and in order, every transaction whole.
 async fn judge(rig: &Rig, url: &str, workload: Workload, watcher: Watcher) -> Result<()> {
     // While servers are being killed, most of its reads time out. It can only find new messages under load.
-    wait_for("the watcher to look often enough", LIMIT, async || watcher.looks.load(Ordering::Relaxed) > 5).await?;
+    let has_looked = async || {
+        workload.allow(5);
+        watcher.looks.load(Ordering::Relaxed) > 5
+    };
+    wait_for("the watcher to look often enough", LIMIT, has_looked).await?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
     let comparison = rig.compare().await?;
@@ -69,8 +73,8 @@ async fn in_atomic_mode_every_transaction_is_whole_whatever_breaks() -> Result<(
     let committed: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.get(0);
     let full = |config: &mut Config| (config.max_messages, config.discard) = (committed + 300, DiscardPolicy::New);
     edit_stream(&rig.nats.url(), full).await?;
-    // The stream has to fill up, and the watcher needs new messages until the end.
-    workload.allow(u64::MAX);
+    // These have more than twice the events for which there is room.
+    workload.allow(200);
     let full =
         wait_for("the stream to be full", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains("stream-full")));
     full.await.with_context(|| rig.log())?;

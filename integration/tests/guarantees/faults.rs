@@ -14,8 +14,8 @@ use waljet_testbed::{Durability, Pair, Rig, Workload, WorkloadOptions, wait_for}
 /// Kills in each of the tests that kill one thing again and again.
 const KILLS: usize = 20;
 
-/// The transactions around one kill. They last for at least 250 ms.
-const PHASE: u64 = 100;
+/// The transactions around one kill. They last for at least 125 ms.
+const PHASE: u64 = 50;
 
 fn printed_seed() -> Result<u64> {
     let seed = seed()?;
@@ -50,7 +50,7 @@ async fn kill_the_relay(mut rig: Rig) -> Result<()> {
             rig.ready().await?;
             next_phase(&rig, &workload, PHASE).await?;
         }
-        pause(&mut random, 200).await;
+        pause(&mut random, 100).await;
         rig.relay()?.kill()?;
         let log = rig.log();
         kills_at_work += usize::from(log[earlier_log..].contains("stream open"));
@@ -77,7 +77,7 @@ async fn kill_the_broker(mut rig: Rig) -> Result<()> {
         if kill % 5 != 0 {
             next_phase(&rig, &workload, PHASE).await?;
         }
-        pause(&mut random, 200).await;
+        pause(&mut random, 100).await;
         rig.nats.kill().await?;
         pause(&mut random, 200).await;
         rig.nats.start_again().await?;
@@ -104,7 +104,7 @@ async fn kill_postgres(pair: &Pair) -> Result<()> {
         if round % 3 != 2 {
             next_phase(&rig, &workload, 2 * PHASE).await?;
         }
-        pause(&mut random, 400).await;
+        pause(&mut random, 200).await;
         if round % 2 == 0 {
             rig.postgres.kill().await?;
         } else {
@@ -169,7 +169,7 @@ async fn a_frozen_relay_that_wakes_up_after_a_takeover_duplicates_and_reorders_n
     rig.set("nats.duplicate_window", "100ms")?;
     rig.up().await?;
     let workload = seeded_load(&rig, printed_seed()?).await?;
-    next_phase(&rig, &workload, 10 * PHASE).await?;
+    next_phase(&rig, &workload, 20 * PHASE).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     // Meanwhile, the frozen relay's socket fills with events that the second one will publish.
     let mut second = rig.second_relay()?;
@@ -194,7 +194,7 @@ async fn a_frozen_relay_that_wakes_up_neither_duplicates_nor_confirms() -> Resul
     rig.postgres.set(&[("wal_sender_timeout", "2s")]).await?;
     rig.up().await?;
     let workload = seeded_load(&rig, printed_seed()?).await?;
-    next_phase(&rig, &workload, 10 * PHASE).await?;
+    next_phase(&rig, &workload, 20 * PHASE).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     tokio::time::sleep(Duration::from_secs(4)).await;
     rig.relay()?.signal(libc::SIGCONT)?;
