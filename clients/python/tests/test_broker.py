@@ -66,12 +66,14 @@ def test_plain_text_in_spite_of_the_url_is_logged(
     scheme: str, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = Nats(tmp_path, program("WALJET_NATS_SERVER"))
+    # Since 2.17, nats-py itself refuses such a server.
+    refusal = "secure connection not available"
 
     async def connect() -> None:
         broker = Broker("w", server.url.replace("nats", scheme, 1), ignore)
         connecting = asyncio.create_task(broker.stay_connected())
         async with asyncio.timeout(PATIENCE):
-            while not broker.connected:
+            while not broker.connected and refusal not in caplog.text:
                 assert not connecting.done()
                 await asyncio.sleep(0.01)
         await broker.close()
@@ -80,7 +82,7 @@ def test_plain_text_in_spite_of_the_url_is_logged(
         asyncio.run(connect())
     finally:
         server.kill()
-    assert caplog.text.count("is not encrypted") == warnings
+    assert caplog.text.count("is not encrypted") + caplog.text.count(refusal) == warnings
 
 
 def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

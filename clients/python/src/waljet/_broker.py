@@ -108,7 +108,9 @@ class Broker:
 
 
 def _is_plain_text(client: Client) -> bool:
-    """Whatever its options say, the client starts TLS only if the greeting demands it. That has no public name."""
+    """Before 2.17, the client starts TLS only if the greeting demands it. No public attribute shows the result."""
+    if getattr(client, "_transport_encrypted", False):
+        return False
     is_websocket = client.connected_url is not None and client.connected_url.scheme == "wss"
     return not is_websocket and not getattr(client, "_server_info", {}).get("tls_required")
 
