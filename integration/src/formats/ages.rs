@@ -73,7 +73,7 @@ impl Shop {
         self.deliver_one(rig, "lost").await?;
         take_database_back(rig, &backup).await?;
         self.client = connect(&rig.postgres.url()).await?;
-        self.client.batch_execute("SET timezone = 'UTC'").await?;
+        self.client.batch_execute("SET timezone = 'GMT'").await?;
         succeeds(rig, "repair --yes").await.map(drop)
     }
 

@@ -32,7 +32,7 @@ pub async fn commits(client: &Client, slot: &str) -> Result<Commits> {
         SELECT ('0/0'::pg_lsn + begins)::text, ('0/0'::pg_lsn + ends)::text, at::text,
                to_char(at, 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), (micros + 946684800000000)::text
         FROM numbers, LATERAL (SELECT '2000-01-01'::timestamptz + micros * interval '1 microsecond' AS at) times ORDER BY ordinality";
-    client.batch_execute("SET timezone = 'UTC'").await?;
+    client.batch_execute("SET timezone = 'GMT'").await?;
     let rows = client.query(sql, &[&slot]).await.with_context(|| format!("read what slot {slot} sends"))?;
     rows.iter().map(|row| (0..row.len()).map(|column| Ok(row.try_get(column)?)).collect()).collect()
 }

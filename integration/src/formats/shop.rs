@@ -69,7 +69,7 @@ impl Shop {
             rig.set(key, value)?;
         }
         let client = connect(&rig.postgres.url()).await?;
-        client.batch_execute("SET timezone = 'UTC'").await?;
+        client.batch_execute("SET timezone = 'GMT'").await?;
         let (deliverer, dispatcher, consumer) = (None, None, JoinSet::new());
         let (is_served, dispatcher_admin) = (false, PortLease::take()?);
         Ok(Self {

@@ -24,7 +24,7 @@ const TYPES: &str = "SELECT typname::text, typarray <> 0, typcategory = 'A' FROM
     ORDER BY typname";
 
 /// The settings with which the relay reads values as text.
-const PINNED: &str = "SET DateStyle = 'ISO'; SET IntervalStyle = 'postgres'; SET TimeZone = 'UTC'; SET extra_float_digits = 3; SET bytea_output = 'hex'";
+const PINNED: &str = "SET DateStyle = 'ISO'; SET IntervalStyle = 'postgres'; SET TimeZone = 'GMT'; SET extra_float_digits = 3; SET bytea_output = 'hex'";
 
 /// Returns a value of a type as text that PostgreSQL reads.
 fn value(random: &mut Rng, name: &str) -> Option<String> {
