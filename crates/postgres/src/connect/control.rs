@@ -156,8 +156,9 @@ impl Control {
     pub(crate) fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let fits = |idle: &Self| !idle.is_closed() && options.accepts(&idle.login, idle.has_settings);
-            let mut control = match Steps::take_idle().filter(fits) {
-                Some(idle) => idle,
+            let idle = Steps::take_idle().and_then(|idle| idle.downcast::<Self>().ok());
+            let mut control = match idle.filter(|idle| fits(idle)) {
+                Some(idle) => *idle,
                 None => Self::log_in(options).await?,
             };
             (control.steps, control.only_reads) = (Steps::current(), options.only_reads);
