@@ -102,7 +102,7 @@ async fn three_commands_replace_a_poller_and_the_way_back_sends_no_row_twice() -
                     poller.stop().await?;
                     more_rows(&rig, &psql).await?;
                 }
-                "# start the old poller" => poller = start_poller(&rig).await?,
+                "-- start the old poller" => poller = start_poller(&rig).await?,
                 "waljet run" => {
                     relay = Some(enter(&rig, line)?);
                     rig.ready().await?;
