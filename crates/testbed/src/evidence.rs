@@ -8,16 +8,19 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Output;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{env, thread};
 
 use tokio::runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::log::log_tail;
-use crate::process::lock;
 
 static LOGS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+fn noted_logs() -> MutexGuard<'static, BTreeSet<PathBuf>> {
+    LOGS.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Notes the log of a process that this test starts.
 pub(crate) fn note_log(path: &Path) -> io::Result<()> {
@@ -25,7 +28,7 @@ pub(crate) fn note_log(path: &Path) -> io::Result<()> {
     if env::var_os("NEXTEST").is_none() {
         return Ok(());
     }
-    let mut logs = lock(&LOGS);
+    let mut logs = noted_logs();
     if logs.is_empty() {
         watch_for_sigterm()?;
     }
@@ -35,7 +38,7 @@ pub(crate) fn note_log(path: &Path) -> io::Result<()> {
 
 /// Saves the logs in a folder that is about to be removed.
 pub(crate) fn save_logs_in(folder: &Path) {
-    lock(&LOGS).iter().filter(|log| log.starts_with(folder)).for_each(|log| save(log));
+    noted_logs().iter().filter(|log| log.starts_with(folder)).for_each(|log| save(log));
 }
 
 /// Saves what a command has printed.
@@ -74,7 +77,7 @@ fn watch_for_sigterm() -> io::Result<()> {
     };
     thread::Builder::new().name("sigterm".to_owned()).spawn(move || {
         runtime.block_on(sigterm.recv());
-        let logs = lock(&LOGS);
+        let logs = noted_logs();
         for path in logs.iter().filter(|path| path.exists()) {
             save(path);
             let _ = writeln!(io::stderr(), "--- the last lines of {}\n{}\n---", path.display(), log_tail(path));
