@@ -20,6 +20,8 @@ pub struct Mark {
     pub column: String,
     /// The SQL condition for the rows that it has not sent; `None` if the values do not show that.
     pub unsent: Option<String>,
+    /// A status beside that column, which the poller may read instead.
+    pub status: Option<String>,
 }
 
 /// Prefers a time or a flag to a status, which can have values that the sample lacks.
@@ -30,7 +32,8 @@ pub(super) fn find(columns: &[SampledColumn]) -> Option<Mark> {
     let is_kept = |column: &&SampledColumn| !has_sent || texts(column).next().is_some();
     let direct = named(columns, names::SENT).filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
     let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting(status))))?;
-    Some(Mark { column: column.name.clone(), unsent })
+    let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
+    Some(Mark { column: column.name.clone(), unsent, status })
 }
 
 /// Returns the column with a time before which a poller would not send a row.

@@ -91,6 +91,9 @@ impl Preview {
                  the rows again"
             ));
         }
+        if let Some(Mark { status: Some(status), .. }) = &self.mark {
+            lines.push(format!("note: the same holds for {status:?}; if your poller selects by it, use it in --where"));
+        }
         lines
     }
 }

@@ -114,6 +114,8 @@ fn the_mark_gives_the_condition_for_unsent_rows() {
         let found = mark::find(&table(columns).columns).and_then(|mark| mark.unsent);
         assert_eq!(found.unwrap_or_default(), expected, "{columns}");
     }
+    let beside = |columns: &str| mark::find(&table(columns).columns).unwrap().status;
+    assert_eq!(["state text; sent bool", "state text"].map(beside), [Some("state".to_owned()), None]);
 }
 
 #[test]
