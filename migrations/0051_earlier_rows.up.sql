@@ -11,6 +11,7 @@ BEGIN
         CREATE TABLE waljet.takeover (
             slot            text     NOT NULL,
             outbox          regclass NOT NULL,
+            outbox_name     text     NOT NULL,
             id_column       text     NOT NULL,
             time_column     text,
             newest          bigint,

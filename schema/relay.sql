@@ -249,6 +249,7 @@ COMMENT ON COLUMN waljet.store_lease.state IS 'The status of the process at stat
 CREATE TABLE waljet.takeover (
     slot            text     NOT NULL,
     outbox          regclass NOT NULL,
+    outbox_name     text     NOT NULL,
     id_column       text     NOT NULL,
     time_column     text,
     newest          bigint,

@@ -117,9 +117,6 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         let (is_new_slot, mut unsent) = Box::pin(check_and_create(config, request, reporter)).await?;
         let (relay, roles) = (&config.relay, &request.roles);
         let options = &request.options_for_now(relay)?;
-        if options.create_slot {
-            record_existing_rows(relay, is_new_slot, reporter).await;
-        }
         // The rows of a copy are the original's, so nobody is advised to publish them.
         if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
             unsent.clear();
@@ -136,6 +133,9 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
             warnings::of_slot(relay, options, unsent).await?
         };
         warnings.iter().for_each(|warning| reporter.warn(warning));
+        if options.create_slot {
+            record_existing_rows(relay, is_new_slot, reporter).await;
+        }
         if !request.backfill {
             let other = roles.grant_to.as_ref().filter(|role| *role != options.connect.user());
             let who = other.map(|role| format!(", as role {role:?}")).unwrap_or_default();
@@ -150,12 +150,12 @@ async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter:
     match takeover::record_existing(relay, is_new_slot).await {
         Ok(0) => {}
         Ok(rows) => reporter.step(Step::Created(&format!("record of {}", counted(rows, "earlier row")))),
-        Err(fault) => reporter.warn(&hint!(
-            "the rows from before the relay are not recorded, so a repair may publish them ({}); to try again before \
-             the first start: {}",
-            fault.summary(),
-            hint::command("init")
-        )),
+        Err(fault) => {
+            let again = || hint!("to try again before the first start: {}", hint::command("init"));
+            let (why, advice) = (fault.summary(), fault.advice.clone().unwrap_or_else(again));
+            reporter
+                .warn(&hint!("the present rows are not recorded, so a repair may publish them ({why}); {}", advice));
+        }
     }
 }
 

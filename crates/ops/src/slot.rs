@@ -14,7 +14,7 @@ use waljet_postgres::error::{SLOT_DATABASE, SLOT_MISSING};
 use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
 use waljet_postgres::{Failover, SlotState, SourceOptions, WalHolder, identify};
 use waljet_relay::new_slot::BeforeNewSlot;
-use waljet_relay::{RelayOptions, checkpoint};
+use waljet_relay::{RelayOptions, checkpoint, takeover};
 
 use crate::{Effect, Operation, Outcome};
 
@@ -100,6 +100,8 @@ pub fn drop(relay: &RelayOptions, effect: Effect) -> Operation<'_, SlotBefore> {
 /// Moves the slot and the checkpoint forward, and reports how the slot was.
 pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, SlotBefore> {
     Box::pin(async move {
+        // This would close its gap, and the rest of its rows would never be published.
+        takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
         let (state, SourceOptions { connect, slot: name, .. }) = (existing(&relay.source).await?, &relay.source);
         let confirmed =
             effect.confirm(&format!("advancing slot {name:?} loses what was committed {}", range(&state, Some(to))));

@@ -31,12 +31,12 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
 pub use self::attempts::{CatchUps, NextStep, Policy};
-pub use self::missing::{Forecast, Missing};
+pub use self::missing::Forecast;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
 pub use self::pass_store::PassStore;
 pub use self::plan::SlotPosition;
 pub use self::remains::Remains;
-pub use self::rows::{KnownId, RowId, Rows};
+pub use self::rows::{KnownId, Missing, RowId, Rows};
 pub use self::settled::RowAge;
 pub use self::terms::{Compare, InDoubt, Terms};
 use crate::broker_view::Comparison;

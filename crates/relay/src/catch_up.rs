@@ -21,7 +21,7 @@ use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 use waljet_postgres::{Failover, SharedControl};
 
-pub use self::forecast::{StreamFound, check_order, forecast};
+pub use self::forecast::{StreamFound, check_order, check_record, forecast};
 use self::owner::Owner;
 use self::passes::Publisher;
 use self::site::Servers;
@@ -69,7 +69,7 @@ pub fn prepare<'a>(
         if !matches!(terms.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
             backfill::obstacle(&config.source, &SharedControl::default(), None).await?.map_or(Ok(()), Err)?;
         }
-        let servers = Box::pin(Servers::read(config)).await?;
+        let servers = Box::pin(Servers::read(config, terms.compare)).await?;
         // Everything is checked again: another relay may have published what was missing.
         let owner = Arc::new(Box::pin(Owner::take(&servers.config)).await?);
         let terms = Terms { compare: owner.compare(terms.compare).await?, ..terms };

@@ -7,13 +7,14 @@ use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::halt;
 use waljet_pipeline::journal::{JournaledStream, StreamState};
-use waljet_pipeline::{Checkpoint, Selection, SurveyedEvent, survey};
+use waljet_pipeline::{BrokerView, Checkpoint, Selection, SurveyedEvent, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
 use waljet_postgres::{ReplaySource, SharedControl, end_of_wal};
 
-use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
+use crate::broker::Broker;
+use crate::{Call, CheckpointStore, RelayOptions, checkpoint};
 
 /// How long `waljet init` reads the unread WAL of a slot.
 const READ_SLOT: Duration = Duration::from_secs(60);
@@ -32,8 +33,11 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
             Some(Checkpoint { stream: None, gap: None, visible: Some(first), .. }) if config.polls() => Some(first),
             _ => return Ok(0),
         };
-        if matches!(gap::last_stored(config).await, Ok(Some(_))) {
-            return Ok(0);
+        // The user of `init` need not be allowed to read messages.
+        if Broker::new(config, None).stream().await.is_ok_and(|stream| stream.event.is_some()) {
+            let what =
+                format!("stream {:?} has events of waljet, so a relay may have missed them", config.stream.stream);
+            return Err(halt(CATCH_UP, what).hint("the dry run of a repair counts what it would publish"));
         }
         let stream = end_of(stream_state(config).await?);
         // The slot is read after the snapshot is taken, so that it shows each of its own rows in that snapshot.

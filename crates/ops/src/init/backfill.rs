@@ -30,7 +30,7 @@ pub fn backfill<'a>(
     Box::pin(async move {
         warn_of_superuser(relay, reporter).await?;
         let Some(condition) = request.condition.as_deref() else {
-            choose_all(relay, reporter).await?;
+            check_no_slot(relay).await?;
             return Box::pin(publish(relay, (request, Compare::All), shutdown, reporter)).await;
         };
         let compare = choose_matching(relay, condition, reporter).await?;
@@ -62,15 +62,12 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
     }
 }
 
-async fn choose_all(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
+async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
     if has_finished_slot(relay).await? {
         let what = format!("slot {:?} exists: it sends what was committed since it was created", relay.source.slot);
         let hint =
             hint!("if no relay has ever read from it: {}, then {}", command("slot drop --yes"), backfill_command(None));
         return Err(halt(CATCH_UP, what).hint(hint));
-    }
-    if !Box::pin(EarlierRows::release(&relay.source)).await? {
-        reporter.warn(&"the rows that --where has excluded stay unpublished; only --where true includes them".into());
     }
     Ok(())
 }
@@ -101,6 +98,10 @@ async fn publish(
         reporter.remark("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
+    // Only now, so that a backfill that is refused leaves the record.
+    if compare == Compare::All && !Box::pin(EarlierRows::release(&relay.source)).await? {
+        reporter.warn(&"the rows that --where has excluded stay unpublished; only --where true includes them".into());
+    }
     if let Some(uncertainty) = prepared.uncertainty() {
         reporter.warn(&uncertainty.into());
     }

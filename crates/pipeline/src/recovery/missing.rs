@@ -2,29 +2,15 @@
 
 use std::collections::HashSet;
 
-use serde::Serialize;
 use waljet_event::{History, Lsn, Position};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
 
 use super::settled::Ledger;
-use super::{InDoubt, Rows, remains, rows};
+use super::{InDoubt, Missing, Rows, remains, rows};
 use crate::error::CATCH_UP;
 use crate::journal::{Head, Journal};
 use crate::{Checkpoint, IdDigest, Visible};
-
-/// What a catch-up has to publish. Scripts rely on the member names.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Missing {
-    /// The rows whose events the stream lacks, including those that a rule will drop.
-    pub rows: u64,
-    /// The aggregates with several such rows, if no column shows their order.
-    pub uncertain_aggregates: u64,
-    /// Further rows, at which the catch-up stops until `postgres.in_doubt` is set.
-    pub rows_in_doubt: u64,
-    /// The most messages that a refill stores again before that.
-    pub refill: u64,
-}
 
 impl Missing {
     /// Counts the rows that `known` does not show, and that are neither `settled` nor stored.

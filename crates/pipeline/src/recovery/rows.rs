@@ -6,6 +6,7 @@
 use std::collections::HashSet;
 use std::future::Future;
 
+use serde::Serialize;
 use tracing::warn;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
@@ -13,7 +14,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 
 use super::plan::Past;
-use super::{KeptSlot, Missing, Remains, RowAge};
+use super::{KeptSlot, Remains, RowAge};
 use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
 use crate::journal::{Head, Limits};
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
@@ -52,6 +53,19 @@ pub struct KnownId {
     pub position: Position,
     /// When that event was committed.
     pub committed_at: Timestamp,
+}
+
+/// What a catch-up has to publish. Scripts rely on the member names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Missing {
+    /// The rows whose events the stream lacks, including those that a rule will drop.
+    pub rows: u64,
+    /// The aggregates with several such rows, if no column shows their order.
+    pub uncertain_aggregates: u64,
+    /// Further rows, at which the catch-up stops until `postgres.in_doubt` is set.
+    pub rows_in_doubt: u64,
+    /// The most messages that a refill stores again before that.
+    pub refill: u64,
 }
 
 /// Facts about the rows of the tables and the events of the stream. Rows that are visible in `stored` are always left

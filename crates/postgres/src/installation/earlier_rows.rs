@@ -40,25 +40,30 @@ pub struct EarlierRows {
     pub conditions: Vec<Option<String>>,
     /// `None` if there is no record.
     pub stream: Option<StreamBefore>,
+    /// Whether `--where` has excluded them. Otherwise, a backfill without a condition publishes them.
+    pub by_condition: bool,
 }
 
 impl EarlierRows {
     /// Reads it. A role needs no privilege if nothing was ever recorded.
     pub async fn read(source: &SourceOptions, tables: &[(&OutboxTable, &TableName)]) -> Result<Self, Fault> {
         let (control, slot) = (Control::connect(&source.connect).await?, quote_literal(&source.slot));
-        let mut found = Self { conditions: vec![None; tables.len()], stream: None };
+        let mut found = Self { conditions: vec![None; tables.len()], stream: None, by_condition: false };
         if !control.has_had_rows("takeover").await? {
             return Ok(found);
         }
         for ((table, name), condition) in tables.iter().zip(&mut found.conditions) {
             // The recorded columns count for as long as they exist, whatever is configured now.
-            let column = "SELECT attname FROM pg_attribute WHERE attrelid = outbox AND attname =";
+            let oid = name.oid();
+            let column = format!("SELECT attname FROM pg_attribute WHERE attrelid = {oid} AND attname =");
+            // A renamed table has kept its OID, and a rebuilt one its name.
             let sql = format!(
                 "SELECT FROM waljet.earlier_rows LIMIT 0;
                 SELECT outbox::oid AS oid, ({column} id_column) AS id, ({column} time_column) AS time, newest,
-                    stream_created, stream_sequence
-                FROM waljet.takeover WHERE slot = {slot} AND outbox = {}",
-                name.oid()
+                    by_condition, stream_created, stream_sequence
+                FROM waljet.takeover WHERE slot = {slot} AND (outbox = {oid} OR outbox_name = {})
+                ORDER BY outbox <> {oid} LIMIT 1",
+                quote_literal(&name.quoted())
             );
             let rows = control.rows("read which rows are from before the relay", &sql).await;
             let Some(row) = rows.map_err(|fault| with_grant(fault, "SELECT", &control))?.pop() else { continue };
@@ -73,6 +78,7 @@ impl EarlierRows {
                 is_earlier = format!("({} > {newest}) IS NOT TRUE AND {is_earlier}", micros(Some(&time)));
             }
             *condition = Some(is_earlier);
+            found.by_condition = flag(&row, "by_condition");
             let (created, sequence) = (parsed(&row, "stream_created")?, parsed(&row, "stream_sequence")?);
             found.stream = Some(StreamBefore { created, sequence });
         }
@@ -91,7 +97,7 @@ impl EarlierRows {
         Ok(false)
     }
 
-    /// Removes the record, so that a backfill publishes these rows. Returns `false` if it stays, because a condition has
+    /// Removes the record, because a backfill publishes these rows. Returns `false` if it stays, because a condition has
     /// excluded them.
     pub async fn release(source: &SourceOptions) -> Result<bool, Fault> {
         let (control, slot) = (Control::connect(&source.connect).await?, quote_literal(&source.slot));
@@ -198,7 +204,8 @@ impl Recording {
         }
         control.rows(CONTEXT, "CLOSE earlier").await?;
         let insert = format!(
-            "INSERT INTO waljet.takeover VALUES ({slot}, {outbox}, {}, {}, {}, {}, {}, {}) RETURNING NULL",
+            "INSERT INTO waljet.takeover VALUES ({slot}, {outbox}, {}, {}, {}, {}, {}, {}, {}) RETURNING NULL",
+            quote_literal(&name.quoted()),
             quote_literal(id),
             time.as_deref().map_or_else(|| "NULL".to_owned(), quote_literal),
             newest.map_or_else(|| "NULL".to_owned(), |newest| newest.to_string()),

@@ -19,11 +19,13 @@ const CONTEXT: &str = "remove the events";
 const LIMIT: Duration = Duration::from_secs(3600);
 
 /// The tables that are emptied. `TRUNCATE` would wait for each open transaction that has only read one of them.
-const EMPTIED: [&str; 13] = [
+const EMPTIED: [&str; 15] = [
     "timer",
     "round",
     "journal",
     "journal_page",
+    "takeover",
+    "earlier_rows",
     "dead_letter",
     "inbox",
     "inbox_forgotten",

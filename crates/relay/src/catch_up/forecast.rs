@@ -4,8 +4,10 @@ use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Check, Fault, hint};
 use waljet_job::Job;
 use waljet_pipeline::journal::Journal;
-use waljet_pipeline::recovery::{Forecast, Missing};
+use waljet_pipeline::recovery::{Compare, Forecast, Missing};
+use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::identify;
+use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::row_filters;
 
 use super::site::Servers;
@@ -27,7 +29,7 @@ pub enum StreamFound {
 /// more than the stream is damaged.
 pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -> Job<'_, Missing, Fault> {
     Box::pin(async move {
-        let mut servers = Servers::read(config).await?;
+        let mut servers = Servers::read(config, Compare::Unconfirmed).await?;
         servers.narrow(row_filters(&config.source).await?);
         servers.has_stream = stream != StreamFound::Replaced;
         let (stored, table) = (checkpoint::load(config).await?, journal::table(config, None));
@@ -79,5 +81,15 @@ pub fn check_order(config: &RelayOptions) -> Call<'_, Vec<Check>> {
             checks.push(Check::warning("order", what, advice));
         }
         checks
+    })
+}
+
+/// Warns if the role may not read the record of the earlier rows, which each catch-up needs.
+pub fn check_record(config: &RelayOptions) -> Call<'_, Option<Check>> {
+    Box::pin(async move {
+        let tables = Vec::from_iter(config.tables());
+        let fault = EarlierRows::read(&config.source, &tables).await.err().filter(|fault| fault.code == PRIVILEGE)?;
+        let what = format!("{}: a catch-up with this role would fail", fault.message);
+        Some(Check::warning("earlier rows", what, fault.advice.unwrap_or_default()))
     })
 }

@@ -10,7 +10,7 @@ use waljet_jetstream::StreamOfJournal;
 use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::poll::Claim;
-use waljet_pipeline::recovery::{KeptSlot, ServerState, Site, SlotPosition, Snapshot};
+use waljet_pipeline::recovery::{Compare, KeptSlot, ServerState, Site, SlotPosition, Snapshot};
 use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
@@ -53,15 +53,18 @@ pub(super) struct Servers<O = Arc<Owner>> {
 impl Servers<()> {
     /// Finds out which rows are never published: the earlier rows, those that the first start of `waljet serve` has left
     /// unsent, and in a copy of a database, those of the original.
-    pub(super) async fn read(config: &RelayOptions) -> Result<Self, Fault> {
+    pub(super) async fn read(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
         let config = config.fitted().await?;
         let tables = Vec::from_iter(config.tables());
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
         let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
         let unsent = unsent.and_then(|unsent| unsent.condition);
         let ages = AgeColumns::of(&config.source.connect, &tables).await?;
-        let EarlierRows { conditions, stream: stream_before } =
+        let EarlierRows { mut conditions, stream: stream_before, by_condition } =
             Box::pin(EarlierRows::read(&config.source, &tables)).await?;
+        if compare == Compare::All && !by_condition {
+            conditions.fill(None);
+        }
         let filter = |((table, name), earlier): ((&OutboxTable, &TableName), Option<String>)| {
             let written = table.columns.created_at.as_deref().zip(copied_at.as_deref());
             let is_new = written.map(|(column, time)| format!("{} >= {time}", quote_ident(column)));

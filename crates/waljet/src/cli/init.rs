@@ -28,7 +28,8 @@ pub(crate) struct Init {
     #[arg(long, conflicts_with = "print")]
     backfill: bool,
     /// With `--backfill`: publish only the rows that meet this condition of SQL, such as `published_at IS NULL`. It
-    /// applies to each outbox table. The other rows are never published, not even by a repair
+    /// applies to each outbox table, and times without an offset are UTC. The other rows are never published, not even
+    /// by a repair
     #[arg(long = "where", value_name = "CONDITION", requires = "backfill", conflicts_with_all = ["print", "deliver", "consumer"])]
     condition: Option<String>,
     /// Also create what these parts of `waljet run --with` need. The role in `--grant-to` then also gets the

@@ -79,6 +79,9 @@ async fn nothing_is_lost_or_doubled_and_no_old_row_is_sent() -> Result<()> {
         let status: Value = serde_json::from_str(&run_cli(&rig, &["status", "--json"]).await?.out)?;
         ensure!(!status["problems"].to_string().contains("row"), "{status}");
         sql_on(&rig, "DELETE FROM outbox WHERE published_at IS NOT NULL").await?;
+        // A worker for all types also gets the two messages that the poller has left in the stream.
+        let of_poller = "DELETE FROM seen WHERE id NOT IN (SELECT id::text FROM outbox)";
+        assert_eq!(connect(&database).await?.execute(of_poller, &[]).await?, 2);
         assert_eq!(readers.have_all_rows(&rig).await?.len(), 130);
         Ok(())
     };

@@ -48,6 +48,9 @@ async fn only_the_same_command_continues_an_interrupted_backfill() -> Result<()>
         {
             fails(&rig, &Vec::from_iter(command.split(' ')), 4, "gap-pending").await?.hints(&[AGAIN]);
         }
+        if !rig.polls() {
+            fails(&rig, &["slot", "advance", "--to", "1/0", "--yes"], 4, "gap-pending").await?.hints(&[AGAIN]);
+        }
         found(&rig, "gap-pending").await?.hints(&[AGAIN]);
         let status = run_cli(&rig, &["status"]).await?;
         ensure!(status.code == 4 && status.out.contains(AGAIN), "{}{}", status.out, status.err);

@@ -1,7 +1,7 @@
 //! The rows from before `waljet init` are never missing, and all later ones are.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, fails, keep_streams, repair, run_cli, sql_on, take_streams_back, until_true};
+use waljet_integration::{LIMIT, fails, keep_streams, remedy, repair, run_cli, sql_on, take_streams_back, until_true};
 
 use super::{
     BACKFILL, FOR_POLLING, done, expire, forecast, has_published, lose_slot, run_for_a_moment, team, until_confirmed,
@@ -33,6 +33,8 @@ async fn repairs_only_new_rows(before: &str, (key, value): (&str, &str), after: 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repair_publishes_no_earlier_row_whatever_the_table_has_or_becomes() -> Result<()> {
+    let rebuilt = "CREATE TABLE new (LIKE outbox INCLUDING ALL); INSERT INTO new TABLE outbox; DROP TABLE outbox;
+        ALTER TABLE new RENAME TO outbox; ALTER PUBLICATION waljet ADD TABLE outbox";
     let numbered = "ALTER TABLE outbox DROP id, ADD id serial PRIMARY KEY";
     for (before, setting, after) in [
         ("", JOURNAL, "ALTER TABLE outbox ADD seq bigserial"),
@@ -43,6 +45,7 @@ async fn a_repair_publishes_no_earlier_row_whatever_the_table_has_or_becomes() -
         ),
         ("ALTER TABLE outbox DROP created_at", JOURNAL, "UPDATE outbox SET key = key WHERE payload::int >= 1000"),
         (FOR_POLLING, NO_JOURNAL, ""),
+        ("", NO_JOURNAL, rebuilt),
         (numbered, NO_JOURNAL, "DELETE FROM outbox WHERE id < 10; UPDATE outbox SET id = id - 20 WHERE id > 23"),
     ] {
         repairs_only_new_rows(before, setting, after).await.with_context(|| format!("{before} {setting:?} {after}"))?;
@@ -78,11 +81,26 @@ async fn a_superuser_records_the_rows_for_a_relay_whose_checkpoint_is_in_nats() 
     rig.set("checkpoint.store", "nats")?;
     done(&rig, &["init", "--grant-to", "relay"]).await?;
     rig.set("postgres.url", &crate::workers::url(&rig, "relay"))?;
+    sql_on(&rig, "REVOKE ALL ON waljet.earlier_rows FROM relay").await?;
+    sql_on(&rig, &remedy(&rig, "a catch-up with this role would fail").await?).await?;
     run_for_a_moment(&mut rig).await?;
     lose_slot(&rig).await?;
     write(&rig, 1..=3).await?;
     repair(&rig, &[]).await?;
     has_published(&rig, 1..=3).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_backfill_keeps_the_record_and_init_says_if_it_makes_none() -> Result<()> {
+    let mut rig = team("").await?;
+    rig.init().await?;
+    write(&rig, 1..=3).await?;
+    run_for_a_moment(&mut rig).await?;
+    lose_slot(&rig).await?;
+    ensure!(done(&rig, &["init", "--slot", "other"]).await?.contains("the present rows are not recorded"));
+    expire(&rig).await?;
+    fails(&rig, &["init", "--backfill"], 4, "catch-up-blind").await?;
+    until_true(&rig, "SELECT sum(cardinality(hashes)) = 20 FROM waljet.earlier_rows").await
 }
 
 /// Release 0.5.0 has left only the boundary of the journal.
