@@ -106,6 +106,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         if !preflight.lacks_table() {
             preflight.postgres.extend(Box::pin(timers::check(config)).await);
             preflight.postgres.extend(waljet_relay::catch_up::check_order(&config.relay).await);
+            preflight.postgres.extend(waljet_relay::catch_up::check_record(&config.relay).await);
             preflight.postgres.extend(second_slot);
             preflight.postgres.extend(roles::with_access(&config.relay).await);
         }

@@ -89,7 +89,13 @@ impl Contestant {
             .into_iter()
             .flat_map(move |mode| [Some(Self::Waljet(mode)), other(mode)])
             .flatten()
-            .chain([Self::SubjectColumn, Self::WithoutJournal, Self::PollingWaljet, Self::Straightforward, Self::Polling])
+            .chain([
+                Self::SubjectColumn,
+                Self::WithoutJournal,
+                Self::PollingWaljet,
+                Self::Straightforward,
+                Self::Polling,
+            ])
             .chain(debezium::libraries().map(|_| Self::Debezium))
     }
 

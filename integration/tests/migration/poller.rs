@@ -38,7 +38,9 @@ impl Task {
 async fn write(client: Client, is_stopped: watch::Receiver<bool>) -> Result<()> {
     for number in (0_usize..).take_while(|_| !*is_stopped.borrow()) {
         let subject = ["orders.created", "payments.card.taken"][number % 2];
-        client.execute("INSERT INTO outbox (subject, payload) VALUES ($1, $2)", &[&subject, &number.to_string()]).await?;
+        client
+            .execute("INSERT INTO outbox (subject, payload) VALUES ($1, $2)", &[&subject, &number.to_string()])
+            .await?;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
