@@ -1,5 +1,7 @@
 //! Publishes the rows that a table has before its slot exists.
 
+use std::sync::Arc;
+
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
@@ -18,7 +20,7 @@ use waljet_relay::{RelayOptions, checkpoint, takeover};
 
 use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, Step, StepReporter};
-use crate::problem::counted;
+use crate::problem::{counted, dead_letters};
 
 /// Publishes what is in the table, and creates the slot that continues from there.
 pub fn backfill<'a>(
@@ -105,6 +107,7 @@ async fn publish(
     if let Some(uncertainty) = prepared.uncertainty() {
         reporter.warn(&uncertainty.into());
     }
+    let views = Arc::clone(prepared.views());
     let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
     if !matches!(ended, Ok(Ended::Done)) {
         warn_of_unread_slot(relay, reporter).await;
@@ -113,6 +116,11 @@ async fn publish(
         let again = backfill_command(request.condition.as_deref());
         reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", again));
         return Ok(Exit::Failed);
+    }
+    let letters = views.snapshot().pipeline.dead_letters;
+    if letters.dead > 0 {
+        let count = dead_letters(letters.dead as u64, letters.parked as u64);
+        reporter.warn(&hint!("not all rows are published: {count}; for the reasons: {}", command("dead-letters list")));
     }
     remove_mark(&relay.source.connect).await?;
     let kind = if relay.polls() { "checkpoint" } else { "slot" };

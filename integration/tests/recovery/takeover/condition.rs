@@ -12,6 +12,14 @@ use super::{
 const AGAIN: &str = "waljet init --backfill --where 'published_at IS NULL'";
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backfill_names_its_dead_letters() -> Result<()> {
+    let rig = team("INSERT INTO outbox (topic, payload) VALUES ('mail.sent', '1')").await?;
+    let printed = done(&rig, &BACKFILL).await?;
+    ensure!(printed.contains("1 dead letter; for the reasons: waljet dead-letters list"), "{printed}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_condition_changes_nothing() -> Result<()> {
     let rig = team("CREATE SEQUENCE counter").await?;
     for condition in [
