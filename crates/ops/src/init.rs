@@ -152,7 +152,7 @@ async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter:
         Ok(rows) => reporter.step(Step::Created(&format!("record of {}", counted(rows, "earlier row")))),
         Err(fault) => {
             let again = || hint!("to try again before the first start: {}", hint::command("init"));
-            let (why, advice) = (fault.summary(), fault.advice.clone().unwrap_or_else(again));
+            let (why, advice) = (fault.summary(), fault.advice.unwrap_or_else(again));
             reporter
                 .warn(&hint!("the present rows are not recorded, so a repair may publish them ({why}); {}", advice));
         }

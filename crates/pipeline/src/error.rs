@@ -359,7 +359,8 @@ pub const CODES: &[(Code, &str)] = &[
         GAP_PENDING,
         "An earlier run of the relay detected that events may be missing, and nobody has decided yet how to continue. \
          The message repeats what was detected. Run `waljet repair --yes` to publish the missing events from the \
-         outbox table. Or run `waljet run --accept-gap` to continue without them.",
+         outbox table. Or run `waljet run --accept-gap` to continue without them. \
+         If the message names a backfill with `--where`, only the same command can continue.",
     ),
     (
         CATCH_UP_BLIND,

@@ -291,7 +291,8 @@ pub const CODES: &[(Code, &str)] = &[
         "A catch-up from the outbox table started but did not finish, so events of the lost slot may be missing from \
          the stream. If the relay only lost a connection, it repeats the catch-up by itself. If the relay has ended, \
          run `waljet repair --yes` again. If `postgres.on_gap` is \"catch-up\", it is enough to start the relay. \
-         Events that are already stored are not sent again.",
+         Events that are already stored are not sent again. \
+         An automatic catch-up also stops with this code if no column shows the order of an aggregate's rows.",
     ),
     (
         REPLAY_WINDOW,

@@ -66,7 +66,7 @@ async fn ids_in_slot(config: &RelayOptions) -> Result<Vec<String>, Fault> {
         SurveyedEvent::Event(message) => ids.push(message.id.to_string()),
         SurveyedEvent::Dropped(id) => ids.push(id.to_owned()),
         SurveyedEvent::Refused(event) => {
-            ids.extend(event.raw.id.as_deref().map(|id| String::from_utf8_lossy(id).into_owned()))
+            ids.extend(event.raw.id.as_deref().map(|id| String::from_utf8_lossy(id).into_owned()));
         }
     };
     let everything = Selection { to, ..Selection::default() };

@@ -14,6 +14,9 @@ use waljet_relay::{RelayOptions, gap};
 
 use super::Roles;
 
+/// A plain backfill would repeat all that a poller has sent.
+const ONLY_SOME: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
+
 /// Warns of publications whose subscribers our tables would stop. This comes before any table is created.
 pub fn warn_of_subscribers<'a>(
     database: &'a ConnectOptions,
@@ -89,8 +92,8 @@ pub(super) async fn of_slot(
             Err(fault) => ("may have rows from".to_owned(), format!(" ({})", fault.summary())),
         };
         hint!(
-            "{table} {rows} before slot {name:?} was created{why}: they will not be published; to publish them, \
-             too: {}, then {}",
+            "{table} {rows} before slot {name:?} was created{why}: they will not be published; {ONLY_SOME}; \
+             to publish them, too: {}, then {}",
             command("slot drop --yes"),
             command(format!("init {flags}"))
         )
@@ -110,7 +113,7 @@ pub(super) async fn of_polling(
     let unsent =
         unsent.filter(|_| gap.is_none()).unwrap_or_default().into_iter().map(|ExistingRows { table, .. }| {
             hint!(
-                "the rows that {table} has now will not be published; to publish them, too: {}",
+                "the rows that {table} has now will not be published; {ONLY_SOME}; to publish them, too: {}",
                 command("init --backfill")
             )
         });
