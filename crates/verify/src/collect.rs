@@ -101,14 +101,14 @@ impl Collector {
         let block =
             std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
         let (mut event, mut digest) = (Described::default(), HeaderDigest::default());
+        let mut of_watermill = None;
         for (name, value) in header_lines(&block) {
             digest.add(name, value);
             match name {
                 headers::MSG_ID => event.id = Some(value),
-                // Debezium's outbox event router, CloudEvents in NATS and in Kafka, and Watermill.
-                "id" | "ce-id" | "ce_id" | "_watermill_message_uuid" if self.other_relay => {
-                    event.id = event.id.or(Some(value));
-                }
+                // Debezium's outbox event router, and CloudEvents in NATS and in Kafka.
+                "id" | "ce-id" | "ce_id" if self.other_relay => event.id = event.id.or(Some(value)),
+                "_watermill_message_uuid" if self.other_relay => of_watermill = Some(value),
                 headers::REPLAY_ID => event.copy_of = Some(value),
                 headers::POSITION => event.position = value.parse().ok(),
                 headers::COMMIT_TIME => event.commit_time = Some(value),
@@ -125,7 +125,7 @@ impl Collector {
             let time = stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
             subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
         }
-        let (kind, id) = match (event.copy_of, event.id) {
+        let (kind, id) = match (event.copy_of, event.id.or(of_watermill)) {
             (Some(id), _) => (Kind::Copy, id),
             (None, Some(id)) => (if event.retried { Kind::Retried } else { Kind::Message }, id),
             (None, None) => {

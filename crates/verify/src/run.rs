@@ -140,7 +140,8 @@ async fn read_and_compare(
 /// and so may the slot be.
 async fn is_set_up(config: &RelayOptions) -> Result<bool, Fault> {
     let found = presence::read(&config.source.connect, &config.source.slot).await?;
-    Ok(found.has_relay && (found.has_tables || config.checkpoint.store != CheckpointStore::Postgres))
+    // With another store, the database cannot tell: the relay may have lost its slot.
+    Ok(config.checkpoint.store != CheckpointStore::Postgres || found.has_relay && found.has_tables)
 }
 
 struct Run<'a> {
