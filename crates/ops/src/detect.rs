@@ -58,6 +58,10 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         };
         streams.retain(|stream| !given.is_given("nats.stream") || stream.name == relay.stream.stream);
         let mut settings = plan::plan(&tables, &streams);
+        // A named stream is the team's, also if no column has its subjects.
+        if given.is_given("nats.stream") && settings.iter().all(|setting| setting.key != "nats.stream") {
+            settings.extend(streams.iter().flat_map(plan::of_stream));
+        }
         let stream = settings.iter().find(|setting| setting.key == "nats.stream").map(|found| found.value.clone());
         let detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
 

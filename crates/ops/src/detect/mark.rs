@@ -27,9 +27,11 @@ pub struct Mark {
 /// Prefers a time or a flag to a status, which can have values that the sample lacks.
 pub(super) fn find(columns: &[SampledColumn]) -> Option<Mark> {
     let status = named(columns, names::STATUS).find(|column| has_type(column, "text int2 int4 int8 bool"));
-    let has_sent = status.into_iter().flat_map(texts).any(|value| is_one_of(value, names::SENT));
-    // A poller that has a status may leave the time empty.
-    let is_kept = |column: &&SampledColumn| !has_sent || texts(column).next().is_some();
+    let has_values = |column: &SampledColumn| texts(column).next().is_some();
+    let has_other_mark = status.into_iter().flat_map(texts).any(|value| !is_one_of(value, WAITING))
+        || named(columns, names::SENT).any(|column| has_values(column) && unset(column).is_some());
+    // A poller that has a status or a flag may leave the time empty.
+    let is_kept = |column: &&SampledColumn| !has_other_mark || has_values(column);
     let direct = named(columns, names::SENT).filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
     let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting(status))))?;
     let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
@@ -64,7 +66,12 @@ fn waiting(status: &SampledColumn) -> Option<String> {
         // The condition runs with the rights of whoever pastes it, so it takes only a plain word from the default.
         let first = status.default.as_ref().and_then(|sql| sql.split("::").next()).map(|sql| sql.trim_matches('\''));
         let first = first.filter(|word| *word != "NULL" && word.chars().all(|c| c.is_alphanumeric() || c == '_'));
-        format!("{name} = {}", first.map(quote_literal).or_else(|| literals(WAITING).next())?)
+        let first = first.map(quote_literal).or_else(|| literals(WAITING).next())?;
+        // Another value can mean that a row was sent, but also that it waits for a retry.
+        if status.type_name != "bool" && values.iter().any(|value| quote_literal(value) != first) {
+            return None;
+        }
+        format!("{name} = {first}")
     };
     let begins_empty = status.is_nullable && status.default.is_none();
     Some(if begins_empty { format!("{condition} OR {name} IS NULL") } else { condition })

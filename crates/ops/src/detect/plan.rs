@@ -59,7 +59,10 @@ fn template(tables: &[TableSample], streams: &[ExistingStream], settings: &[Sett
     let streams: Vec<_> = streams.iter().take(10).map(|of| format!("{} {:?}", of.name, of.subjects)).collect();
     Setting::new("route.subject", template)
         .doubt("No column is known to have the whole subject. Write here the subjects that your consumers expect.")
-        .doubt_if(!streams.is_empty(), format!("Set nats.stream if one of these has them: {}.", streams.join(", ")))
+        .doubt_if(
+            !streams.is_empty(),
+            format!("Set nats.stream and nats.notes = false if one of these has them: {}.", streams.join(", ")),
+        )
         .doubt_if(
             tables.iter().any(may_have_subject),
             "A column may have the subject, but no row shows that. Repeat the detection when the table has a row, or \
@@ -83,7 +86,8 @@ fn has_preset(table: &TableSample, preset: &str) -> bool {
     preset.required().chain(preset.sequence.as_deref()).all(|name| table.columns.iter().any(|found| found.name == name))
 }
 
-fn of_stream(stream: &ExistingStream) -> Vec<Setting> {
+/// Returns the settings for a stream that exists.
+pub(super) fn of_stream(stream: &ExistingStream) -> Vec<Setting> {
     let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
     // A service that sets up its stream at each start fails if the settings differ from its own.
     all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));

@@ -15,6 +15,8 @@ use crate::sql::quote_ident;
 const RANDOM_PAGES: u32 = 128;
 /// So many pages at its end usually have the newest rows. The server adds up to 64 empty ones at a time.
 const LAST_PAGES: u32 = 72;
+/// These pages cannot have more rows. Without a limit, the end of each partition would be read.
+const LAST_ROWS: u32 = LAST_PAGES * 291;
 /// A value with more bytes is read as `{}`. It can only be a payload or headers, and would need further pages.
 const LONGEST_VALUE: u32 = 2000;
 
@@ -107,7 +109,7 @@ impl TableSample {
             let sql = format!(
                 "SET LOCAL enable_tidscan = on; SET LOCAL enable_seqscan = off;
                 {select} TABLESAMPLE SYSTEM ({percent}) REPEATABLE (0) WHERE ctid < '({last},0)';
-                {select} WHERE ctid >= '({last},0)'"
+                {select} WHERE ctid >= '({last},0)' LIMIT {LAST_ROWS}"
             );
             let rows = control.finish(&context, &sql).await;
             let rows = rows.map_err(|fault| self.name.hint_select(fault, connect.user()))?;
