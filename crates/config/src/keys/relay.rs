@@ -21,7 +21,7 @@ pub(super) const KEYS: &[Key] = &[
         "nats.notes",
         Kind::Bool,
         "true",
-        "Whether waljet notes in the stream's settings that it can refill the stream. Turn this off if [your service \
+        "Whether waljet may note in the stream's settings that it can refill the stream. Turn this off if [your service \
          sets up the stream](../advanced/setup.md#a-stream-that-your-service-sets-up).",
     ),
     key(

@@ -82,7 +82,7 @@ async fn choose_matching(relay: &RelayOptions, condition: &str, reporter: &dyn R
     }
     let stream = &relay.stream.stream;
     reporter.warn(&hint!(
-        "stream {stream:?} has removed messages since waljet began, so all rows from before the relay's last checkpoint \
+        "stream {stream:?} has removed messages since the relay began, so all rows from before its last checkpoint \
          count as published"
     ));
     Ok(Compare::ChosenAfterExpiry)

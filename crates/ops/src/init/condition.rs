@@ -25,7 +25,7 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
         CheckpointStore::None => false,
     };
     if !has_tables || relay.outbox.tables.is_empty() {
-        let what = "--where needs an outbox table, a checkpoint, and schema waljet for a record of the excluded rows";
+        let what = "--where needs an outbox table, a checkpoint, and schema waljet to record the excluded rows";
         return Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint("set checkpoint.store = \"postgres\"")]));
     }
     obstacle(source, shared, Some(condition)).await?.map_or(Ok(()), Err)?;

@@ -137,7 +137,7 @@ impl Recording {
         let control = Control::connect(&source.connect).await?;
         if !has_tables(&control).await? {
             return Err(Fault::acting(TABLE_MISSING, Action::Halt, "table waljet.takeover does not exist")
-                .hint(hint!("let the owner of schema waljet upgrade it, with this command or {}", Init)));
+                .hint(hint!("ask the owner of schema waljet to upgrade it, with this command or {}", Init)));
         }
         for table in awaited {
             until_writers_end(&control, table, DEFAULT_CREATE_WAIT).await?;
