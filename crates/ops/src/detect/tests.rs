@@ -40,7 +40,7 @@ fn streams(all: &[&str]) -> Vec<ExistingStream> {
 fn assert_has(settings: &[Setting], expected: &str) {
     for (key, value) in expected.split(' ').map(|word| word.split_once('=').unwrap()) {
         let shown = |of: &Setting| of.value.to_string().replace('"', "") + if of.doubts.is_empty() { "" } else { "?" };
-        let found = settings.iter().find(|setting| setting.key.ends_with(&format!(".{key}"))).map(shown);
+        let found = settings.iter().find(|of| format!(".{}", of.key).ends_with(&format!(".{key}"))).map(shown);
         assert_eq!(found.as_deref().unwrap_or("-"), value, "{key} of {expected} in\n{}", toml(settings));
     }
 }
