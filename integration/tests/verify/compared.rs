@@ -33,13 +33,13 @@ async fn a_limit_for_each_subject_explains_only_older_events_of_a_full_subject()
 async fn rows_of_a_table_that_inherits_are_compared() -> Result<()> {
     let mut rig = newest().await?;
     sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
-    let child = format!(
-        "CREATE TABLE child () INHERITS (outbox);
-         INSERT INTO child (id, aggregate_type, aggregate_id, event_type, seq) VALUES ('{}', 'order', '1', 'paid', 0)",
-        id(99)
-    );
-    sql_on(&rig, &child).await?;
+    let child = "CREATE TABLE child () INHERITS (outbox);
+         INSERT INTO child (aggregate_type, aggregate_id, event_type, seq) VALUES ('order', '1', 'paid', 0)";
+    sql_on(&rig, child).await?;
     rig.up().await?;
+    // A row from before `init` is never missing. With another id, it is a row whose event nobody has published.
+    finds(&rig, &[], &[]).await?;
+    sql_on(&rig, &format!("UPDATE child SET id = '{}'", id(99))).await?;
     finds(&rig, &[], &[("missing", 99)]).await.map(drop)
 }
 
