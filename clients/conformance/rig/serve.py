@@ -214,8 +214,15 @@ class Installation:
         )
 
     def wait_for_rows(self, rows: str, count: int) -> None:
+        """Fails if the rows stop coming, and not if a busy machine needs long for many of them."""
         with self._counting(rows) as current:
-            wait_for(f"{count} rows of {rows}", lambda: current() >= count)
+
+            def wait_beyond(seen: int) -> None:
+                goal = min(count, seen + 100)
+                wait_for(f"{count} rows of {rows}, after {seen}", lambda: current() >= goal)
+
+            while (reached := current()) < count:
+                wait_beyond(reached)
 
     def check_effects(self, *consumers: str) -> None:
         """Waits until each event has had an effect, and checks that it has had one, in the order of its aggregate."""
