@@ -31,8 +31,10 @@ async fn each_difference_is_found(mut rig: Rig) -> Result<()> {
     rig.set("nats.duplicate_window", "1s")?;
     sql_on(&rig, include_str!("../../../migrations/0001_outbox.up.sql")).await?;
     // There is no slot yet, so this row is never sent.
-    commit(&rig, 99, 99).await?;
+    commit(&rig, 98, 98).await?;
     rig.up().await?;
+    // With another id, it is not one of the rows that `init` has recorded, which are never missing.
+    sql_on(&rig, &format!("UPDATE outbox SET id = '{}'", id(99))).await?;
     let started = server_time(&connect(&rig.postgres.url()).await?).await?;
     commit(&rig, 1, 20).await?;
     holds(&rig, 20).await?;
