@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use async_nats::Message;
-use waljet_integration::{fails, good, newest, oldest, run_cli, slot_free, sql_on};
+use waljet_integration::{good, newest, oldest, run_cli, slot_free, sql_on};
 use waljet_testbed::Rig;
 
 use super::{events, header, subjects};
@@ -120,10 +120,11 @@ async fn several_tables_are_one_stream_in_the_order_of_their_rows() -> Result<()
     .await?;
     slot_free(&rig).await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('waljet')").await?;
-    fails(&rig, &["run", "--catch-up"], 4, "catch-up-unfinished")
-        .await?
-        .says(&["billing.outbox"])
-        .hints(&["outbox.columns.sequence"]);
+    // billing.outbox has no sequence, but a single row has no order that could be uncertain.
+    rig.start_relay_with(&["run", "--catch-up"])?;
+    let caught_up = events(&rig, 63).await?.split_off(60);
+    assert_eq!(subjects(&caught_up), ["outbox.order.paid", "outbox.billing.EUR.sent", "outbox.stream.quest_started"]);
+    ensure!(caught_up.iter().all(|message| message.payload == "20"), "{caught_up:?}");
     Ok(())
 }
 
