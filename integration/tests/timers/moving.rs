@@ -149,6 +149,8 @@ async fn a_polling_relay_moves_timers_into_a_table_with_other_names_and_types() 
     let columns =
         "{ id = 'key', aggregate_type = '=order', aggregate_id = 'order', event_type = 'kind', payload = 'body' }";
     rig.set_raw("outbox.columns", columns)?;
+    // Otherwise, `check` warns only after the first timer was set.
+    rig.set_raw("outbox.timers", "true")?;
     sql_on(&rig, OWN_TABLE).await?;
     let shop = set_up(&mut rig, "").await?;
     remedy(&rig, r#"its column "region" is NOT NULL"#).await?;
