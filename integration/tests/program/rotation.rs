@@ -124,15 +124,20 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
     rig.compare().await?.check()
 }
 
-/// How long the credentials of [`rotate`] are good for.
+/// How long the first credentials of [`rotate`] are good for.
 const LIFETIME: Duration = Duration::from_secs(4);
 
 /// Writes credentials of a new user every second.
+///
+/// Their lifetime grows. The relay has to read the stream back within one connection, so a fixed lifetime would
+/// assert the speed of the machine.
 fn rotate(operator: Operator, path: &Path) -> JoinHandle<()> {
     let path = path.to_owned();
     tokio::spawn(async move {
         let new = path.with_extension("new");
-        while operator.credentials(&new, LIFETIME).is_ok() && std::fs::rename(&new, &path).is_ok() {
+        let began = tokio::time::Instant::now();
+        let lifetime = || LIFETIME.max(began.elapsed() / 3);
+        while operator.credentials(&new, lifetime()).is_ok() && std::fs::rename(&new, &path).is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     })
