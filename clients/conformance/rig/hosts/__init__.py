@@ -1,0 +1,1 @@
+"""Machines that vanish without a word, and links that drop all packets."""
