@@ -3,11 +3,11 @@
 from ..comparison import differences
 from ..process import wait_for
 from ..year.checks import check_events
-from . import stream
 from .site import Site
 
 EVENTS = "SELECT id::text, type || aggregate FROM event ORDER BY version"
 OPEN_DEAD_LETTERS = "SELECT number, reason FROM waljet.dead_letter WHERE state = 'dead'"
+READ_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND datoid > 0"
 EFFECTS_WITHOUT_EVENT = "SELECT consumer, event::text FROM effect WHERE event NOT IN (SELECT id FROM event)"
 
 
@@ -23,8 +23,9 @@ def has_recovered(site: Site, *, may_lose_commits: bool = False, may_have_holes:
     if not site.is_serve:
         _check_stream(site, due, may_lose_commits=may_lose_commits, may_have_holes=may_have_holes)
     slots = site.sql("SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary")
-    assert slots == [("waljet",)], f"the primary has the slots {slots}"
-    wait_for("a reader of the slot", lambda: site.sql("SELECT 1 FROM pg_replication_slots WHERE active AND datoid > 0"))
+    assert slots == ([("waljet",)] if site.has_slot else []), f"the primary has the slots {slots}"
+    if site.has_slot:
+        wait_for("a reader of the slot", lambda: site.sql(READ_SLOTS))
     site.note(f"    {len(due)} events are right")
 
 
@@ -45,7 +46,7 @@ def ends_well(site: Site) -> None:
 def _check_stream(site: Site, due: set[str], *, may_lose_commits: bool, may_have_holes: bool) -> None:
     # In this order, each effect has its message, and each message its row, although the writers continue.
     strays = site.sql(EFFECTS_WITHOUT_EVENT)
-    sequences = stream.ids(site.nats.url)
+    sequences = site.stored_ids()
     aggregates: dict[str, str] = dict(site.sql(EVENTS))
     stored = [id for id in sequences.values() if id]
     if may_lose_commits:

@@ -6,9 +6,10 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TypeVar
 
 import psycopg
 
@@ -17,7 +18,8 @@ from ..programs import CLIENTS
 from ..serve import MASTER_KEY, Target
 from ..servers import Nats, answers, program
 from ..year.shop import HERE as YEAR
-from ..year.writers import ORDERS, Writers
+from ..year.writers import ORDERS, PAUSE, Writers
+from . import stream
 
 FAILOVER_PAGE = "../docs/advanced/failover.md"
 CREATE_DATABASE = ("CREATE ROLE shop LOGIN REPLICATION", "CREATE DATABASE shop OWNER shop")
@@ -25,8 +27,13 @@ PARTS = ("--with", "dispatch,deliver")
 SEED = int(os.environ.get("WALJET_SEED", 1))
 
 
+S = TypeVar("S", bound="Site")
+
+
 class Site:
-    def __init__(self, folder: Path, cleanup: contextlib.ExitStack, mode: str) -> None:
+    has_slot = True
+
+    def __init__(self, folder: Path, cleanup: contextlib.ExitStack, mode: str, target: Target | None = None) -> None:
         self.folder, self.cleanup = folder, cleanup
         self.home = folder
         """Where waljet and NATS have their files."""
@@ -34,7 +41,7 @@ class Site:
         self.lost: set[str] = set()
         """The events in the stream whose commits the database has lost."""
         self.processes: list[Process] = []
-        self.target = cleanup.enter_context(Target())
+        self.target = cleanup.enter_context(target or Target())
         cleanup.callback(self.target.shutdown)
         self._numbers, self._admin = itertools.count(1), f"127.0.0.1:{free_port()}"
         # The writers end after the servers, so that none of them waits for a frozen one.
@@ -54,11 +61,14 @@ class Site:
             self.waljet("init", *PARTS, *init_flags)
             self._add("run", program("WALJET_PROGRAM"), "run", *PARTS)
             self._add("worker", *worker)
+        self._open(PAUSE)
+
+    def _open(self, pause_of_writers: float) -> None:
         self.wait_until_ready()
         self.processes[-1].wait_until("to declare its types", lambda: len(self.sql("TABLE waljet.consumer_type")) == 3)
         self.sql("INSERT INTO waljet.target (name, url, events) VALUES ('acme', %s, '{order.*}')", self.target.url)
         self.sql("SELECT publish('order.changed', aggregate) FROM disputed")
-        self.writers = Writers(self._url_of_primary, SEED)
+        self.writers = Writers(self._url_of_primary, SEED, pause_of_writers)
         self._after_servers.callback(self.writers.close)
         self.writers.is_paused = False
 
@@ -87,6 +97,9 @@ class Site:
     def wait_for_effect(self, id: str) -> None:
         with self.connect() as connection:
             wait_for("an effect", lambda: connection.execute("SELECT FROM effect WHERE event = %s", [id]).rowcount)
+
+    def stored_ids(self) -> dict[int, str | None]:
+        return stream.ids(self.nats.url)
 
     def waljet(self, *arguments: str, code: int = 0) -> str:
         ended, output = self.try_waljet(*arguments)
@@ -136,16 +149,20 @@ class Site:
         return process
 
 
+def new_site(scenario: str, mode: str) -> contextlib.AbstractContextManager[Site]:
+    return in_new_folder(f"real-{scenario}-{mode}", lambda folder, cleanup: Site(folder, cleanup, mode))
+
+
 @contextlib.contextmanager
-def new_site(scenario: str, mode: str) -> Iterator[Site]:
+def in_new_folder(name: str, create: Callable[[Path, contextlib.ExitStack], S]) -> Iterator[S]:
     """A failure keeps its folder."""
-    folder = Path(tempfile.mkdtemp(prefix=f"waljet-real-{scenario}-{mode}-"))
+    folder = Path(tempfile.mkdtemp(prefix=f"waljet-{name}-"))
     folder.chmod(0o755)
     print(f"the logs are in {folder}")
     with contextlib.ExitStack() as removal, contextlib.ExitStack() as cleanup:
         if not os.environ.get("WALJET_KEEP"):
             removal.callback(shutil.rmtree, folder)
-        site = Site(folder, cleanup, mode)
+        site = create(folder, cleanup)
         try:
             yield site
         except Exception as error:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import ssl
 
 import nats
 from nats.js.api import StreamInfo
@@ -13,11 +14,11 @@ NAME = "OUTBOX"
 REQUESTS_AT_ONCE = 50
 
 
-def info(url: str, name: str = NAME) -> StreamInfo:
+def info(url: str, name: str = NAME, *, tls: ssl.SSLContext | None = None) -> StreamInfo:
     """Waits while a cluster has no leader."""
 
     async def ask() -> StreamInfo | None:
-        async with await nats.connect(url.split(",")) as client:
+        async with await nats.connect(url.split(","), tls=tls) as client:
             with contextlib.suppress(nats.errors.Error):
                 return await client.jetstream().stream_info(name)
         return None
@@ -25,12 +26,12 @@ def info(url: str, name: str = NAME) -> StreamInfo:
     return wait_for("the state of the stream", lambda: asyncio.run(ask()))
 
 
-def ids(url: str) -> dict[int, str | None]:
+def ids(url: str, *, after: int = 0, tls: ssl.SSLContext | None = None) -> dict[int, str | None]:
     """Returns the event id for each sequence, and None for an empty sequence."""
-    sequences = range(1, info(url).state.last_seq + 1)
+    sequences = range(after + 1, info(url, tls=tls).state.last_seq + 1)
 
     async def read() -> list[str | None]:
-        async with await nats.connect(url.split(",")) as client:
+        async with await nats.connect(url.split(","), tls=tls) as client:
             jetstream, turn = client.jetstream(timeout=PATIENCE), asyncio.Semaphore(REQUESTS_AT_ONCE)
 
             async def id_at(sequence: int) -> str | None:

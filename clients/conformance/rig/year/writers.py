@@ -22,8 +22,8 @@ OUTAGES = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 class Writers:
     """They are paused at first. To save CPU time, they are fast only in the moments that decide an incident."""
 
-    def __init__(self, url: Callable[[], str], seed: int) -> None:
-        self.is_paused = True
+    def __init__(self, url: Callable[[], str], seed: int, pause: float = PAUSE) -> None:
+        self.is_paused, self._pause = True, pause
         self._url, self._has_ended, self._is_rushing = url, False, threading.Event()
         self._commits = [0] * WRITERS
         self._threads = ThreadPoolExecutor(WRITERS)
@@ -63,7 +63,7 @@ class Writers:
                 while not self._has_ended:
                     if not self.is_paused:
                         self._commits[number] += _change_order(connection, chance)
-                    self._is_rushing.wait(PAUSE)
+                    self._is_rushing.wait(self._pause)
             time.sleep(0.25)
 
 
