@@ -27,9 +27,23 @@ pub(crate) struct Relays {
 impl Relays {
     /// Starts them, after `schema` has run.
     pub(crate) async fn start(schema: &str) -> Result<Self> {
-        let smallest =
-            [("logical_decoding_work_mem", "64kB"), ("max_prepared_transactions", "9"), ("autovacuum", "off")];
-        let mut rig = rig(|options| settings(options, &smallest)).await?;
+        Self::start_on(Self::servers().await?, schema).await
+    }
+
+    /// Starts the servers, with a PostgreSQL that streams as early as possible.
+    pub(crate) async fn servers() -> Result<Rig> {
+        let changed = [
+            ("logical_decoding_work_mem", "64kB"),
+            ("max_prepared_transactions", "9"),
+            ("autovacuum", "off"),
+            // On a busy machine, a connection that ends inside a block would count as a fallback.
+            ("wal_sender_timeout", "2min"),
+        ];
+        rig(|options| settings(options, &changed)).await
+    }
+
+    /// Like [`start`](Self::start), on [`servers`](Self::servers) that the caller has prepared.
+    pub(crate) async fn start_on(mut rig: Rig, schema: &str) -> Result<Self> {
         rig.set("outbox.message_prefix", "outbox")?;
         rig.set("checkpoint.interval", "10ms")?;
         let client = connect(&rig.postgres.url()).await?;

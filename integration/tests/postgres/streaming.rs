@@ -1,6 +1,7 @@
 //! Transactions that PostgreSQL streams before their commit. A second relay without streaming gives the expected result.
 
 mod random;
+mod savepoints;
 
 use anyhow::{Result, ensure};
 use waljet_integration::{LIMIT, rig, settings, slot_free, sql_on};
@@ -105,8 +106,8 @@ mod long {
         let few = [("logical_decoding_work_mem", "64kB"), ("max_wal_senders", "1")];
         let mut rig = rig(|options| settings(options, &few)).await?;
         rig.up().await?;
-        sql_on(&rig, &format!("BEGIN; CREATE TABLE elsewhere (filler text); SAVEPOINT s; {ROW}; {LARGE}; COMMIT"))
-            .await?;
+        sql_on(&rig, "CREATE TABLE elsewhere (filler text)").await?;
+        sql_on(&rig, &format!("BEGIN; SAVEPOINT s; {LARGE}; ROLLBACK TO s; {ROW}; COMMIT")).await?;
         rig.settle(LIMIT).await?;
         assert_eq!((rig.stored().await?, rig.log().matches(FALLBACK).count()), (1, 1), "{}", rig.log());
         Ok(())

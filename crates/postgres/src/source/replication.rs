@@ -8,6 +8,7 @@ mod pacing;
 mod reader;
 mod receive_buffer;
 pub(crate) mod relations;
+mod savepoints;
 pub(crate) mod session;
 mod slot_monitor;
 mod walsender;

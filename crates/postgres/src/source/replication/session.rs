@@ -18,9 +18,10 @@ use crate::error::CONNECTION_LOST;
 use crate::options::{DEFAULT_DEAD_AFTER, SourceOptions};
 use crate::source::replication::batch::{Batch, Budget, Received};
 use crate::source::replication::decode::Changes;
-use crate::source::replication::in_progress::{Fallback, InProgress, Outcome};
+use crate::source::replication::in_progress::{Fallback, InProgress, Outcome, Unverified};
 use crate::source::replication::reader::{Closing, Reader, ReaderChannels, ReaderOptions};
 use crate::source::replication::relations::Relations;
+use crate::source::replication::savepoints::SavepointCheck;
 use crate::source::replication::walsender::Walsender;
 use crate::source::replication::watch::{Proof, SourceState};
 
@@ -58,6 +59,9 @@ pub(crate) struct WatcherReports {
 pub(crate) struct Session {
     reader: ReaderHandle,
     current: std::vec::IntoIter<Received>,
+    /// A transaction that waits for the status of its savepoints. The rest of its batch waits with its frames, so that
+    /// no later commit or keepalive moves the position past it.
+    unverified: Option<(SavepointCheck, Unverified)>,
     changes: Changes,
     start_options: SessionStart,
     proof: watch::Receiver<Proof>,
@@ -126,6 +130,7 @@ impl Session {
         Self {
             reader: ReaderHandle::spawn(ready(Ok(wire)), start_options, proof.clone()),
             current: Vec::new().into_iter(),
+            unverified: None,
             changes: Changes::new(relations, start_options.start),
             start_options,
             proof,
@@ -167,6 +172,17 @@ impl Session {
         loop {
             if let Some(frame) = self.ready() {
                 return frame;
+            }
+            if let Some((check, transaction)) = &mut self.unverified {
+                let outcome = match check.answer().await {
+                    Ok(()) => Outcome::Committed(std::mem::take(&mut transaction.frames)),
+                    Err(reason) => {
+                        Outcome::Fallback(Fallback { xid: transaction.xid, lsn: transaction.commit_lsn, reason })
+                    }
+                };
+                self.unverified = None;
+                self.follow(outcome);
+                continue;
             }
             // This is not urgent, so it is sent before the next batch. Even an idle server sends a keepalive each
             // second.
@@ -250,6 +266,10 @@ impl Session {
             Outcome::Committed(mut frames) => {
                 frames.extend(&mut self.current);
                 self.current = frames.into_iter();
+            }
+            Outcome::CommittedIf(subxids, mut transaction) => {
+                transaction.frames.extend(&mut self.current);
+                self.unverified = Some((SavepointCheck::start(self.walsender.clone(), subxids), transaction));
             }
             Outcome::Fallback(fallback) => self.reconnect(Some(logged(fallback))),
         }

@@ -51,6 +51,11 @@ impl Walsender {
         Ok(wire)
     }
 
+    /// Returns when the server of the last connection was started, as the text of a `timestamptz`.
+    pub(crate) fn server_started(&self) -> Option<String> {
+        self.identity.borrow().first()?.get(1)?.clone()
+    }
+
     /// Continues at `from` over a new connection. `close_old` closes the old one.
     pub(crate) async fn replace(self, from: Lsn, close_old: impl FnOnce()) -> Result<Wire<Stream>, Fault> {
         let SourceOptions { slot: name, publication, .. } = &*self.options;

@@ -34,17 +34,24 @@ impl Connection {
         is_taken
     }
 
-    /// Returns the kinds of the resulting messages, with the numbers of unrelated changes between them.
+    /// Returns the kinds of the resulting messages, with the numbers of unrelated changes between them. The
+    /// savepoints that have to be committed follow.
     fn commit(&mut self, xid: u32) -> Option<String> {
         let commit = Commit { flags: 0, commit_lsn: Lsn(8), end_lsn: Lsn(9), commit_time: Timestamp(1) };
         let data = Message::Commit(commit).to_bytes().unwrap();
-        let Outcome::Committed(frames) = self.send(b'c', xid, &data[1..]) else { return None };
+        let (frames, condition) = match self.send(b'c', xid, &data[1..]) {
+            Outcome::Committed(frames) => (frames, String::new()),
+            Outcome::CommittedIf(subxids, Unverified { frames, .. }) => {
+                (frames, format!(" if {:?}", Vec::from_iter(subxids.iter().map(|subxid| subxid.0))))
+            }
+            Outcome::Nothing | Outcome::Fallback(_) => return None,
+        };
         let show = |frame| match frame {
             Received::Message { data, .. } => char::from(Message::decode(data).unwrap().kind().byte()).to_string(),
             Received::Unrelated { count } => count.to_string(),
             Received::Keepalive { .. } => unreachable!("only the reader proves a position"),
         };
-        Some(frames.into_iter().map(show).collect())
+        Some(frames.into_iter().map(show).chain([condition]).collect())
     }
 }
 
@@ -72,11 +79,50 @@ fn outbox_rows_wait_for_their_commit_and_other_rows_are_counted() {
 }
 
 #[test]
-fn an_event_that_may_depend_on_a_savepoint_is_never_kept() {
-    assert!(!Connection::new().block(7, &[(8, row(OUTBOX, 1))]));
+fn a_commit_names_each_savepoint_up_to_the_last_change_of_the_outbox() {
+    let (event, other) = (|subxid| (subxid, row(OUTBOX, 1)), |subxid| (subxid, row(OTHER, 1)));
+    for (changes, expected) in [
+        (vec![event(8)], "BRRIC if [8]"),
+        (vec![other(8), other(9), event(7), other(10)], "BRR2IC if [8, 9]"),
+        (vec![event(8), other(9), event(8)], "BRRI1IC if [8, 9]"),
+        (vec![(8, Message::Relation(relation(OUTBOX, "t"))), event(7)], "BRRIC if [8]"),
+    ] {
+        let mut connection = Connection::new();
+        assert!(connection.block(7, &changes));
+        assert_eq!(connection.commit(7).unwrap(), expected);
+    }
+}
+
+#[test]
+fn a_rolled_back_event_causes_a_fallback_only_if_its_transaction_goes_on() {
+    let after_abort_of = |subxid: u32| {
+        let mut connection = Connection::new();
+        assert!(connection.block(7, &[(8, row(OUTBOX, 1)), (9, row(OTHER, 1))]));
+        assert_eq!(connection.send(b'A', 7, &subxid.to_be_bytes()), Outcome::Nothing);
+        connection
+    };
+    assert_eq!(after_abort_of(8).commit(7), None);
+    assert!(matches!(after_abort_of(8).send(b'S', 7, &[0]), Outcome::Fallback(_)));
+    assert_eq!(after_abort_of(8).send(b'A', 7, &7_u32.to_be_bytes()), Outcome::Nothing);
+    assert_eq!(after_abort_of(9).commit(7).unwrap(), "BRRIC if [8]");
+}
+
+#[test]
+fn too_many_savepoints_keep_no_memory_and_matter_only_before_an_event() {
+    let mut connection = Connection::new();
+    let most = Vec::from_iter((100..).take(MAX_SAVEPOINTS - 1).map(|subxid| (subxid, row(OTHER, 1))));
+    assert!(connection.block(7, &most));
+    assert!(connection.block(8, &[(9, row(OTHER, 1)), (9, row(OUTBOX, 1)), (9, row(OUTBOX, 1))]));
+    assert!(connection.block(7, &[(10, row(OTHER, 1)), (11, row(OTHER, 1))]));
+    assert!(connection.0.open[&Xid(7)].later_savepoints.is_empty());
+    assert!(connection.block(8, &[(12, row(OUTBOX, 1))]));
+    assert!(!connection.block(7, &[(7, row(OUTBOX, 1))]));
+}
+
+#[test]
+fn an_event_is_never_kept_if_the_status_of_savepoints_cannot_prove_it() {
     assert!(!Connection::new().block(7, &[(7, logical("ours"))]));
     assert!(!Connection::new().block(7, &[(7, logical("theirs")), (7, row(OUTBOX, 1))]));
-    assert!(!Connection::new().block(7, &[(8, row(OTHER, 1)), (7, row(OUTBOX, 1))]));
     let mut connection = Connection::new();
     connection.send(b'S', 7, &[1]);
     connection.send(b'E', 7, &[]);
@@ -143,8 +189,7 @@ fn updates_deletes_and_truncates_are_kept_only_for_the_outbox() {
 }
 
 #[test]
-fn a_second_savepoint_or_description_does_not_undo_the_first() {
-    assert!(!Connection::new().block(7, &[(8, row(OTHER, 1)), (9, row(OTHER, 1)), (7, row(OUTBOX, 1))]));
+fn a_second_description_does_not_undo_the_first() {
     let mut connection = Connection::new();
     assert!(connection.block(7, &[]));
     connection.0.described(&relation(OTHER, "renamed"));

@@ -1,0 +1,69 @@
+//! Asks the server whether the savepoints of a streamed transaction were committed with it.
+//!
+//! A rollback is in the commit log before the transaction writes its commit record. So once Stream Commit has arrived,
+//! a subtransaction that is `in progress` is committed, too. It is only not visible yet, for example because the commit
+//! waits for a synchronous standby.
+
+use std::collections::BTreeSet;
+
+use tokio::task::JoinSet;
+use waljet_pgoutput::Xid;
+
+use crate::connect::control::flag;
+use crate::source::replication::in_progress::Reason;
+use crate::source::replication::walsender::Walsender;
+use crate::sql::quote_literal;
+
+const NO_ANSWER: Reason = "the server did not say whether its savepoints were committed";
+
+/// A running query. It has a task of its own, because an answer that a paused relay does not read could block the
+/// shared control connection.
+#[derive(Debug)]
+pub(crate) struct SavepointCheck(JoinSet<Result<(), Reason>>);
+
+impl SavepointCheck {
+    /// Asks about subtransactions of a transaction whose commit `walsender` has sent.
+    pub(crate) fn start(walsender: Option<Walsender>, subxids: BTreeSet<Xid>) -> Self {
+        let mut task = JoinSet::new();
+        task.spawn(async move { ask(&walsender.ok_or(NO_ANSWER)?, &subxids).await });
+        Self(task)
+    }
+
+    /// Waits for the answer, and succeeds if all of them are committed.
+    ///
+    /// # Cancel safety
+    ///
+    /// After a cancelled call, the next one gets the answer.
+    pub(crate) async fn answer(&mut self) -> Result<(), Reason> {
+        self.0.join_next().await.and_then(Result::ok).unwrap_or(Err(NO_ANSWER))
+    }
+}
+
+async fn ask(walsender: &Walsender, subxids: &BTreeSet<Xid>) -> Result<(), Reason> {
+    let (control, started) = walsender.control.current().zip(walsender.server_started()).ok_or(NO_ANSWER)?;
+    let row = control.row("read the status of savepoints", &query(&started, subxids)).await.map_err(|fault| {
+        tracing::warn!(code = %fault.code, error = fault.summary(), "could not call pg_xact_status");
+        NO_ANSWER
+    })?;
+    // A standby that lags has not seen the rollback, and a promoted one gives the same ids to other transactions.
+    if !flag(&row, "is_same_server") {
+        return Err("the question about its savepoints has reached another server");
+    }
+    if flag(&row, "are_committed") { Ok(()) } else { Err("one of its savepoints is not committed") }
+}
+
+/// The stream has only the low 32 bits of an id. The slot's `catalog_xmin` keeps it within 2^31 of the snapshot's
+/// `xmax`, on either side, so their difference as a signed 32-bit number gives the whole id.
+///
+/// The same statement identifies the server, because a pooler may send each statement to another one.
+fn query(server_started: &str, subxids: &BTreeSet<Xid>) -> String {
+    format!(
+        "SELECT pg_postmaster_start_time() = {started} AS is_same_server, \
+         bool_and(coalesce(status IN ('committed', 'in progress'), false)) AS are_committed \
+         FROM CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS bigint) AS recent, \
+         unnest('{{{subxids}}}'::bigint[]) AS subxid, \
+         pg_xact_status((recent + (subxid - recent)::bit(32)::integer)::text::xid8) AS status",
+        started = quote_literal(server_started),
+        subxids = Vec::from_iter(subxids.iter().map(Xid::to_string)).join(","),
+    )
+}
