@@ -3,6 +3,7 @@
 //! All contestants read the same database at once, each with its own slot and broker. So they share the cores.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -28,6 +29,12 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const LIMIT: Duration = Duration::from_secs(600);
 const EVENT: &str =
     "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'paid', '{}')";
+/// More than `logical_decoding_work_mem`. The relay never sees a savepoint that is rolled back before it is streamed.
+const LARGE: &str = "INSERT INTO customer SELECT 0, repeat('x', 1000) FROM generate_series(1, 70000)";
+/// The two cases whose waits are compared.
+const OUTSIDE_SAVEPOINT: &str = "an event at its end";
+const IN_SAVEPOINT: &str = "an event in a released savepoint";
+const SLOT_OF_THIS_BUILD: &str = "this_build";
 
 pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
     let (mut rows, mut only) = (ROWS, Vec::new());
@@ -47,18 +54,24 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
     // The last case is the worst fallback: the server has to decode the whole transaction again.
     let cases = [
         ("no event", None),
-        ("an event at its end", Some(EVENT.to_owned())),
-        ("an event in a last savepoint", Some(format!("SAVEPOINT s; {EVENT}"))),
+        (OUTSIDE_SAVEPOINT, Some(EVENT.to_owned())),
+        (IN_SAVEPOINT, Some(format!("SAVEPOINT s; {EVENT}; RELEASE s"))),
+        ("a fallback before its commit", Some(format!("SAVEPOINT s; {LARGE}; ROLLBACK TO s; {EVENT}"))),
     ];
     println!("| UPDATE of {rows} rows with | relay | longest wait, s | spilled, MB | memory, MiB |");
     println!("| --- | --- | --- | --- | --- |");
+    let mut waits = BTreeMap::new();
     for (case, event) in cases.iter().filter(|(case, _)| is_asked(&only, case)) {
-        measure(case, rows, event.as_deref()).await.with_context(|| format!("measure {case}"))?;
+        waits.insert(*case, measure(case, rows, event.as_deref()).await.with_context(|| format!("measure {case}"))?);
+    }
+    if let (Some(inside), Some(outside)) = (waits.get(IN_SAVEPOINT), waits.get(OUTSIDE_SAVEPOINT)) {
+        println!("\nWith the savepoint, the longest wait is {:.2} times that without it.", inside / outside);
     }
     Ok(())
 }
 
-async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<()> {
+/// Prints a row for each relay, and returns the longest wait with this build, in seconds.
+async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<f64> {
     let mut options = Contestant::DEFAULT.rig_options(&Pair::newest()?)?;
     // This is PostgreSQL's default. With the short limit of the tests, a slow spill could end a connection.
     settings(&mut options, &[("wal_sender_timeout", "60s")]);
@@ -73,7 +86,7 @@ async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<()> {
     let mut relays = Vec::new();
     for contestant in Contestant::relays() {
         let slot = match contestant {
-            Contestant::DEFAULT => "this_build",
+            Contestant::DEFAULT => SLOT_OF_THIS_BUILD,
             Contestant::OtherWaljet("fast") => "other_build",
             Contestant::Debezium if event.is_none() => SLOT,
             _ => continue,
@@ -87,6 +100,7 @@ async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<()> {
     let began = Instant::now();
     let commits = migrate(&rig, &client, event).await?;
     eprintln!("{case}: the UPDATE took {:.0?}, beside {} events", began.elapsed(), commits.len());
+    let mut of_this_build = None;
     for relay in &mut relays {
         let stored = relay.stored_at(1 + commits.len() as u64).await?;
         let waits = stored[1..].iter().zip(&commits).filter_map(|(stored, commit)| stored.duration_since(*commit).ok());
@@ -95,8 +109,11 @@ async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<()> {
         let spilled: i64 = client.query_one(spilled, &[&relay.slot]).await?.get(0);
         let memory = peak_memory(relay.program.pid())?;
         println!("| {case} | {} | {longest:.2} | {spilled} | {memory:.0} |", relay.name);
+        if relay.slot == SLOT_OF_THIS_BUILD {
+            of_this_build = Some(longest);
+        }
     }
-    Ok(())
+    of_this_build.context("this build did not take part")
 }
 
 /// Runs the migration, with single events until just after its commit. Returns the times of all events' commits, in order.
