@@ -35,6 +35,16 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 /// The pause after a look that has read a whole table, or whose fault only an operator can fix.
 const RARELY: Duration = Duration::from_secs(3600);
 
+/// If only a walk finds the old rows of a large table, it is read this often within `retention.keep`. So the cost for each
+/// row is the same for any retention, and the table grows by only a hundredth.
+const WALKS: u32 = 100;
+
+/// When the steps that can read whole tables are due.
+struct Due {
+    trim: Instant,
+    walk: Instant,
+}
+
 /// Returns how the relay removes stored rows, which decides the privileges that it needs.
 pub fn cleans_up(config: &RelayOptions) -> CleansUp {
     match config.retention.mode {
@@ -56,7 +66,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
     }
     let (mut cleaner, mut deletes) = (None, Deletes::default());
     let (mut stored, mut passed) = (Snapshots::default(), Passed::default());
-    let mut next_trim = Instant::now();
+    let mut due = Due { trim: Instant::now(), walk: Instant::now() };
     let mut schedule = Schedule::new(config);
     let mut logged: Option<Code> = None;
     loop {
@@ -69,7 +79,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
         if !Box::pin(schedule.begins_round()).await {
             continue;
         }
-        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut next_trim, views).await {
+        match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut due, views).await {
             Ok(()) => {
                 logged = None;
                 close(config, (&mut cleaner, &mut deletes));
@@ -118,7 +128,7 @@ async fn clean(
     config: &RelayOptions,
     (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes),
     (stored, passed): (&mut Snapshots, &mut Passed),
-    next_trim: &mut Instant,
+    due: &mut Due,
     views: &Views,
 ) -> Result<(), Fault> {
     if cleaner.is_none() {
@@ -166,9 +176,9 @@ async fn clean(
         let expired = Box::pin(journal::expire(config, last)).await;
         let Some((open, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else { return expired };
         let mut outbox = Tables::new(config);
-        let swept_to = Box::pin(remove(config, (open, &mut outbox), (tables, last), views)).await?;
+        let swept_to = Box::pin(remove(config, (open, &mut outbox), (tables, last), &mut due.walk, views)).await?;
         close(config, (cleaner, deletes));
-        Box::pin(trim(config, outbox, last, next_trim)).await;
+        Box::pin(trim(config, outbox, last, &mut due.trim)).await;
         journal::release_pages(config, swept_to).await.and(expired)
     };
     lock.during(Box::pin(round)).await
@@ -200,9 +210,11 @@ async fn remove(
     config: &RelayOptions,
     (cleaner, outbox): (&mut Cleaner, &mut Tables<'_>),
     (tables, last): (Vec<CleanUp<'_>>, u64),
+    next_walk: &mut Instant,
     views: &Views,
 ) -> Result<u64, Fault> {
     let (until, mut large) = (journal::before_kept_rows(config, last).await?, Vec::new());
+    let (is_walk_due, mut has_walked) = (Instant::now() >= *next_walk, false);
     for table in tables {
         let (name, clean_up) = (table.table, CleanUp { until, ..table });
         if config.retention.mode == Some(RetentionMode::Partitions) {
@@ -213,11 +225,17 @@ async fn remove(
                 let [dropped, detached] = [dropped, detached].map(|names| names.join(", "));
                 info!(table = %name, dropped, detached, "partitions changed");
             }
-        } else if journal::is_swept(config) && cleaner.is_large(&clean_up).await? {
-            large.push(clean_up);
-        } else {
+        } else if !cleaner.is_large(&clean_up).await? {
             count(views, name, cleaner.delete(&clean_up).await?);
+        } else if journal::is_swept(config) {
+            large.push(clean_up);
+        } else if is_walk_due {
+            count(views, name, cleaner.delete(&clean_up).await?);
+            has_walked = true;
         }
+    }
+    if has_walked {
+        *next_walk = Instant::now() + config.retention.keep / WALKS;
     }
     let by_journal = LargeTables { config, cleaner, tables: &large, views };
     if let Some(swept_to) = Box::pin(by_journal.delete(outbox, last, until)).await? {

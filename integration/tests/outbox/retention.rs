@@ -106,6 +106,34 @@ async fn what_is_stored_is_deleted_and_nothing_else_on_the_newest_servers() -> R
     only_what_is_stored(newest().await?).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_table_that_is_kept_for_a_week_is_not_read_in_each_round() -> Result<()> {
+    let mut rig = newest().await?;
+    clean_up_after(&mut rig, "7d")?;
+    assert_eq!(run_cli(&rig, &["init"]).await?.code, 0);
+    let client = connect(&rig.postgres.url()).await?;
+    // The trigger also runs for a statement that finds no row.
+    let recorded = "CREATE TABLE walks (pid integer);
+        CREATE FUNCTION note_walk() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
+            INSERT INTO public.walks SELECT pg_backend_pid() WHERE current_query() LIKE '%''(0,0)''%'; RETURN NULL; END $$;
+        CREATE TRIGGER note_walk AFTER DELETE ON outbox EXECUTE FUNCTION note_walk();
+        INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+        SELECT 'a', '1', 'e', to_jsonb(repeat('x', 1500)) FROM generate_series(1, 500)";
+    client.batch_execute(recorded).await?;
+    rig.start_relay()?;
+    left(&rig, &client, "walks", 1).await?;
+    // Each round asks for the size of the table, on the same connection.
+    let last_look = "SELECT query_start::text FROM pg_stat_activity WHERE pid IN (TABLE walks)";
+    let mut rounds = HashSet::new();
+    let five_rounds = async || {
+        rounds.insert(client.query_one(last_look, &[]).await?.get::<_, String>(0));
+        anyhow::Ok(rounds.len() > 5)
+    };
+    wait_for("five more rounds", LIMIT * 3, five_rounds).await.with_context(|| rig.log())?;
+    assert_eq!(rows(&client, "walks").await?, 1);
+    Ok(())
+}
+
 /// The last rows to go are in few pages at the end of a long file, which VACUUM by itself leaves for later.
 async fn gives_back_its_room(mut rig: Rig) -> Result<()> {
     clean_up_after(&mut rig, "1s")?;
