@@ -132,6 +132,22 @@ async fn a_withdrawn_backfill_holds_nothing_back_until_its_handler_returns() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_steps_of_an_erasure_reach_the_rows_of_a_withdrawn_backfill() -> Result<()> {
+    let (shop, mut old) = after_a_withdrawal().await?;
+    old.asking(run(&shop, "dead-letters discard --aggregate order/1 --yes --consumer billing")).await?;
+    let (client, page) =
+        (connect(&shop.rig.postgres.url()).await?, include_str!("../../../docs/advanced/personal-data.md"));
+    let mut deleted = Vec::new();
+    for statement in page.split('`').filter(|code| code.starts_with("DELETE FROM waljet.consumer_")) {
+        deleted.push(client.execute(&statement.replace("user/7", "order/1"), &[]).await?);
+    }
+    assert_eq!(deleted, [1, 1], "one row has only waited, and one was discarded");
+    old.stop().await?;
+    shop.publish("paid", ONE, 1).await?;
+    gets(&mut new_release(&shop).await?, [5]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn after_a_drop_the_next_backfill_gives_exactly_the_unprocessed_events() -> Result<()> {
     let (shop, mut old) = after_a_withdrawal().await?;
     let listed = old.asking(run(&shop, "consumers")).await?;
