@@ -118,6 +118,17 @@ groups:
             waljet status prints the commands that bring them back.
           runbook: docs/reference/alerts.md#waljetstreamlacksevents
 
+      - alert: WaljetCleanupHeld
+        expr: max without (instance, pod) (waljet_cleanup_held_seconds)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The cleanup waits for {{ $labels.kind }} {{ $labels.name }}
+          description: >-
+            It still needs events that are older than retention.keep, so the outbox grows. waljet status says why.
+          runbook: docs/reference/alerts.md#waljetcleanupheld
+
       - alert: WaljetDeadLetters
         expr: >-
           max without (instance, pod) (

@@ -466,6 +466,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="WaljetDelivererStopped"}', value: 1 }
 
+  - name: one target holds the cleanup back for a moment, and another one for good
+    interval: 1m
+    input_series:
+      - series: 'waljet_cleanup_held_seconds{job="relay", instance="a:9464", kind="target", name="brief"}'
+        values: _x60 700000x20
+      - series: 'waljet_cleanup_held_seconds{job="relay", instance="a:9464", kind="target", name="acme"}'
+        values: 700000x80
+    promql_expr_test:
+      - expr: sum by (name) (ALERTS{alertstate="firing", alertname="WaljetCleanupHeld"})
+        eval_time: 70m
+        exp_samples:
+          - { labels: '{name="acme"}', value: 1 }
+
   - name: a backlog that grows old, unless another alert or a pause explains it
     interval: 1m
     input_series:

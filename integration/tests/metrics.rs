@@ -115,6 +115,7 @@ async fn page_alerts_and_dashboard_name_what_a_relay_reports() -> Result<()> {
     let mut families = all_metrics(newest().await?).await?;
     add_scrape(&mut families, &crate::consumer_crate::watched("billing").await?.get("/metrics").await?.body);
     add_scrape(&mut families, &crate::webhooks::with_problems("acme").await?.get("/metrics")?.body);
+    add_scrape(&mut families, &crate::webhooks::metrics_with_a_hold().await?);
     add_scrape(&mut families, &crate::workers::metrics_without_workers().await?);
     add_scrape(&mut families, &crate::workers::metrics_with_problems().await?);
     let durable = crate::overview::with_durable_consumers(newest().await?).await?;

@@ -103,7 +103,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         PAUSED,
         "The deliverer has paused a target, because the target answered with status 410, or failed for as long as \
-         `deliver.max_outage`. The target's events wait for as long as the stream keeps them. `waljet targets resume \
+         `deliver.max_outage`. The target's events wait for as long as the stream keeps them, or \
+         [as copies](../advanced/webhooks-operation.md#waiting-events-and-the-cleanup). `waljet targets resume \
          NAME` sends these events. `waljet targets remove NAME` removes the target and drops them. `waljet \
          dead-letters list` shows this code for the parked events of any paused target.",
     ),

@@ -45,7 +45,7 @@ pub use outbox::candidates::{event_tables, outbox_tables};
 pub use outbox::clean_up_lock::CleanUpLock;
 pub use outbox::limits::{AgeColumns, survey_tables};
 pub use outbox::lookup::RowLookup;
-pub use outbox::readers::reader_positions;
+pub use outbox::readers::{FULL_TARGETS, NAMED_READERS, ReadTargets, reader_positions};
 pub use outbox::retention::{CleanUp, CleanUpEstimate, Cleaner, Deletes, OldPartitions, PartitionChanges};
 pub use outbox::row::{
     RowOptions, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id, reusable_ids,

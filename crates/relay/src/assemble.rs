@@ -388,6 +388,7 @@ impl Views {
             tracing::warn!(code = %RETENTION, hint = %hold.hint().printed(), "{}", hold.describe());
             self.process.changes.note(Part::Relay, Some(RETENTION.name()), hold.describe());
         }
+        self.metrics.set_hold(hold.as_ref());
         *shown = hold;
     }
 

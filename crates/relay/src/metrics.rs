@@ -5,6 +5,7 @@ use waljet_pipeline::KnownGauge;
 use waljet_postgres::SlotState;
 
 use crate::RelayOptions;
+use crate::readers::Hold;
 
 /// Gauges of the slot, of the build, and of which relay it is.
 #[derive(Debug)]
@@ -12,6 +13,7 @@ pub(crate) struct RelayMetrics {
     retained: KnownGauge,
     catalog_age: KnownGauge,
     safe: KnownGauge,
+    held: IntGaugeVec,
     /// Rows that the cleanup has deleted.
     pub deleted: IntCounter,
     /// The events in the holes of the stream.
@@ -40,10 +42,14 @@ impl RelayMetrics {
         let missing =
             IntGauge::new("waljet_stream_missing_events", "Events that the stream lacks without a known reason.")?;
         registry.register(Box::new(missing.clone()))?;
+        let help = "The age of the oldest event that a consumer or a target keeps beyond the retention.";
+        let held = IntGaugeVec::new(Opts::new("waljet_cleanup_held_seconds", help), &["kind", "name"])?;
+        registry.register(Box::new(held.clone()))?;
         let gauge = |name, help| KnownGauge::register(registry, name, help);
         Ok(Self {
             deleted,
             missing,
+            held,
             retained: gauge("waljet_slot_retained_bytes", "WAL that the server keeps for the slot.")?,
             catalog_age: gauge(
                 "waljet_slot_catalog_age",
@@ -61,6 +67,15 @@ impl RelayMetrics {
         self.retained.set(slot.and_then(|slot| slot.retained_bytes).map(|bytes| bytes as f64));
         self.catalog_age.set(slot.and_then(|slot| slot.catalog_age).map(f64::from));
         self.safe.set(slot.map(safe_bytes));
+    }
+
+    /// Gives a series to each reader that holds the cleanup back, and to no other.
+    pub(crate) fn set_hold(&self, hold: Option<&Hold>) {
+        self.held.reset();
+        let Some(slowest) = hold else { return };
+        for Hold { kind, name, age_seconds, .. } in slowest.others.iter().chain([slowest]) {
+            self.held.with_label_values(&[kind.as_str(), name.as_str()]).set(age_seconds.cast_signed());
+        }
     }
 }
 

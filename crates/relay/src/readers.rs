@@ -8,7 +8,7 @@ use waljet_fault::{Fault, Hint, hint, shell_operand};
 use waljet_job::units::format_duration;
 use waljet_pipeline::Checkpoint;
 use waljet_pipeline::journal::ReaderPosition;
-use waljet_postgres::{CleanUpLock, JournalTable, reader_positions};
+use waljet_postgres::{CleanUpLock, JournalTable, NAMED_READERS, ReadTargets, reader_positions};
 
 use crate::{Call, RelayOptions, journal};
 
@@ -21,6 +21,9 @@ pub struct Hold {
     pub name: String,
     /// The age of the oldest event that it needs.
     pub age_seconds: u64,
+    /// The next slowest readers that hold it back, too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<Hold>,
 }
 
 impl Hold {
@@ -28,8 +31,10 @@ impl Hold {
     #[must_use]
     pub fn describe(&self) -> String {
         let age = format_duration(Duration::from_secs(self.age_seconds));
+        let others: Vec<_> = self.others.iter().map(|other| format!("{} {:?}", other.kind, other.name)).collect();
+        let also = if others.is_empty() { String::new() } else { format!("; it also waits for {}", others.join(", ")) };
         format!(
-            "{} {:?} still needs events from {age} ago, so the cleanup keeps all events since then",
+            "{} {:?} still needs events from {age} ago, so the cleanup keeps all events since then{also}",
             self.kind, self.name
         )
     }
@@ -59,7 +64,8 @@ impl Readers {
     pub fn read(config: &RelayOptions) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let Some(journal) = Self::journal(config) else { return Ok(Self::NOBODY) };
-            let mut all = reader_positions(&config.source.connect, &config.stream.stream, Some(&[])).await?;
+            let targets = ReadTargets::ForCleanUp(config.retention.keep);
+            let mut all = reader_positions(&config.source.connect, &config.stream.stream, Some(targets)).await?;
             for database in &config.reader_databases {
                 all.extend(reader_positions(database, &config.stream.stream, None).await?);
             }
@@ -75,7 +81,8 @@ impl Readers {
             let Some(journal) = Self::journal(config) else { return Ok((Self::NOBODY, CleanUpLock::default())) };
             let lock =
                 CleanUpLock::for_round(&config.source.connect, &config.reader_databases, &config.stream.stream).await?;
-            Ok((Self::of(lock.reader_positions().await?, &journal, config.retention.keep).await?, lock))
+            let keep = config.retention.keep;
+            Ok((Self::of(lock.reader_positions(keep).await?, &journal, keep).await?, lock))
         })
     }
 
@@ -83,10 +90,16 @@ impl Readers {
         journal::table(config, None).filter(|_| config.retention.stream)
     }
 
-    async fn of(all: Vec<ReaderPosition>, journal: &JournalTable, keep: Duration) -> Result<Self, Fault> {
-        let Some(ReaderPosition { done_to, kind, name, .. }) = all.into_iter().min() else { return Ok(Self::NOBODY) };
-        let age = journal.age_after(done_to).await?.filter(|age| *age > keep);
-        Ok(Self { done_to, hold: age.map(|age| Hold { kind, name, age_seconds: age.as_secs() }) })
+    async fn of(mut all: Vec<ReaderPosition>, journal: &JournalTable, keep: Duration) -> Result<Self, Fault> {
+        all.sort();
+        let Some(done_to) = all.first().map(|slowest| slowest.done_to) else { return Ok(Self::NOBODY) };
+        let mut holds = Vec::new();
+        for reader in all.into_iter().take(NAMED_READERS) {
+            let Some(age) = journal.age_after(reader.done_to).await?.filter(|age| *age > keep) else { break };
+            holds.push(Hold { kind: reader.kind, name: reader.name, age_seconds: age.as_secs(), others: Vec::new() });
+        }
+        let mut holds = holds.into_iter();
+        Ok(Self { done_to, hold: holds.next().map(|slowest| Hold { others: holds.collect(), ..slowest }) })
     }
 
     /// Returns whether no reader needs an event that a checkpoint counts as stored. Then none needs one of the rows that

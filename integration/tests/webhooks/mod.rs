@@ -2,6 +2,7 @@
 
 mod answers;
 mod changes;
+mod clean_up;
 mod commands;
 mod connections;
 mod crashes;
@@ -23,6 +24,7 @@ mod shown;
 mod streams;
 mod targets;
 
+pub(crate) use clean_up::metrics_with_a_hold;
 pub(crate) use monitoring::with_problems;
 pub(crate) use world::is_signed;
 

@@ -71,7 +71,7 @@ pub(crate) struct TargetRecord {
     pub(super) behind: Option<Place>,
     pub(super) filter: i64,
     pub(super) expired: u64,
-    /// Whether it takes no more events, because too many have failed.
+    /// Whether it takes no more events, because too many have failed, or because it [overflows](Target::overflows).
     blocked: bool,
     #[serde(flatten)]
     pub(super) health: Health,
@@ -147,13 +147,12 @@ impl<B: Clone> Target<B> {
     }
 
     pub(super) fn record(&self, shared: &Shared) -> TargetRecord {
-        let (behind, blocked) = (self.repeats.place(self.backlog.position()), self.is_blocked(shared));
         TargetRecord {
             target: self.id,
-            behind,
+            behind: self.repeats.place(self.backlog.position()),
             filter: self.policy.filter,
             expired: self.expired,
-            blocked,
+            blocked: self.is_blocked(shared) || self.overflows(shared),
             health: self.health.to_save(),
         }
     }

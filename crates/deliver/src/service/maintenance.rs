@@ -21,6 +21,8 @@ use crate::store::{TargetRow, Waiting};
 const EVERY: Duration = Duration::from_secs(30);
 /// How often attempts are published.
 const PUBLISH_EVERY: Duration = Duration::from_secs(1);
+/// After copies with this many bytes, the database is asked again which targets have room for more.
+const BYTES_AT_ONCE: usize = 4 << 20;
 
 /// Its tasks end when it is dropped.
 pub(super) struct Maintenance {
@@ -48,7 +50,7 @@ impl Maintenance {
         if let Some(after) = settings.borrow().options.copy_after() {
             // No index finds these, so no save wakes this task.
             let every = after.clamp(PUBLISH_EVERY, EVERY);
-            tasks.spawn(copy_waiting(sender.clone(), Waiting::Paused, every, Arc::default()));
+            tasks.spawn(copy_waiting(sender.clone(), Waiting::For(every), every, Arc::default()));
         }
         tasks.spawn(maintain(sender, settings.clone(), wake.clone()));
         let now = Instant::now();
@@ -143,10 +145,15 @@ async fn copy_waiting(sender: Arc<Sender>, which: Waiting, every: Duration, wake
                 if events.is_empty() {
                     return Ok(());
                 }
+                let mut bytes = 0;
                 for (number, sequence, stored_at) in events {
                     let event = stream.event(Position::new(sequence, stored_at.0)).await?;
                     database.store_copy(number, event.as_ref()).await?;
                     after = number;
+                    bytes += event.map_or(0, |event| event.payload().len());
+                    if bytes >= BYTES_AT_ONCE {
+                        break;
+                    }
                 }
             }
         };

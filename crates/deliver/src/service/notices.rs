@@ -34,7 +34,7 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
                     host,
                     error,
                     hint = %hint.printed(),
-                    "a target is paused; its events wait"
+                    "a target is paused; its events wait, but those that get no copy expire with the retention"
                 );
             }
             Notice::DeadLetter(sequence, failure) => {

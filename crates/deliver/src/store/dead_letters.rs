@@ -7,6 +7,7 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{HistoryEntry, Scope};
+use waljet_postgres::FULL_TARGETS;
 use waljet_postgres::consumers::WaitingEvent;
 use waljet_postgres::sql::bytea;
 use waljet_stream::{Event, EventKey, StoredHead};
@@ -22,8 +23,10 @@ const LACKS_COPY: &str = "head IS NULL AND state <> 'discarded'";
 /// The events that may wait for longer than the stream keeps them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waiting {
+    /// Those that have failed. An operator may want to edit them, so neither the others nor their limit delay these.
     Failed,
-    Paused,
+    /// All whose rows have not changed for this long, whatever they wait for.
+    For(Duration),
 }
 
 /// A row of `waljet.target_event`, without its payload.
@@ -149,12 +152,13 @@ impl Database {
     pub(crate) async fn without_copy(&self, which: Waiting, after: i64) -> Result<Vec<(i64, u64, Time)>, Fault> {
         let condition = match which {
             // This fits the index `target_event_failed`.
-            Waiting::Failed => "reason IS NOT NULL",
+            Waiting::Failed => "reason IS NOT NULL".to_owned(),
             // After a restore, a copy from beyond the end of the journal would be sent before all earlier events.
-            Waiting::Paused => {
-                "target IN (SELECT id FROM waljet.target WHERE paused) AND sequence BETWEEN 1 AND
-                (SELECT coalesce((to_jsonb(d) #>> '{journaled,sequence}')::bigint, d.head) FROM waljet.delivery d)"
-            }
+            Waiting::For(time) => format!(
+                "changed_at < now() - interval '{} s' AND target NOT IN ({FULL_TARGETS}) AND sequence BETWEEN 1 AND
+                (SELECT coalesce((to_jsonb(d) #>> '{{journaled,sequence}}')::bigint, d.head) FROM waljet.delivery d)",
+                time.as_secs()
+            ),
         };
         let sql = format!(
             "SELECT json_build_array(number, sequence, stored_at) FROM waljet.target_event

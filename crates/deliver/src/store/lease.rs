@@ -190,8 +190,8 @@ impl Lease {
 
     /// Sets the position, at the first start and after a gap. The sequences after it may belong to other events now.
     ///
-    /// So their rows are deleted, except those with a copy: these get sequences before all others. If a pause has made
-    /// such copies, the earlier ones of their target move, too, so that they stay in order. A changed `filter`
+    /// So their rows are deleted, except those with a copy: these get sequences before all others. If one of them was never
+    /// tried, the earlier copies of its target move, too, so that they stay in order. A changed `filter`
     /// makes each target count its waiting events again.
     pub(crate) async fn begin_at(
         &mut self,

@@ -4,7 +4,8 @@
 //! those about gaps, and keeps a fixed id for as long as it is open.
 
 use waljet_fault::Fault;
-use waljet_postgres::add_given_up;
+use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::{FULL_TARGETS, add_given_up};
 
 use super::lease::Lease;
 use super::targets::Targets;
@@ -30,6 +31,22 @@ impl Targets {
             FROM waljet.delivery d WHERE to_jsonb(d) -> 'given_up' @> {WITH_OPEN}"
         );
         Ok(self.0.cached("read which targets have lost events", &sql).await?.pop())
+    }
+
+    /// Returns at most `count` targets that the deliverer has paused, each with the number of its events beyond the
+    /// limit for copies. A role that may read only the views gets none.
+    pub async fn overflowing(&self, count: usize) -> Result<Vec<(String, u64)>, Fault> {
+        let sql = format!(
+            "SELECT json_build_array(name, events) FROM waljet.target t JOIN waljet.target_state s ON s.target = t.id,
+                LATERAL (SELECT count(*) + coalesce((s.behind ->> 'events')::bigint, 0) AS events
+                    FROM waljet.target_event WHERE target = t.id AND state <> 'discarded' AND payload IS NULL) e
+            WHERE s.pause_cause IS NOT NULL AND (s.blocked OR s.target IN ({FULL_TARGETS})) AND t.paused AND events > 0
+            ORDER BY events DESC, name LIMIT {count}"
+        );
+        match self.0.cached("read which targets have no room for copies", &sql).await {
+            Err(fault) if fault.code == PRIVILEGE => Ok(Vec::new()),
+            found => found,
+        }
     }
 
     /// Closes the note, by giving it an id of its own.

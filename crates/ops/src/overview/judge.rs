@@ -107,7 +107,15 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
         Problem::new(Part::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
     });
     let of_deliverer = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));
-    of_deliverer.chain(of_targets).chain(of_types).chain(more_of_types).chain(cut).collect()
+    let overflows = webhooks.overflowing.iter().map(|(name, count)| of_overflow(name, *count));
+    of_deliverer.chain(of_targets).chain(overflows).chain(of_types).chain(more_of_types).chain(cut).collect()
+}
+
+fn of_overflow(name: &str, count: u64) -> Problem {
+    let what = format!("it has {} beyond the limit for copies; these expire with the retention", events(count));
+    let [resume, remove] = ["resume", "remove"].map(|verb| command(format!("targets {verb} {}", shell_operand(name))));
+    let hint = hint!("if its endpoint works again: {}; if nobody needs it: {}", resume, remove);
+    Problem::new(Part::Target, name, Attention, "events expire", what).hint(hint)
 }
 
 /// Of a message that the deliverer has never read, nobody knows the targets.
@@ -224,6 +232,7 @@ mod tests {
                     head: None,
                     with_suspect_patterns: Vec::new(),
                     loss: None,
+                    overflowing: Vec::new(),
                 },
                 Some(since),
             );

@@ -56,6 +56,9 @@ pub(crate) struct Webhooks {
     /// Set while nobody has accepted a loss: the targets that have lost most events.
     #[serde(skip)]
     pub(crate) loss: Option<Vec<(String, u64)>>,
+    /// The targets for which the cleanup does not wait, each with the number of its events that have no copy.
+    #[serde(skip)]
+    pub(crate) overflowing: Vec<(String, u64)>,
 }
 
 /// Has the last reading of the targets.
@@ -180,7 +183,9 @@ impl TargetReader {
         let (targets, totals) = (self.list("").await?, self.store.totals().await?);
         let with_suspect_patterns = self.store.with_suspect_patterns(IN_OVERVIEW + 1).await?;
         let loss = self.store.open_loss().await?;
-        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns, loss }))
+        let may_overflow = targets.len() == IN_OVERVIEW || targets.iter().any(|of| of.status.pause_cause.is_some());
+        let overflowing = if may_overflow { self.store.overflowing(IN_OVERVIEW).await? } else { Vec::new() };
+        Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns, loss, overflowing }))
     }
 
     async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {

@@ -16,7 +16,7 @@ use waljet_schema::journal::clean_up_key;
 use crate::connect::control::{Control, READ_COMMITTED, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::timed_out;
-use crate::outbox::readers::positions_in;
+use crate::outbox::readers::{ReadTargets, positions_in};
 use crate::sql::quote_literal;
 
 const CONTEXT: &str = "hold the lock of the cleanup";
@@ -107,17 +107,18 @@ impl CleanUpLock {
         }
     }
 
-    /// Reads the positions of all consumers, and that of the slowest target.
+    /// Reads the positions of all consumers, and those of the slowest targets. `keep` is `retention.keep`.
     ///
     /// # Errors
     ///
     /// The role may not read their tables, or any fault of a connection.
-    pub async fn reader_positions(&self) -> Result<Vec<ReaderPosition>, Fault> {
+    pub async fn reader_positions(&self, keep: Duration) -> Result<Vec<ReaderPosition>, Fault> {
         let mut all = Vec::new();
         for (index, control) in self.controls.iter().enumerate() {
             // The locks on these tables must not stay, since an upgrade would wait for them.
             control.rows(CONTEXT, "SAVEPOINT unread").await?;
-            all.extend(positions_in(control, &self.stream, (index == 0).then_some(&[])).await?);
+            let targets = (index == 0).then_some(ReadTargets::ForCleanUp(keep));
+            all.extend(positions_in(control, &self.stream, targets).await?);
             control.rows(CONTEXT, "ROLLBACK TO unread").await?;
         }
         Ok(all)

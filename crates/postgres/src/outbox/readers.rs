@@ -1,5 +1,7 @@
 //! How far the consumers and the targets of a database have come in a stream.
 
+use std::time::Duration;
+
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
@@ -8,22 +10,34 @@ use crate::connect::control::{Control, flag, parsed, text};
 use crate::connect::options::ConnectOptions;
 use crate::sql::quote_literal;
 
-/// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
-/// After a restore, the deliverer returns to the position in `journaled`, a column that older tables lack.
-const OF_TARGETS: &str = "SELECT 'target' AS kind, t.name, least(
-        d.head, (s.behind ->> 'after')::bigint, (s.behind #>> '{resend,others,after}')::bigint,
-        CASE WHEN to_jsonb(d) #>> '{journaled,head}' = d.head::text THEN (to_jsonb(d) #>> '{journaled,sequence}')::bigint END,
-        CASE WHEN s.target IS NULL THEN t.start_after END,
-        (SELECT min(sequence) - 1 FROM waljet.target_event e WHERE e.target = t.id AND state <> 'discarded' AND payload IS NULL)
-    ) AS done_to
-    FROM waljet.target t CROSS JOIN waljet.delivery d LEFT JOIN waljet.target_state s ON s.target = t.id";
+/// The query for the targets whose copies have reached the limit for bytes. All targets share 1 GiB. Beyond that, each
+/// still gets 16 MiB, so that one of them cannot take the room of all others.
+pub const FULL_TARGETS: &str = "SELECT target FROM (
+        SELECT target, sum(length(payload)) AS own, sum(sum(length(payload))) OVER () AS total
+        FROM waljet.target_event GROUP BY target) copies
+    WHERE total >= 1 << 30 AND own >= 16 << 20";
+
+/// So many of the slowest readers are named if they hold the cleanup back.
+pub const NAMED_READERS: usize = 20;
+
+/// After the deliverer has paused a target, none of its events expires for this long, or for `retention.keep` if that
+/// is shorter. After a long outage, they would otherwise expire together with the warning.
+const TIME_TO_REACT: Duration = Duration::from_secs(24 * 3600);
+
+/// What the positions of targets are read for.
+#[derive(Clone, Copy, Debug)]
+pub enum ReadTargets<'a> {
+    /// To evict messages from the built-in store. The targets accept these replays.
+    ForEviction(&'a [String]),
+    /// To remove the events that are older than this.
+    ForCleanUp(Duration),
+}
 
 /// A backfill needs the part of the stream that it has not searched yet.
 const WITH_BACKFILLS: &str = "least(done_to, (SELECT min(coalesce((backfill ->> 'after')::bigint, 0))
     FROM waljet.consumer_type t WHERE t.name = c.name AND backfill IS NOT NULL)) AS done_to";
 
-/// Reads the positions of a stream's consumers. In the relay's own database, the slowest target counts, too, and accepts
-/// `target_replays`.
+/// Reads the positions of a stream's consumers. In the relay's own database, the slowest `targets` count, too.
 ///
 /// # Errors
 ///
@@ -31,10 +45,10 @@ const WITH_BACKFILLS: &str = "least(done_to, (SELECT min(coalesce((backfill ->> 
 pub async fn reader_positions(
     database: &ConnectOptions,
     stream: &str,
-    target_replays: Option<&[String]>,
+    targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
     let control = database.turn().await?;
-    let all = positions_in(&control, stream, target_replays).await?;
+    let all = positions_in(&control, stream, targets).await?;
     control.keep();
     Ok(all)
 }
@@ -42,7 +56,7 @@ pub async fn reader_positions(
 pub(super) async fn positions_in(
     control: &Control,
     stream: &str,
-    target_replays: Option<&[String]>,
+    targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
     const CONTEXT: &str = "read the positions of consumers and targets";
     let has = |table| format!("EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}')");
@@ -85,12 +99,42 @@ pub(super) async fn positions_in(
             all.push(ReaderPosition { reads_only_stream: !flag(row, "is_declared"), ..position(row, replays)? });
         }
     }
-    if let Some(replays) = target_replays.filter(|_| flag(tables, "has_targets"))
-        && let Some(row) = control.cached(CONTEXT, "", &format!("{OF_TARGETS} ORDER BY done_to LIMIT 1")).await?.first()
-    {
-        all.push(position(row, replays.to_vec())?);
+    let (query, replays) = match targets.filter(|_| flag(tables, "has_targets")) {
+        None => return Ok(all),
+        Some(ReadTargets::ForEviction(replays)) => (slowest_targets(1, "false"), replays.to_vec()),
+        Some(ReadTargets::ForCleanUp(keep)) => {
+            let is_given_up = format!(
+                "t.paused AND s.pause_cause IS NOT NULL AND s.last_failure_at < now() - interval '{} s'",
+                keep.min(TIME_TO_REACT).as_secs()
+            );
+            (slowest_targets(NAMED_READERS, &is_given_up), Vec::new())
+        }
+    };
+    for row in control.cached(CONTEXT, "", &query).await?.iter() {
+        all.push(position(row, replays.clone())?);
     }
     Ok(all)
+}
+
+/// A target needs the stream from its own position on, and for each event that waits without a copy of its payload.
+/// After a restore, the deliverer returns to the position in `journaled`, a column that older tables lack.
+///
+/// A target that `is_given_up` needs only the events that will still get a copy. If it is `blocked`, those after its
+/// position get none. Nor does a row with an empty head, whose event is gone.
+fn slowest_targets(count: usize, is_given_up: &str) -> String {
+    let position = "least((s.behind ->> 'after')::bigint, (s.behind #>> '{resend,others,after}')::bigint)";
+    let before_rows = "SELECT min(sequence) - 1 FROM waljet.target_event WHERE target = t.id AND state <> 'discarded'";
+    format!(
+        "SELECT 'target' AS kind, t.name, least(d.head,
+            CASE WHEN to_jsonb(d) #>> '{{journaled,head}}' = d.head::text THEN (to_jsonb(d) #>> '{{journaled,sequence}}')::bigint END,
+            CASE WHEN s.target IS NULL THEN t.start_after END,
+            CASE WHEN ({is_given_up}) IS NOT TRUE THEN least({position}, ({before_rows} AND payload IS NULL))
+                WHEN t.id NOT IN ({FULL_TARGETS})
+                THEN least(CASE WHEN NOT s.blocked THEN {position} END, ({before_rows} AND head IS NULL)) END
+        ) AS done_to
+        FROM waljet.target t CROSS JOIN waljet.delivery d LEFT JOIN waljet.target_state s ON s.target = t.id
+        ORDER BY done_to, t.name LIMIT {count}"
+    )
 }
 
 fn position(row: &SimpleQueryRow, replays: Vec<String>) -> Result<ReaderPosition, Fault> {

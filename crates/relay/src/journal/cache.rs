@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use waljet_pipeline::journal::{Backing, Cache, Call, Capacity, Entry, OutboxRows, ReaderPosition};
-use waljet_postgres::reader_positions;
+use waljet_postgres::{ReadTargets, reader_positions};
 
 use super::rows::Tables;
 use crate::RelayOptions;
@@ -40,7 +40,8 @@ impl Backing for Database {
     fn readers(&self) -> Call<'_, Vec<ReaderPosition>> {
         Box::pin(async move {
             let RelayOptions { source, stream, target_replays, reader_databases, .. } = &self.config;
-            let mut all = reader_positions(&source.connect, &stream.stream, Some(target_replays)).await?;
+            let targets = ReadTargets::ForEviction(target_replays);
+            let mut all = reader_positions(&source.connect, &stream.stream, Some(targets)).await?;
             let mut elsewhere = self.elsewhere.lock().await;
             for (database, known) in reader_databases.iter().zip(elsewhere.iter_mut()) {
                 if let Ok(Ok(read)) = timeout(PATIENCE, reader_positions(database, &stream.stream, None)).await {

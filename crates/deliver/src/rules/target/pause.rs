@@ -13,9 +13,26 @@ impl<B: Clone> Target<B> {
         Some(self.lanes.since().or_else(|| self.backlog.position()?.since)? + after)
     }
 
-    /// Returns whether its next event is parked. Parked events need memory, so this ends before it would block a target.
+    fn is_in_long_pause(&self, shared: &Shared) -> bool {
+        self.long_pause_at().is_some_and(|at| at <= shared.now)
+    }
+
+    /// Parked events need memory, so the room ends before they would block a target. Its last third is only for
+    /// targets with few events, since one dead endpoint can fill the rest for good.
+    fn has_room_to_park(&self, shared: &Shared) -> bool {
+        let most = shared.limits.failed_events;
+        shared.parked + 1 < if self.lanes.parked() < most / 10 { most + most / 2 } else { most }
+    }
+
+    /// Returns whether the rules have paused it, and its further events get no copies. The cleanup lets these expire:
+    /// nobody has asked for the pause, so it may never end.
+    pub(super) fn overflows(&self, shared: &Shared) -> bool {
+        self.health.pause_cause.is_some() && self.is_in_long_pause(shared) && !self.has_room_to_park(shared)
+    }
+
+    /// Returns whether its next event is parked.
     pub(super) fn parks_all(&self, shared: &Shared) -> bool {
-        self.long_pause_at().is_some_and(|at| at <= shared.now) && shared.parked + 1 < shared.limits.failed_events
+        self.is_in_long_pause(shared) && self.has_room_to_park(shared)
     }
 
     /// Returns when that may have changed for the events of its backlog.
