@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use waljet_fault::Invocation;
 use waljet_jetstream::{Auth, LaneOptions, ModeChoice, NatsOptions, StreamOptions, TlsOptions};
-use waljet_pipeline::poll::PollOptions;
+use waljet_pipeline::poll::{LEASE, PollOptions};
 use waljet_pipeline::recovery::InDoubt;
 use waljet_pipeline::{
     CloudEventMode, CloudEventOptions, Columns, DeadLetterOptions, DeadLetterOrder, EventIds, FromColumn,
@@ -217,6 +217,8 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         messages: outbox.message_prefix.clone().map_or(Messages::Off, Messages::On),
         streaming: values.bool("postgres.streaming"),
         heartbeat: values.duration("postgres.heartbeat"),
+        // A standby takes over as soon as with polling. With a window, each needless reconnect would decode all of it.
+        default_sender_timeout: values.duration("replay.window").is_zero().then_some(LEASE),
         ..SourceOptions::new(connect, values.text("postgres.slot"), values.text("postgres.publication"), tables)
     };
     if values.is("postgres.source", "poll") {

@@ -13,6 +13,7 @@ mod environment;
 pub(crate) mod fence;
 pub(crate) mod frames;
 pub(crate) mod identify;
+pub(crate) mod keepalives;
 pub(crate) mod login;
 pub(crate) mod options;
 pub(crate) mod pinned;

@@ -47,6 +47,8 @@ pub struct SourceOptions {
     /// How long the server keeps the slot for a silent relay, at most. A `wal_sender_timeout` that is set for the role
     /// or in the URL has priority.
     pub longest_sender_timeout: Option<Duration>,
+    /// The same, but only for a server whose `wal_sender_timeout` has its default.
+    pub default_sender_timeout: Option<Duration>,
     /// How many bytes of received frames may wait.
     pub read_budget: usize,
     /// How often publication and slot are checked.
@@ -145,6 +147,7 @@ impl SourceOptions {
             feedback_interval: DEFAULT_FEEDBACK_INTERVAL,
             dead_after: None,
             longest_sender_timeout: None,
+            default_sender_timeout: None,
             read_budget: DEFAULT_READ_BUDGET,
             watch_interval: DEFAULT_WATCH_INTERVAL,
             heartbeat: DEFAULT_HEARTBEAT,

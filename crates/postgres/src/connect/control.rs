@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
@@ -18,6 +20,7 @@ use waljet_fault::{Action, Fault};
 
 use crate::connect::dial::{HANDSHAKE_TIMEOUT, Stream, open_session, resolve};
 use crate::connect::fence::INCARNATION;
+use crate::connect::keepalives::{self, NO_USER_TIMEOUT, Reading};
 use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
@@ -54,6 +57,8 @@ pub(crate) struct Control {
     login: Arc<ConnectOptions>,
     /// A pooler may have dropped the settings of the login.
     has_settings: bool,
+    /// Whether the server was asked for [`keepalives`].
+    has_keepalives: bool,
     /// Who gets the session next, if `unfinished` is zero.
     pub(super) steps: Weak<Steps>,
     /// Counts the requests and transactions that are not known to have ended, and the changes of settings.
@@ -295,6 +300,7 @@ impl Control {
             client: None,
             login,
             has_settings: false,
+            has_keepalives: false,
             steps: Weak::new(),
             unfinished: AtomicUsize::new(0),
             role: String::new(),
@@ -364,7 +370,14 @@ impl Control {
     async fn prepare_session(&mut self, options: &ConnectOptions) -> Result<SimpleQueryRow, Fault> {
         let sql = if options.pooled { pooled::first_query() } else { first_query() };
         let sql = if options.fence.is_some() { format!("{sql}, {INCARNATION}") } else { sql };
-        let row = self.row("read the server's version", &sql).await?;
+        let row = self.row("read the server's version", &format!("{sql}, pg_catalog.pg_backend_pid() AS pid")).await?;
+        let pid = parsed(&row, "pid")?;
+        // A pooler announces a pid that it has made up. Its sessions serve other clients, too.
+        if announced_pid(self.client()).await == Some(pid) {
+            // Nobody waits for the answer, so this costs no round trip.
+            let request = keepalives::request(pid, Reading::Prompt);
+            self.has_keepalives = self.client().simple_query_raw(&request).await.is_ok();
+        }
         self.version = text(&row, "num").parse().unwrap_or_default();
         // Distributions add their own text after the number.
         self.version_text = text(&row, "version").split_whitespace().next().unwrap_or_default().to_owned();
@@ -585,6 +598,12 @@ impl Control {
     /// Runs a query and returns its rows one by one. The server waits while nobody reads them, so the result can be
     /// large.
     pub(crate) async fn stream(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
+        let first = if self.has_keepalives { NO_USER_TIMEOUT } else { "" };
+        self.stream_promptly(context, &format!("{first}{sql}")).await
+    }
+
+    /// Like [`stream`](Self::stream), for a caller that reads all rows without a pause.
+    pub(crate) async fn stream_promptly(&self, context: &str, sql: &str) -> Result<SimpleQueryStream, Fault> {
         let sql = self.with_settings(READ_COMMITTED, sql);
         self.note_begun();
         self.client().simple_query_raw(&sql).await.map_err(|error| self.failed(context, error))
@@ -605,6 +624,15 @@ impl Drop for Control {
             steps.leave(std::mem::replace(self, empty));
         }
     }
+}
+
+/// Returns the pid that the server has announced at the login. The driver shows it only in a request to cancel, so one
+/// is written to a pair of sockets within this process.
+async fn announced_pid(client: &Client) -> Option<i32> {
+    let (writer, mut reader) = UnixStream::pair().ok()?;
+    client.cancel_token().cancel_query_raw(Stream::Unix(writer), Established).await.ok()?;
+    let _length_and_code = reader.read_u64().await.ok()?;
+    reader.read_i32().await.ok()
 }
 
 /// Names the grant, if the role may not connect to the database.

@@ -24,6 +24,7 @@ use tokio_postgres::config::ChannelBinding;
 use waljet_fault::Fault;
 
 use crate::connect::frames::{Frame, Frames, send, unwritten};
+use crate::connect::keepalives::{self, Reading};
 use crate::connect::login::Login;
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::server_error::{ServerError, at_login};
@@ -54,8 +55,12 @@ mod request {
 pub(crate) struct Wire<S> {
     pub(crate) stream: S,
     pub(crate) frames: Frames,
+    /// The server's process.
+    pub(crate) pid: i32,
     /// Whether the answer to earlier statements must be read first.
     has_pending_answer: bool,
+    /// Statements that are sent together with the next query, and that the server may refuse.
+    wishes: Vec<String>,
 }
 
 /// One row of text values.
@@ -70,7 +75,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         end_point: Option<Vec<u8>>,
         limit: Duration,
     ) -> Result<Self, Fault> {
-        let mut wire = Self { stream, frames: Frames::before_login(), has_pending_answer: false };
+        let frames = Frames::before_login();
+        let mut wire = Self { stream, frames, pid: 0, has_pending_answer: false, wishes: Vec::new() };
         let login = Login::at(endpoint, options)?;
         let context = format!("connect to {endpoint}");
         let started = timeout(limit, wire.start_up(options, &login, &context, end_point)).await;
@@ -109,7 +115,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                     Some((b"server_encoding", value)) => encoding = value,
                     _ => {}
                 },
-                BACKEND_KEY_DATA_TAG | NOTICE_RESPONSE_TAG | NEGOTIATE_PROTOCOL_VERSION_TAG => {}
+                BACKEND_KEY_DATA_TAG => self.pid = message.payload.first_chunk().copied().map_or(0, i32::from_be_bytes),
+                NOTICE_RESPONSE_TAG | NEGOTIATE_PROTOCOL_VERSION_TAG => {}
                 tag => return Err(unexpected(tag)),
             }
         }
@@ -119,14 +126,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             send(&mut self.stream, |to| query(&settings_query, to)).await.map_err(unwritten)?;
             self.has_pending_answer = true;
         }
+        self.wishes.push(keepalives::request(self.pid, Reading::Paused));
         Ok(())
     }
 
     /// Sends a query. The next message is the start of its answer.
     async fn send_query(&mut self, context: &str, sql: &str) -> Result<(), Fault> {
-        send(&mut self.stream, |to| query(sql, to)).await.map_err(unwritten)?;
+        let wishes = std::mem::take(&mut self.wishes);
+        let all = |to: &mut _| wishes.iter().map(String::as_str).chain([sql]).try_for_each(|sql| query(sql, to));
+        send(&mut self.stream, all).await.map_err(unwritten)?;
         while self.has_pending_answer {
             self.has_pending_answer = self.read(context).await?.tag != READY_FOR_QUERY_TAG;
+        }
+        for _ in wishes {
+            while self.read_any(context).await?.tag != READY_FOR_QUERY_TAG {}
         }
         Ok(())
     }
@@ -248,11 +261,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Waits for one message; an `ErrorResponse` becomes a fault.
     async fn read(&mut self, context: &str) -> Result<Frame, Fault> {
+        let message = self.read_any(context).await?;
+        if message.tag == ERROR_RESPONSE_TAG {
+            return Err(ServerError::parse(&message.payload).into_fault(context));
+        }
+        Ok(message)
+    }
+
+    async fn read_any(&mut self, context: &str) -> Result<Frame, Fault> {
         loop {
             if let Some(message) = self.frames.next()? {
-                if message.tag == ERROR_RESPONSE_TAG {
-                    return Err(ServerError::parse(&message.payload).into_fault(context));
-                }
                 return Ok(message);
             }
             let read = self.frames.fill(&mut self.stream).await.map_err(|error| error::lost(context, error))?;

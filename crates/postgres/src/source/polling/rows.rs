@@ -161,7 +161,7 @@ impl OpenTable {
     ) -> Result<Option<Vec<Tuple>>, Fault> {
         // The lock of the first query keeps the columns as they are until the second one has read them.
         let sql = format!("{}; {}", self.page_sql(range, wanted), fingerprint(&self.table));
-        let mut messages = Box::pin(control.stream(context, &sql).await?);
+        let mut messages = Box::pin(control.stream_promptly(context, &sql).await?);
         let (mut rows, mut bytes, mut last) = (Vec::new(), 0, None);
         while let Some(message) = messages.next().await {
             if let SimpleQueryMessage::Row(next) = message.map_err(|error| control.failed(context, error))?
