@@ -146,6 +146,8 @@ def test_it_continues_where_dev_has_stopped(with_slot: Installation, cleanup: co
         server = Nats(shop.folder, program("WALJET_NATS_SERVER"))
         cleanup.callback(server.kill)
         url = shop.variables["NATS_URL"] = server.url
+    shop.sql(shop.waljet("schema"))
+    shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('user', '1', 'earlier')")
     variables = shop.variables | {"NATS_URL": url, "WALJET_ADMIN__LISTEN": "off"}
     dev = Process(shop.folder / "dev", [program("WALJET_PROGRAM"), "dev", "--", *WORKER], variables=variables)
     cleanup.callback(dev.kill)
@@ -163,6 +165,8 @@ def test_it_continues_where_dev_has_stopped(with_slot: Installation, cleanup: co
     events_flow(shop)
     assert shop.check_webhooks() == 0
     assert shop.count("waljet.installation WHERE created_at IS NOT NULL") == 1
+    record = "SELECT slot, cardinality(hashes) FROM waljet.takeover FULL JOIN waljet.earlier_rows USING (slot)"
+    assert shop.sql(record) == [("waljet", 1)]
 
 
 @pytest.mark.skipif("WALJET_PGBOUNCER" not in os.environ, reason="needs PgBouncer")

@@ -12,8 +12,8 @@ use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
-use super::LACKS_KEYS;
 use super::places::{OBJECT_IDS, RUN};
+use super::{LACKS_KEYS, earlier_rows};
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
@@ -335,7 +335,7 @@ impl Served {
         Ok(!self.rows("read the names of the checkpoints", &sql).await?.is_empty())
     }
 
-    /// Takes over the position, the journal and the dead letters of that relay, in one transaction.
+    /// Takes over the position, the journal, the dead letters and the earlier rows of that relay, in one transaction.
     pub async fn continue_checkpoint(&self, other: &str) -> Result<(), Fault> {
         let (slot, other) = (&self.slot, quote_literal(other));
         let tables = ["checkpoint", "round", "journal", "journal_page", "dead_letter", "dead_letter_relay"];
@@ -343,6 +343,18 @@ impl Served {
         for table in tables {
             if self.has(table).await? {
                 sql.push_str(&format!("UPDATE waljet.{table} SET slot = {slot} WHERE slot = {other};"));
+            }
+        }
+        for table in earlier_rows::TABLES {
+            // A relay may not update these tables. And a copy still has the record of its original under this name.
+            if self.has(table).await? {
+                sql.push_str(&format!(
+                    "DELETE FROM waljet.{table} WHERE slot = {slot};
+                    INSERT INTO waljet.{table} SELECT renamed.*
+                    FROM waljet.{table} t, jsonb_populate_record(t, jsonb_build_object('slot', {slot})) renamed
+                    WHERE t.slot = {other};
+                    DELETE FROM waljet.{table} WHERE slot = {other};"
+                ));
             }
         }
         self.rows("continue the checkpoint of another relay", &sql).await.map(drop)
