@@ -1,7 +1,9 @@
 """The first `waljet serve` publishes what was committed since the migration, and no row of another installation."""
 
+import contextlib
 import json
 import re
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ import pytest
 from rig.process import wait_for
 from rig.programs import CLIENTS
 from rig.serve import Installation, Instance, installed
+from rig.servers import Nats, program
 
 import waljet
 
@@ -41,9 +44,29 @@ def run_files(shop: Installation, *names: str) -> None:
         shop.sql((CLIENTS.parent / f"migrations/{name}.up.sql").read_text())
 
 
-def remarks(shop: Installation, serve: Instance) -> str:
+def said_of_rows(shop: Installation, serve: Instance) -> dict[str, str]:
+    """Returns the problem or the remark that `waljet status` has about unsent rows."""
     status, _ = json.JSONDecoder().raw_decode(shop.waljet("status", "--json", beside=serve))
-    return "\n".join(status["remarks"])
+    lines = [("problem", f"{problem['what']}; {problem['hint']}") for problem in status["problems"]]
+    lines += [("remark", remark) for remark in status["remarks"]]
+    # On a busy machine, the command gives up the count.
+    if any("not counted in time" in line for _, line in lines):
+        return said_of_rows(shop, serve)
+    return {kind: line for kind, line in lines if "will not be published" in line}
+
+
+def dump(shop: Installation, *options: str) -> str:
+    tool = shop.postgres.binaries / "pg_dump"
+    if not tool.exists():
+        pytest.skip("this PostgreSQL has no pg_dump")
+    text = subprocess.check_output([str(tool), *options, shop.variables["DATABASE_URL"]], text=True)
+    return re.sub(r"(?m)^\\(un)?restrict .*", "", text)
+
+
+def use_new_database(shop: Installation, name: str) -> None:
+    shop.variables["DATABASE_URL"] = shop.postgres.url()
+    shop.sql(f"CREATE DATABASE {name} OWNER shop")
+    shop.variables["DATABASE_URL"] = shop.postgres.url("shop", name)
 
 
 def run_repair(shop: Installation, text: str, rows: int, beside: Instance | None = None) -> None:
@@ -52,34 +75,130 @@ def run_repair(shop: Installation, text: str, rows: int, beside: Instance | None
         assert shop.waljet(*command.split(), beside=beside).startswith(f"{expected} rows")
 
 
-@both_sources
-def test_early_events_come_first_and_loaded_rows_wait_for_the_printed_command(shop: Installation) -> None:
+def test_each_form_with_the_schema_leaves_the_same_dump_and_one_mark(shop: Installation) -> None:
+    files = {file.name[:4]: file.read_text() for file in sorted(CLIENTS.parent.glob("migrations/*.up.sql"))}
+    forms = {
+        "twice": [waljet.schema(), waljet.schema()],
+        "orm": [files["0001"], shop.waljet("schema", "timers", "consumer", "webhooks")],
+        "outbox_first": [shop.waljet("schema", "outbox"), waljet.schema()],
+    }
+    dumps = set()
+    for name, scripts in forms.items():
+        use_new_database(shop, name)
+        for script in scripts:
+            shop.sql(script)
+        assert shop.count("waljet.outbox_mark") == 1, name
+        dumps.add(dump(shop, "--schema-only"))
+    assert len(dumps) == 1
+
+    use_new_database(shop, "upgraded")
+    shop.sql("".join(sql for number, sql in files.items() if number <= "0050"))
+    comment = "SELECT obj_description('outbox_seq_seq'::regclass, 'pg_class')"
+    mark = shop.sql(comment)
+    shop.sql(shop.waljet("schema", "--since", "0.5.0"))
+    assert (shop.sql("TABLE waljet.outbox_mark"), shop.sql(comment)) == (mark, [(None,)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("tables", ["migrated in advance", "migrated afterwards", "from the dump"])
+def test_the_mark_in_a_dump_neither_collides_nor_counts(shop: Installation, tables: str) -> None:
+    def prepare() -> str:
+        use_new_database(shop, "moved")
+        if tables != "from the dump":
+            shop.sql(waljet.schema())
+        new, shop.variables["DATABASE_URL"] = shop.variables["DATABASE_URL"], shop.postgres.url("shop", "shop")
+        return new
+
     shop.sql(waljet.schema())
     shop.place(10)
-    shop.sql(LOAD, [2, 4])
+    new = prepare() if tables == "migrated in advance" else None
+    shop.place(10)
+    only_rows = [] if tables == "from the dump" else ["--data-only", "-Teffect*", "-Tplaced"]
+    rows = dump(shop, "--inserts", *only_rows)
+    shop.variables["DATABASE_URL"] = new or prepare()
+    shop.sql(rows)
+    serve = lead(shop)
+    assert serve.stored() == 0
+    assert said_of_rows(shop, serve)["problem"].startswith("20 rows")
+
+
+@pytest.mark.parametrize("shop", [pytest.param("slot", marks=pytest.mark.long), "polling"], indirect=True)
+def test_early_events_come_first(shop: Installation) -> None:
     # A release repeats its steps.
-    shop.sql(waljet.schema())
+    for _ in range(2):
+        shop.sql(waljet.schema())
+        shop.place(10)
+    lead(shop)
     shop.place(10)
+    # Once the relay runs, the time of a row means nothing.
+    shop.sql(LOAD, [1, 1])
+    shop.sql("INSERT INTO placed VALUES (77, 1)")
+    shop.check_effects("billing")
+    assert not shop.count("waljet.outbox_mark")
+
+
+@pytest.mark.parametrize(
+    ("shop", "way_out"),
+    [
+        ("slot", "publish"),
+        ("polling", "delete"),
+        pytest.param("slot", "delete", marks=pytest.mark.long),
+        pytest.param("polling", "publish", marks=pytest.mark.long),
+    ],
+    indirect=["shop"],
+)
+def test_after_a_load_all_rows_wait_for_a_printed_way_out(shop: Installation, way_out: str) -> None:
+    shop.sql(waljet.schema())
+    shop.sql(LOAD, [1, 3])
+    shop.sql("UPDATE outbox SET created_at = now() WHERE seq > 1")
     serve = lead(shop)
     shop.place(10)
     shop.check_effects("billing")
+    said = said_of_rows(shop, serve)["problem"]
+    assert said in serve.log.read_text()
 
-    # Once the relay runs, the time of a row means nothing.
-    shop.sql(LOAD, [1, 1])
-    shop.wait_for_rows("effect", 31)
-    assert remarks(shop, serve) in serve.log.read_text()
-    run_repair(shop, remarks(shop, serve), 3)
-    shop.sql("INSERT INTO placed SELECT 77, generate_series(1, 4)")
+    if way_out == "publish":
+        run_repair(shop, said, 3)
+        shop.sql("INSERT INTO placed SELECT 77, generate_series(1, 3)")
+    else:
+        shop.sql("UPDATE waljet.installation SET unsent_before = unsent_before - interval '7 days'")
+        assert list(said_of_rows(shop, serve)) == ["remark"]
+        shop.sql("UPDATE waljet.installation SET unsent_before = unsent_before + interval '7 days'")
+        shop.sql(re.findall("delete them: (.*?;)", said)[0])
+        assert shop.count("outbox") == 10
+    shop.place(10)
     shop.check_effects("billing")
-    assert not remarks(shop, serve)
+    assert not said_of_rows(shop, serve)
     assert "exists   table public.outbox" in shop.waljet("init"), "it needs no NATS server"
 
 
+@pytest.mark.long
+@both_sources
+def test_rows_that_a_condition_has_excluded_are_no_problem(shop: Installation) -> None:
+    with contextlib.ExitStack() as cleanup:
+        nats = Nats(shop.folder, program("WALJET_NATS_SERVER"))
+        cleanup.callback(nats.kill)
+        has_slot = shop.sql("SHOW wal_level") == [("logical",)]
+        shop.variables |= {"NATS_URL": nats.url, "WALJET_POSTGRES__SOURCE": "wal" if has_slot else "poll"}
+        shop.sql(waljet.schema())
+        shop.sql(LOAD, [1, 3])
+        shop.waljet("init", "--backfill", "--where", "false")
+        if has_slot:
+            shop.waljet("slot", "drop", "--yes")
+        shop.place(10)
+        serve = lead(shop)
+        shop.check_effects("billing")
+        assert not said_of_rows(shop, serve)
+
+
 @pytest.mark.parametrize("shop", ["slot"], indirect=True)
-def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop: Installation) -> None:
+@pytest.mark.parametrize("rows", ["loaded", pytest.param("own", marks=pytest.mark.long)])
+def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop: Installation, rows: str) -> None:
     shop.sql(waljet.schema())
-    shop.sql(LOAD, [1, 3])
-    shop.place(10)
+    if rows == "loaded":
+        shop.sql(LOAD, [1, 3])
+    else:
+        shop.place(10)
     with psycopg.connect(shop.variables["DATABASE_URL"]) as older:
         older.execute("SELECT pg_current_xact_id()")
         first = shop.serve(())
@@ -89,7 +208,7 @@ def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop
     serve = lead(shop)
     shop.place(10)
     shop.check_effects("billing")
-    assert "3 rows" in remarks(shop, serve)
+    assert ("3 rows" in str(said_of_rows(shop, serve))) == (rows == "loaded")
 
 
 @pytest.mark.long
@@ -98,7 +217,6 @@ def test_a_start_that_is_killed_while_it_waits_for_a_transaction_is_resumed(shop
 def test_a_start_is_interrupted_among_more_events_than_the_store_holds(shop: Installation, fault: str) -> None:
     shop.variables["WALJET_SERVE__MAX_STORE"] = "12MiB"
     shop.sql(waljet.schema())
-    shop.sql(LOAD, [1, 3])
     shop.place(300, padding=100_000)
     first = shop.serve(WITH_WORKER)
     shop.wait_for_rows("pg_tables WHERE tablename = 'journal_page'", 1)
@@ -129,15 +247,13 @@ def test_each_way_to_create_the_outbox_counts_and_its_rows_are_cleaned_up(shop: 
             first = shop.serve(())
             shop.wait_for_rows("pg_tables WHERE tablename = 'outbox'", 1)
             first.kill()
-    shop.sql(LOAD, [1, 3])
     shop.place(20)
     both = [shop.serve(WITH_WORKER) for _ in range(2)]
     shop.check_effects("billing")
     assert [serve.stop() for serve in both] == [0, 0]
 
     lead(shop, WALJET_RETENTION__KEEP="0s", WALJET_RETENTION__INTERVAL="200ms")
-    wait_for("the cleanup", lambda: not shop.count("outbox WHERE aggregate_id <> '77'"))
-    assert shop.count("outbox") == 3
+    wait_for("the cleanup", lambda: not shop.count("outbox"))
 
 
 @pytest.mark.long

@@ -19,6 +19,11 @@ use waljet_schema::{LOCK, MARK_OUTBOX, OWN_RELATIONS, Part, private_block, relat
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
+const MOVE_MARK: &str = include_str!("../../../migrations/0054_outbox_mark_row.up.sql");
+
+/// The first release whose script moves the mark.
+const MOVES_MARK_SINCE: &str = "0.6.0";
+
 const INBOX: PartFiles = PartFiles {
     part: &waljet_schema::INBOX,
     definitions: include_str!("../../../schema/inbox.sql"),
@@ -77,6 +82,12 @@ pub struct Purposes {
     pub webhooks: bool,
 }
 
+impl Purposes {
+    fn need_schema(self) -> bool {
+        self.timers || self.consumer || self.webhooks
+    }
+}
+
 /// A part with its generated files.
 #[derive(Clone, Copy)]
 struct PartFiles {
@@ -133,6 +144,11 @@ pub fn script(purposes: Purposes, since: Option<&str>) -> Result<String, Failure
             text.push_str(&migrations_after(files, known));
         }
     }
+    let mut earlier = RELEASES.iter().take_while(|(name, _)| *name != MOVES_MARK_SINCE);
+    if purposes.need_schema() && since.is_none_or(|since| earlier.any(|(name, _)| *name == since)) {
+        let block = private_block(OWN_RELATIONS, &format!("EXECUTE $sql$\n{MOVE_MARK}$sql$;"));
+        let _ = write!(text, "\nDO $row$ BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n{block}END $row$;\n");
+    }
     Ok(text)
 }
 
@@ -141,10 +157,12 @@ fn outbox_block(purposes: Purposes) -> String {
     let outbox = "to_regclass('public.outbox')";
     let create = private_block(&relations_of(outbox), &only_if(&format!("{outbox} IS NULL"), OUTBOX));
     let create = format!("is_new := is_new OR {outbox} IS NULL;\n{create}");
-    // An ORM may have created the table just before, in a migration of its own.
+    // An ORM may have created the table just before, in a migration of its own. Its reset leaves schema `waljet`.
+    let may_be_reset = " OR EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = 'outbox_mark')";
     format!(
         "\nDO $outbox$ DECLARE is_new boolean; BEGIN\nPERFORM pg_advisory_xact_lock({LOCK}, 0);\n\
-         is_new := to_regnamespace('waljet') IS NULL;\n{}{}END $outbox$;\n",
+         is_new := to_regnamespace('waljet') IS NULL{};\n{}{}END $outbox$;\n",
+        if purposes.need_schema() { may_be_reset } else { "" },
         if purposes.outbox { &*create } else { "" },
         only_if("is_new", MARK_OUTBOX)
     )

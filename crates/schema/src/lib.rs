@@ -31,7 +31,7 @@ pub const LOCK: i32 = 1_463_897_418;
 /// Marks `public.outbox` as new, unless it has had rows. The first `waljet serve` publishes its rows from then on.
 pub const MARK_OUTBOX: &str = include_str!("../migrations/0049_outbox_mark.up.sql");
 
-/// Removes that mark.
+/// Removes that mark if it is a comment.
 pub const UNMARK_OUTBOX: &str = include_str!("../migrations/0049_outbox_mark.down.sql");
 
 /// Another process may take over a consumer whose owner was not heard of for this long.

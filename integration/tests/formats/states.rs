@@ -19,12 +19,14 @@ async fn the_first_start_follows_the_mark_of_format_13() -> Result<()> {
     let mut rig = newest().await?;
     let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
     shop.restore_database("new-outbox").await?;
+    // With a loaded row, all rows would stay unsent, as they do without a mark.
+    texts(&shop, "DELETE FROM outbox WHERE aggregate_id = 'loaded' RETURNING aggregate_id").await?;
     shop.use_serve(&mut rig)?;
     let serve = Program::start(rig.program_options(&["serve"]))?;
     rig.ready().await?;
     shop.commit("late").await?;
     stored(&rig, 3).await.with_context(|| serve.log())?;
-    let expected = texts(&shop, "SELECT id::text FROM outbox WHERE aggregate_id <> 'loaded' ORDER BY seq").await?;
+    let expected = texts(&shop, "SELECT id::text FROM outbox ORDER BY seq").await?;
     assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, expected);
     Ok(())
 }

@@ -22,6 +22,10 @@ const IN_USE: &str = include_str!("definitions/in_use.sql");
 /// The numbers of the migrations of the relay's part. `waljet schema` prints all others.
 const OF_RELAY: [u32; 12] = [3, 4, 5, 6, 9, 11, 19, 30, 40, 42, 50, 51];
 
+// These two belong to no part.
+const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
+const MARK_TABLE: &str = include_str!("../../../migrations/0054_outbox_mark_row.up.sql");
+
 // The owners and privileges of the objects depend on who creates them, and in whose schema.
 const BY_SUPERUSER: &str = "";
 const BY_SERVICE: &str =
@@ -46,6 +50,7 @@ async fn the_migrations_lead_to_todays_definitions() -> Result<()> {
     let read = |part| std::fs::read_to_string(repository().join(format!("schema/{part}.sql")));
     let definitions =
         ["relay", "inbox", "consumers", "webhooks", "timers"].map(read).into_iter().collect::<Result<String, _>>()?;
+    let definitions = format!("{OUTBOX}{definitions}{MARK_TABLE}");
     let migrations = joined(&migrations()?) + HAND_OVER_CHECK_TARGET;
     for rig in [newest().await?, oldest().await?] {
         let client = connect_and_prepare(&rig).await?;

@@ -5,17 +5,33 @@ use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_job::{Failure, Job, Reporter, Trigger};
 use waljet_pipeline::Columns;
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::installation::Installation;
+use waljet_postgres::installation::{Installation, UnsentCount};
 use waljet_postgres::timers::TimerOptions;
 use waljet_relay::{RelayOptions, gap};
 
 use super::backfill::{backfill, warn_of_superuser};
 use super::{InitRequest, StepReporter};
-use crate::problem::counted;
+use crate::problem::{Condition, Part, Problem, counted};
 
 /// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
 pub fn has_own_outbox(relay: &RelayOptions) -> bool {
     relay.tables().all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
+}
+
+/// Removes the slot and the publication that a reset of the database has left. With a shared NATS server, other services
+/// may still need the events of that slot.
+pub async fn clear_after_reset(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
+    if !relay.has_own_broker || relay.outbox.tables.is_empty() || !has_own_outbox(relay) {
+        return Ok(());
+    }
+    if Installation::inspect(&relay.source).await?.forget_dropped_outbox(&relay.source.publication).await? {
+        let slot = &relay.source.slot;
+        reporter.warn(&hint!(
+            "the former table public.outbox was dropped, so slot {slot:?} is replaced; events of that table that were \
+             not published yet are lost"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether a relay without a position is the first one of its outbox, and can [begin] with a backfill.
@@ -27,7 +43,7 @@ pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
     // A missing stream has no events, and `init` reports any other fault.
     Ok(waljet_jetstream::is_whole(&client, &relay.nats, &relay.stream.stream).await?
         && !matches!(gap::last_stored(relay).await, Ok(Some(_)))
-        && Installation::inspect(&relay.source).await?.awaits_first_start().await?)
+        && Installation::inspect(&relay.source).await?.awaits_first_start(relay.has_own_broker).await?)
 }
 
 /// Publishes the rows from the migration on, and creates the slot or the checkpoint that continues after them.
@@ -46,19 +62,34 @@ pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<
     Ok(())
 }
 
-/// Says how many rows the first start has left out, and how to publish them.
+/// Says how many rows the first start has left out, and how to publish or delete them.
 pub async fn remark(relay: &RelayOptions) -> Option<Hint> {
-    let count = async { Installation::inspect(&relay.source).await?.count_unsent_rows().await };
-    match Box::pin(count).await {
-        Ok(0) => None,
-        Ok(rows) => Some(hint!(
-            "{} of public.outbox from before this installation will not be published; if their events have had no \
-             effect anywhere yet, publish them: {}",
-            counted(rows, "row"),
-            command("init --backfill")
-        )),
+    match count_unsent(relay).await {
+        Ok(unsent) => unsent.map(|unsent| hint!("{}; {}", left_out(&unsent), ways_out(&unsent))),
         Err(fault) => Some(hint!("the outbox may have unpublished rows: {}", fault.summary())),
     }
+}
+
+/// For a week, these rows are a problem, since events of this installation can be among them.
+pub async fn problem(relay: &RelayOptions) -> Option<Problem> {
+    let unsent = count_unsent(relay).await.ok()?.filter(|unsent| unsent.is_recent)?;
+    Some(Problem::new(Part::Outbox, "", Condition::Attention, "unsent rows", left_out(&unsent)).hint(ways_out(&unsent)))
+}
+
+async fn count_unsent(relay: &RelayOptions) -> Result<Option<UnsentCount>, Fault> {
+    Box::pin(async { Installation::inspect(&relay.source).await?.count_unsent_rows().await }).await
+}
+
+fn left_out(unsent: &UnsentCount) -> Hint {
+    hint!("{} of public.outbox from before this installation will not be published", counted(unsent.rows, "row"))
+}
+
+fn ways_out(UnsentCount { delete, .. }: &UnsentCount) -> Hint {
+    hint!(
+        "if their events have had their effect, delete them: {delete} if they have had no effect anywhere yet, publish \
+         them: {}",
+        command("init --backfill")
+    )
 }
 
 /// Lets the relay publish those rows after all. Returns `false` if an ordinary [`backfill()`] is needed instead.

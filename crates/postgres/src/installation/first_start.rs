@@ -1,13 +1,13 @@
 //! The rows that `public.outbox` has before the first start of `waljet serve`.
 //!
-//! The migration that creates the table marks it. Rows from after that mark are this installation's, and a backfill
-//! publishes them. All others are [unsent](UnsentRows): another installation may have published them.
+//! The migration that creates the table marks it. If no row is older than that mark, the rows are this installation's,
+//! and a backfill publishes them. Otherwise, they are [unsent](UnsentRows): another installation may have published them.
 
 use waljet_fault::Fault;
 
 use super::Installation;
+use super::mark::Marks;
 use crate::connect::control::{flag, optional, parsed, text};
-use crate::connect::options::ConnectOptions;
 use crate::options::TableName;
 use crate::outbox::row::{NEXT_ROW, until_writers_end};
 use crate::sql::quote_literal;
@@ -15,18 +15,6 @@ use crate::sql::quote_literal;
 /// The columns of the outbox that waljet creates, in the order of the alphabet.
 const OWN_COLUMNS: &str =
     "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
-
-/// The time of the mark, if it was made for this very table. A dump or a template copies it to another one.
-const MARKED_AT: &str = "(SELECT substring(obj_description(c.oid, 'pg_class')
-        FROM format('waljet.created: ([0-9T:.+-]+) %s/%s/%s]', system_identifier, d.oid, c.oid))::timestamptz
-    FROM pg_control_system(), pg_database d, pg_class c
-    WHERE datname = current_database() AND c.oid = pg_get_serial_sequence('public.outbox', 'seq')::regclass)";
-
-/// The time at which an unfinished first start has begun, also if the installation has moved since. A finished one
-/// leaves no mark at all.
-const BEGUN_AT: &str = "(SELECT created_at FROM waljet.installation
-    WHERE obj_description(pg_get_serial_sequence('public.outbox', 'seq')::regclass, 'pg_class') LIKE '[waljet.created: %'
-    ORDER BY 1 DESC NULLS LAST LIMIT 1)";
 
 /// The table `waljet.installation`, unless it is too old to know of unsent rows. No privilege is needed to find it.
 const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
@@ -39,6 +27,19 @@ pub struct UnsentRows {
     pub condition: Option<String>,
     /// Whether the installation has the built-in NATS server.
     pub is_built_in: bool,
+    /// The time of the first start, as SQL.
+    before: String,
+}
+
+/// The unsent rows that are still in the outbox.
+#[derive(Debug)]
+pub struct UnsentCount {
+    /// Their number.
+    pub rows: u64,
+    /// Whether the first start was less than a week ago.
+    pub is_recent: bool,
+    /// The statement that deletes them.
+    pub delete: String,
 }
 
 impl Installation {
@@ -53,7 +54,12 @@ impl Installation {
     }
 
     /// Returns whether no relay has ever used the database, and this role can tell its rows apart.
-    pub async fn awaits_first_start(&self) -> Result<bool, Fault> {
+    pub async fn awaits_first_start(mut self, is_built_in: bool) -> Result<bool, Fault> {
+        // The publication of a new outbox may come from a migration, or have outlasted a reset. With a shared NATS
+        // server, it can be the only trace of a relay that may not write.
+        if is_built_in && self.has_publication && self.marks().await?.own_time.is_some() {
+            self.has_publication = false;
+        }
         let obstacles = format!(
             "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD} IS NULL
             UNION ALL SELECT 1 FROM pg_attribute WHERE attrelid = {}
@@ -69,11 +75,8 @@ impl Installation {
 
     /// Stores which rows stay unsent. It comes before the first checkpoint, so an interrupted start repeats it.
     pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
-        let since = if self.has_other_columns(&outbox()).await? {
-            "now()"
-        } else {
-            &format!("coalesce({MARKED_AT}, {BEGUN_AT}, now())")
-        };
+        let since =
+            if self.has_other_columns(&outbox()).await? { "now()" } else { &start_of_own_rows(&self.marks().await?) };
         // The cleanup removes the rows from `created_at` on.
         let sql = format!(
             "SET LOCAL statement_timeout = 0;
@@ -102,16 +105,22 @@ impl Installation {
         let rows = self.control.rows("read which rows are unsent", sql).await?;
         Ok(rows.iter().find(|row| text(row, "slot") == self.slot).and_then(|row| {
             let (last, before) = (parsed::<i64>(row, "unsent_to").ok()?, optional(row, "unsent_before")?);
-            let condition = (last > 0).then(|| format!("seq <= {last} AND created_at < {}", quote_literal(&before)));
-            Some(UnsentRows { condition, is_built_in: flag(row, "is_built_in") })
+            let before = quote_literal(&before);
+            let condition = (last > 0).then(|| format!("seq <= {last} AND created_at < {before}"));
+            Some(UnsentRows { condition, is_built_in: flag(row, "is_built_in"), before })
         }))
     }
 
-    /// Counts the unsent rows that are still there.
-    pub async fn count_unsent_rows(&self) -> Result<u64, Fault> {
-        let Some(UnsentRows { condition: Some(is_unsent), .. }) = self.unsent_rows().await? else { return Ok(0) };
-        let sql = format!("SELECT count(*) FROM public.outbox WHERE {is_unsent}");
-        parsed(&self.control.row("count the unpublished rows of the outbox", &sql).await?, "count")
+    /// Counts the unsent rows, if any is still there.
+    pub async fn count_unsent_rows(&self) -> Result<Option<UnsentCount>, Fault> {
+        let Some(UnsentRows { condition: Some(is_unsent), before, .. }) = self.unsent_rows().await? else {
+            return Ok(None);
+        };
+        let unsent = format!("FROM public.outbox WHERE {is_unsent}");
+        let sql = format!("SELECT count(*), now() - interval '7 days' < {before} AS is_recent {unsent}");
+        let found = self.control.row("count the unpublished rows of the outbox", &sql).await?;
+        let (rows, is_recent) = (parsed::<u64>(&found, "count")?, flag(&found, "is_recent"));
+        Ok((rows > 0).then(|| UnsentCount { rows, is_recent, delete: format!("DELETE {unsent};") }))
     }
 
     /// Replaces them with new rows of the same events, which any relay publishes while it runs. Returns their number.
@@ -132,10 +141,17 @@ impl Installation {
     }
 }
 
-/// Removes the mark from the outbox, if the role may do that.
-pub async fn remove_mark(database: &ConnectOptions) -> Result<(), Fault> {
-    let control = database.turn().await?;
-    control.rows("remove the mark of the new outbox", waljet_schema::UNMARK_OUTBOX).await.map(|_| control.keep())
+/// Returns the time from which the rows are this installation's, as SQL.
+fn start_of_own_rows(Marks { exist, own_time }: &Marks) -> String {
+    let marked_at = format!("{}::timestamptz", own_time.as_deref().map_or_else(|| "NULL".to_owned(), quote_literal));
+    // An older row shows that data was loaded. Its source may have had newer rows, too, which look like our own.
+    let unless_loaded =
+        format!("SELECT {marked_at} WHERE NOT EXISTS (SELECT FROM public.outbox WHERE created_at < {marked_at})");
+    // An unfinished first start keeps its time, also if the installation has moved since. A finished one leaves no mark.
+    let begun_at = format!(
+        "SELECT max(created_at) FROM waljet.installation WHERE {exist} AND created_at > coalesce({marked_at}, '-infinity')"
+    );
+    format!("coalesce(({unless_loaded}), ({begun_at}), now())")
 }
 
 fn outbox() -> TableName {

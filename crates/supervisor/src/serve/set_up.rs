@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::info;
 use waljet_config::Config;
-use waljet_fault::Remedy::{Init, StartRelay};
+use waljet_fault::Remedy::{Grant, Init, StartRelay};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Failure, halt};
@@ -14,6 +14,7 @@ use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles, first_start};
 use waljet_ops::repair::AFTER_RESTORE;
+use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{LastStart, Served, Source};
 use waljet_relay::{RelayOptions, journal};
@@ -94,7 +95,9 @@ impl SetUp<'_> {
             return Err(refusal.into());
         }
         Box::pin(after_dev::take_over(base, database)).await?;
-        let source = database.source(&base.complete(Installed::default())?.config.relay.source).await?;
+        let with_slot = base.complete(Installed::default())?.config;
+        Box::pin(first_start::clear_after_reset(&with_slot.relay, &Changes(*host))).await?;
+        let source = database.source(&with_slot.relay.source).await?;
         // Only the built-in store guarantees that each event has a row, which polling needs.
         let gives_up_slot = matches!(source, Source::NoSlotHere(_)) && base.own_nats.is_some();
         let polls = gives_up_slot || matches!(source, Source::Kept { polls: true } | Source::Polling(_));
@@ -186,7 +189,7 @@ pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<S
 
 /// Refuses an installation whose events would not all come back in an empty store.
 async fn check_journal(relay: &RelayOptions) -> Result<(), Fault> {
-    if journal::covers_stream(relay).await? {
+    if journal::covers_stream(relay).await.map_err(explain_slot_without_checkpoint)? {
         return Ok(());
     }
     let stream = &relay.stream.stream;
@@ -196,6 +199,18 @@ async fn check_journal(relay: &RelayOptions) -> Result<(), Fault> {
     Err(halt(SERVE, what).hint(
         "set NATS_URL to the server that has the stream, and let waljet serve run until it logs that the journal is \
          complete; then remove NATS_URL",
+    ))
+}
+
+/// Replaces the advice to run `waljet init`, which needs a NATS server.
+fn explain_slot_without_checkpoint(fault: Fault) -> Fault {
+    if fault.code != CHECKPOINT_MISSING || fault.remedy == Grant {
+        return fault;
+    }
+    fault.hint(hint!(
+        "the slot is that of an earlier relay; to continue its stream, set NATS_URL; to begin anew, without the present \
+         rows of the outbox: {}",
+        command("slot drop --yes")
     ))
 }
 

@@ -37,4 +37,5 @@ UNION ALL
 SELECT pg_describe_object(classid, objid, objsubid) FROM pg_depend
 WHERE refclassid = 'pg_namespace'::regclass AND refobjid = 'waljet'::regnamespace
 UNION ALL
-SELECT format('row of %s: %s', name, pg_temp.rows_of(oid)) FROM relation WHERE relkind = 'r'
+-- The mark of the outbox consists of OIDs.
+SELECT format('row of %s: %s', name, pg_temp.rows_of(oid)) FROM relation WHERE relkind = 'r' AND relname <> 'outbox_mark'

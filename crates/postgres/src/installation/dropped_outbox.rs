@@ -1,0 +1,91 @@
+//! What stays when a database is reset by dropping its schemas or tables: the slot, and an empty publication.
+//!
+//! That slot would send the dropped rows, and none of those that the new outbox has got so far.
+
+use waljet_fault::{Action, Fault};
+use waljet_pipeline::poll::POLLED;
+
+use super::Installation;
+use crate::connect::control::{flag, parsed};
+use crate::error::{PRIVILEGE, hint_for};
+use crate::options::TableName;
+use crate::setup::slot;
+use crate::sql::{quote_ident, quote_literal};
+
+const CONTEXT: &str = "remove what the dropped outbox has left";
+
+/// The objects of an outbox that no longer exists.
+struct Remains {
+    has_slot: bool,
+    /// The process that still reads the slot.
+    reader: Option<i32>,
+    has_empty_publication: bool,
+}
+
+impl Installation {
+    /// Drops slot and publication if their `public.outbox` was dropped, and returns whether it has done so. The setup
+    /// then creates both again: as a first start, or with a catch-up if schema `waljet` has stayed.
+    pub async fn forget_dropped_outbox(&self, publication: &str) -> Result<bool, Fault> {
+        let Some(remains) = self.remains(publication).await? else { return Ok(false) };
+        if let Some(pid) = remains.reader {
+            return Err(slot::active(&self.control, &self.slot, pid, Action::Retry).await);
+        }
+        if self.unsent_rows().await?.is_some() {
+            // The catch-up must leave out a load, as a first start does.
+            self.note_unsent_rows().await?;
+        }
+        let mut statements = Vec::new();
+        if remains.has_empty_publication {
+            statements.push(format!("DROP PUBLICATION {};", quote_ident(publication)));
+        }
+        // They are one transaction. A rollback does not bring a slot back, so it comes last.
+        if remains.has_slot {
+            statements.push(format!("SELECT pg_drop_replication_slot({});", quote_literal(&self.slot)));
+        }
+        let sql = statements.join(" ");
+        let dropped = self.control.rows(CONTEXT, &sql).await;
+        dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, format!("let an administrator run: {sql}")))
+    }
+
+    /// The mark alone proves nothing, because a relay may not have been allowed to remove it.
+    async fn remains(&self, publication: &str) -> Result<Option<Remains>, Fault> {
+        let (slot, publication) = (quote_literal(&self.slot), quote_literal(publication));
+        let outbox = TableName::new("public", "outbox").oid();
+        // A slot that has other tables or logical messages may have the only copy of their events. Functions for
+        // such messages do not count if they are newer than its position, since migrations have then created them.
+        let sql = format!(
+            "SELECT slot_name IS NOT NULL AS has_slot, active_pid, p.oid IS NOT NULL AS has_publication,
+                puballtables OR EXISTS (SELECT FROM pg_publication_tables WHERE pubname = {publication}) AS has_tables,
+                (SELECT age(xmin) FROM pg_type WHERE typrelid = {outbox}) BETWEEN 0 AND age(catalog_xmin) AS is_slot_older
+            FROM (SELECT) one LEFT JOIN pg_publication p ON pubname = {publication}
+                LEFT JOIN pg_replication_slots ON slot_name = {slot} AND database = current_database()
+            WHERE coalesce(plugin = 'pgoutput', pg_has_role(pubowner, 'USAGE')) AND NOT pg_is_in_recovery()
+                AND NOT EXISTS (SELECT FROM pg_publication_rel
+                    WHERE CASE WHEN p.oid IS NULL THEN true ELSE prpubid = p.oid AND prrelid IS DISTINCT FROM {outbox} END)
+                AND NOT EXISTS (SELECT FROM pg_proc
+                    WHERE proname = 'message_prefix' AND pronamespace = to_regnamespace('waljet')
+                        AND age(xmin) NOT BETWEEN 0 AND age(catalog_xmin))"
+        );
+        let Some(found) = self.control.rows(CONTEXT, &sql).await?.pop() else { return Ok(None) };
+        let has_empty_publication = flag(&found, "has_publication") && !flag(&found, "has_tables");
+        let is_marked = self.marks().await?.own_time.is_some();
+        let was_dropped = match (self.has("checkpoint"), flag(&found, "has_tables")) {
+            // Nothing else is left of the installation, so an outbox that is missing or has no mark counts, too.
+            (false, false) => is_marked || has_empty_publication,
+            // The publication is for all tables, or the migrations have added the new outbox to it.
+            (false, true) => is_marked && flag(&found, "is_slot_older"),
+            (true, false) => {
+                // The fingerprint of a publication begins with the table that the relay has read.
+                let continues = format!(
+                    "SELECT 1 FROM waljet.checkpoint
+                    WHERE slot = {slot} AND split_part(publication, ':', 1) IN ('{POLLED}', {outbox}::text)"
+                );
+                is_marked && self.texts(&[], &continues).await?.is_empty()
+            }
+            // The relay notices a changed publication, and catches up.
+            (true, true) => false,
+        };
+        let (has_slot, reader) = (flag(&found, "has_slot"), parsed(&found, "active_pid").ok());
+        Ok(was_dropped.then_some(Remains { has_slot, reader, has_empty_publication }))
+    }
+}
