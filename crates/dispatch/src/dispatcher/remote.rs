@@ -400,7 +400,7 @@ fn log_outages(before: Option<&Report>, now: &Report) {
         let types = handler.types.join(", ");
         if is_down(handler) && !was_down {
             let tenants = (handler.down_tenants > 0).then_some(handler.down_tenants);
-            let hint = "its workers' log has the error; it gets one event at a time until a call has no error";
+            let hint = "its workers' log has the error; its circuit breaker is open until a call has no error";
             tracing::warn!(types, tenants, hint, "a handler is down: it has failed for ten aggregates in a row");
         } else if was_down && !is_down(handler) {
             tracing::info!(types, "a handler that was down works again");

@@ -347,6 +347,7 @@ impl<M> Dispatch<M> {
             return;
         }
         self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
+        self.gates.follow_retries(self.workers.options(), flow.limits.retries.attempts);
         self.handover.mark_all_outdated();
         self.declared.follow_workers(&self.workers, self.gates.have_limit_per_tenant());
         self.declared.review_shelf(flow, &self.workers, self.clock.beat);

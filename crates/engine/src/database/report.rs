@@ -62,7 +62,7 @@ pub struct HandlerReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hindrance {
-    /// It fails for every aggregate, so it gets one event at a time.
+    /// It fails for every aggregate, so its circuit breaker is open.
     Down,
     /// It has asked for a pause with `RetryLater`, for all tenants or for some.
     Paused,

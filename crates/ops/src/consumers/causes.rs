@@ -224,11 +224,11 @@ fn of_handler(consumer: &str, handler: &Handler) -> Option<Cause> {
         (HandlerState::Working | HandlerState::Retrying | HandlerState::Paused, _) => return None,
         (HandlerState::Down, _) if handler.down_tenants > 0 => {
             let count = handler.down_tenants;
-            let what = format!("{name} is down for {count} of its tenants: each of them gets one event at a time");
+            let what = format!("{name} is down for {count} of its tenants: their circuit breakers are open");
             Cause::problem(Stuck, state, what, list_command(consumer))
         }
         (HandlerState::Down, _) => {
-            let what = format!("{name} is down: it fails for every aggregate, so it gets one event at a time");
+            let what = format!("{name} is down: it fails for every aggregate, so its circuit breaker is open");
             Cause::problem(Stuck, state, what, list_command(consumer))
         }
         (HandlerState::PausedByHandler, _) => {

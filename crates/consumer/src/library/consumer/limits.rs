@@ -128,6 +128,9 @@ impl<P> Consumer<P> {
     }
 
     /// Sets whether the later events of an aggregate wait behind its dead letter, which they do unless this is set.
+    ///
+    /// With [`OnDead::Pass`], a [`backoff`](Self::backoff) and several attempts, the circuit breaker of a worker's
+    /// handler holds back only retries. A consumer without a dispatcher has no circuit breaker.
     pub fn on_dead(mut self, choice: OnDead) -> Self {
         self.limits.retries.on_dead = choice;
         self

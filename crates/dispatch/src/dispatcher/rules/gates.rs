@@ -8,7 +8,7 @@
 //! | `rate` | an interval has passed since the last start, unless a `burst` is left |
 //! | `max_running` | a call ends |
 //! | `RetryLater` with a pause | the time that the handler has asked for |
-//! | an [`outage`] | the next trial |
+//! | an [`outage`]; with independent jobs, only for retries | the next trial |
 //! | conflicts between its transactions ([`contention`]) | a call ends |
 //! | a takeover, if the handler has limits | all workers have said what they still run |
 //!
@@ -31,16 +31,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use waljet_engine::database::{HandlerReport, Hindrance, OperatorPauses};
-use waljet_engine::rules::{EarlyRetry, Flow, Queue, QueuePosition, Schedule, Tenant, Time};
+use waljet_engine::rules::{EarlyRetry, Flow, OnDead, Queue, QueuePosition, Schedule, Tenant, Time};
 use waljet_event::{matches_pattern, patterns_overlap};
 
-pub(super) use self::gate::{Gate, Rank};
+pub(super) use self::gate::{Attempt, Gate, Rank};
 use self::limit::{ALL_TENANTS, Limit, Wait};
 pub(super) use self::limit::{CounterId, LimitId, SETTLING};
 use self::limits::Limits;
 pub(super) use self::named_quotas::NamedQuotas;
 pub(super) use self::outage::Trial;
 use super::handler::{GateId, Handler, Label};
+use super::request::WorkerOptions;
 
 /// The limits and the outage of a handler without a worker are kept for so long.
 const KEPT_WITHOUT_WORKER: Duration = Duration::from_secs(600);
@@ -115,10 +116,11 @@ impl Gates {
     }
 
     /// Begins to ask a gate which events it lets pass now.
-    pub(super) fn inquire(&mut self, id: GateId, now: Time) -> Option<Inquiry<'_>> {
+    pub(super) fn inquire(&mut self, id: GateId, attempt: Attempt, now: Time) -> Option<Inquiry<'_>> {
         let gate = self.all.get_mut(&id)?;
         let limit = self.limits.get(gate.limit())?;
-        Some(Inquiry { gate, limit, inherited_calls: &self.inherited_calls, now, refusals: 0, next_opening: None })
+        let inherited_calls = &self.inherited_calls;
+        Some(Inquiry { gate, limit, attempt, inherited_calls, now, refusals: 0, next_opening: None })
     }
 
     pub(super) fn get(&self, id: GateId) -> Option<&Gate> {
@@ -126,9 +128,9 @@ impl Gates {
     }
 
     /// An event of a tenant waits, or with `None` any event. Returns the earliest time at which it could start.
-    pub(super) fn earliest_start(&mut self, id: GateId, tenant: Option<&Tenant>, now: Time) -> Time {
-        let Some(Inquiry { gate, limit, .. }) = self.inquire(id, now) else { return Time::MAX };
-        gate.ask_for_start(limit, tenant.map_or(ALL_TENANTS, |tenant| gate.counter_of(tenant)), now)
+    pub(super) fn earliest_start(&mut self, id: GateId, attempt: Attempt, tenant: Option<&Tenant>, now: Time) -> Time {
+        let Some(Inquiry { gate, limit, .. }) = self.inquire(id, attempt, now) else { return Time::MAX };
+        gate.ask_for_start(limit, tenant.map_or(ALL_TENANTS, |tenant| gate.counter_of(tenant)), attempt, now)
     }
 
     /// Returns the handlers that are down, for all tenants or for some, and have a worker for their trials.
@@ -184,7 +186,8 @@ impl Gates {
         let counter = gate.counter_of(&first.tenant);
         let (limit, scope) = (gate.limit(), gate.scope(counter));
         let calls_at_start = gate.start(task, record.is_retry());
-        let trial = gate.begin_trial(&first.tenant, now);
+        let may_be_trial = record.is_retry() || gate.outage_holds_back(Attempt::First);
+        let trial = if may_be_trial { gate.begin_trial(&first.tenant, now) } else { None };
         self.limits.update(limit, |limit| limit.start(counter, now));
         if trial == Some(Trial::Repeated) && record.attempts > 0 {
             // The event comes before its time, so a failure must not cost it an attempt.
@@ -302,6 +305,19 @@ impl Gates {
             gate.has_backoff = entries.iter().any(|handler| handler.backoff.is_some());
         }
         self.down = self.find_down();
+    }
+
+    /// Finds the handlers of independent jobs: all their workers have set `backoff`, `on_dead="pass"` and several
+    /// attempts. The failure of a first attempt then causes neither a dead letter nor a series of quick calls.
+    pub(super) fn follow_retries<'a>(&mut self, workers: impl Iterator<Item = &'a WorkerOptions>, declared: u32) {
+        self.all.values_mut().for_each(|gate| gate.has_independent_jobs = gate.has_workers());
+        for options in workers {
+            for handler in options.handlers.iter() {
+                let attempts = handler.retry_policy.or(options.retry_policy).map_or(declared, |own| own.attempts);
+                let agrees = handler.backoff.is_some() && handler.on_dead == OnDead::Pass && attempts > 1;
+                self.update(handler.gate, |gate| gate.has_independent_jobs &= agrees);
+            }
+        }
     }
 
     /// A new worker has brought these handlers, which may be corrected.
@@ -456,6 +472,7 @@ impl Gates {
 pub(super) struct Inquiry<'a> {
     gate: &'a mut Gate,
     limit: &'a Limit,
+    attempt: Attempt,
     inherited_calls: &'a HashMap<Label, usize>,
     now: Time,
     refusals: u32,
@@ -477,9 +494,9 @@ impl Inquiry<'_> {
         !self.gate.quota().is_per_tenant || self.ask(self.gate.counter_of(tenant))
     }
 
-    /// The same for a call that is no trial, so the handler must not be down for the tenant.
+    /// The same for a call that is no trial, so no outage of the tenant may hold it back.
     pub(super) fn works_for(&mut self, tenant: &Tenant) -> bool {
-        let is_down = self.gate.is_down_for(tenant);
+        let is_down = self.gate.is_down_for(tenant) && self.gate.outage_holds_back(self.attempt);
         self.refusals += u32::from(is_down);
         !is_down && self.is_open_for(tenant)
     }
@@ -495,12 +512,12 @@ impl Inquiry<'_> {
     }
 
     fn ask(&mut self, counter: CounterId) -> bool {
-        let opens_at = self.gate.ask_for_start(self.limit, counter, self.now);
+        let opens_at = self.gate.ask_for_start(self.limit, counter, self.attempt, self.now);
         if opens_at > self.now {
             self.next_opening = Some(self.next_opening.map_or(opens_at, |earliest| earliest.min(opens_at)));
         }
         let is_open =
-            opens_at <= self.now && self.gate.ask_for_room(self.limit, counter, self.inherited_calls, self.now);
+            opens_at <= self.now && self.gate.ask_for_room(self.limit, counter, self.attempt, self.inherited_calls, self.now);
         self.refusals += u32::from(!is_open);
         is_open
     }
@@ -530,7 +547,7 @@ mod tests {
     }
 
     fn is_open(gates: &mut Gates, id: GateId, tenant: &str, now: Time) -> bool {
-        let mut inquiry = gates.inquire(id, now).unwrap();
+        let mut inquiry = gates.inquire(id, Attempt::First, now).unwrap();
         inquiry.is_open() && inquiry.is_open_for(&Some(tenant.into()))
     }
 

@@ -24,7 +24,7 @@ use self::mix::Mix;
 use self::trials::Candidates;
 use super::clock::{Beat, Clock};
 use super::declared::Declared;
-use super::gates::Gates;
+use super::gates::{Attempt, Gates};
 use super::handler::GateId;
 use super::workers::{Route, Workers};
 
@@ -150,7 +150,9 @@ impl Prefetch {
             schedule.clear_the_way(now, self.max_moved_events);
         }
         for gate in review.gates.need_trials().collect::<Vec<_>>() {
-            review.visits += Candidates::new(schedule, gate, &served, now).choose_lanes(review.gates);
+            let Some(gate) = review.gates.get(gate) else { continue };
+            let candidates = Candidates::new(schedule, gate, &served, now);
+            review.visits += candidates.choose_lanes(review.gates);
         }
         for (route, queue) in &queues {
             review.load(schedule, queue, route.as_deref(), queues.len());
@@ -232,16 +234,17 @@ impl<M> Review<'_, M> {
         let lanes: usize = with_per.iter().map(|(queue, _)| schedule.ready_lanes_in(queue)).sum();
         let is_minority = 2 * lanes < schedule.ready_lanes();
         with_per
-            .retain(|&(queue, id)| is_minority && schedule.tenants_in(queue).any(|of| self.is_open(id, of, self.now)));
+            .retain(|&(queue, id)| is_minority && schedule.tenants_in(queue).any(|of| self.is_open(id, queue, of, self.now)));
         let handlers = |queues: &[(&Queue, GateId)]| queues.iter().map(|(_, id)| *id).collect();
         Demand { busy: handlers(served), have_enough_tenants: handlers(&with_per) }
     }
 
     /// Returns whether an event of a tenant could start by this time, if a worker has room.
-    fn is_open(&mut self, id: GateId, tenant: &Tenant, by: Time) -> bool {
+    fn is_open(&mut self, id: GateId, queue: &Queue, tenant: &Tenant, by: Time) -> bool {
         self.visits += 1;
-        let is_down = self.gates.get(id).is_some_and(|gate| gate.is_down_for(tenant));
-        !is_down && self.gates.earliest_start(id, Some(tenant), self.now) <= by
+        let attempt = Attempt::of(queue);
+        let waits = self.gates.get(id).is_some_and(|gate| gate.is_down_for(tenant) && gate.outage_holds_back(attempt));
+        !waits && self.gates.earliest_start(id, attempt, Some(tenant), self.now) <= by
     }
 
     /// Returns who processes a type. `None` if nobody does, or if it is paused.
@@ -260,17 +263,18 @@ impl<M> Review<'_, M> {
         let Some(gate) = self.route(kind).and_then(|route| self.gates.get(route.gate)) else { return false };
         let id = gate.id();
         let is_idle = || !demand.busy.contains(&id);
-        if let Some(outage) = gate.outage_for(tenant) {
+        if let Some(outage) = gate.outage_for(tenant).filter(|_| gate.outage_holds_back(Attempt::First)) {
             // A trial takes the newest event, so that bad events do not hide a good one.
             return outage.is_lasting() || is_idle();
         }
         let wants_tenants = gate.quota().is_per_tenant && !demand.have_enough_tenants.contains(&id);
-        let is_first = if self.declared.is_fair() || wants_tenants {
+        // The retries that wait for the end of an outage do not keep their handler busy.
+        let is_first = if self.declared.is_fair() || wants_tenants || gate.is_down_for(tenant) {
             !schedule.is_waiting(&Queue { kind: kind.clone(), is_retry: false }, tenant)
         } else {
             is_idle()
         };
-        is_first && opens_soon(self.gates, id, Some(tenant), self.now)
+        is_first && opens_soon(self.gates, id, Attempt::First, Some(tenant), self.now)
     }
 
     /// Brings those events of a queue into memory that belong there. It shares the memory with `queues` in all.
@@ -295,17 +299,18 @@ impl<M> Review<'_, M> {
             return if stays_paused { Vec::new() } else { schedule.next_positions(queue, queues, |_| true) };
         };
         let (id, mut positions) = (gate.id(), gate.trial_lanes(queue).cloned().collect::<Vec<_>>());
-        if !gate.is_down() && opens_soon(self.gates, id, None, self.now) {
+        let attempt = Attempt::of(queue);
+        if !(gate.is_down() && gate.outage_holds_back(attempt)) && opens_soon(self.gates, id, attempt, None, self.now) {
             positions
-                .extend(schedule.next_positions(queue, queues, |tenant| self.is_open(id, tenant, self.now + SOON)));
+                .extend(schedule.next_positions(queue, queues, |tenant| self.is_open(id, queue, tenant, self.now + SOON)));
         }
         positions
     }
 }
 
 /// Returns whether a gate opens soon for a tenant, or with `None` for any.
-fn opens_soon(gates: &mut Gates, gate: GateId, tenant: Option<&Tenant>, now: Time) -> bool {
-    gates.earliest_start(gate, tenant, now) <= now + SOON
+fn opens_soon(gates: &mut Gates, gate: GateId, attempt: Attempt, tenant: Option<&Tenant>, now: Time) -> bool {
+    gates.earliest_start(gate, attempt, tenant, now) <= now + SOON
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use waljet_engine::rules::{Failure, OnDead};
 
 use super::outages::{fails_if, is_down};
 use super::{Call, Service, handler, ms, options, seconds};
-use crate::dispatcher::rules::{Handler, RetryPolicy, WorkerOptions};
+use crate::dispatcher::rules::{Handler, Quota, RetryPolicy, WorkerOptions};
 
 fn passing(attempts: u32) -> Handler {
     Handler { on_dead: OnDead::Pass, retry_policy: Some(RetryPolicy { retry_for: None, attempts }), ..handler("job") }
@@ -100,4 +100,82 @@ fn the_time_of_retry_later_counts_instead_of_the_backoff() {
     let mut service = Service::new(&patient(), move |_| (ms(10), failure.take()));
     service.publish("job", None, [0]);
     assert!(service.finish() < seconds(5));
+}
+
+fn independent(attempts: u32) -> Handler {
+    Handler { backoff: Some(seconds(60)), ..passing(attempts) }
+}
+
+#[test]
+fn a_good_job_runs_among_any_number_of_bad_ones() {
+    let cases = [
+        (independent(4), 200),
+        // More retries wait than the memory holds.
+        (independent(4), 6000),
+        (Handler { retry_policy: None, ..independent(4) }, 200),
+        (Handler { timeout: seconds(600), ..independent(4) }, 200),
+        (Handler { quota: Quota { is_per_tenant: true, ..Quota::default() }, ..independent(4) }, 200),
+        (Handler { quota: Quota { max_running: Some(2), ..Quota::default() }, ..independent(4) }, 200),
+    ];
+    for (case, (handler, bad)) in cases.into_iter().enumerate() {
+        let options = options(&[handler]);
+        for has_takeover in [false, true] {
+            let good = bad + 100;
+            let mut service = Service::new(&options, move |call| fails_if(call.aggregates != [good]));
+            service.publish("job", Some(1), 0..bad);
+            service.pass(seconds(100));
+            if has_takeover {
+                service.kill_dispatcher();
+                service.pass(seconds(10));
+            }
+            let retries = service.calls.iter().filter(|call| call.attempt > 1).count();
+            assert!(is_down(&service) && (1..20).contains(&retries), "case {case}: {retries} retries");
+            assert_eq!(service.calls.len() - retries, bad, "case {case}");
+            service.publish("job", Some(1), bad..bad + 200);
+            let took = service.until(|service| service.database.effects == [(good, 1)]);
+            assert!(took < seconds(5), "case {case}: {took:?}");
+        }
+    }
+}
+
+#[test]
+fn first_attempts_wait_in_an_outage_unless_all_workers_have_independent_jobs() {
+    let once_by_worker = WorkerOptions {
+        retry_policy: passing(1).retry_policy,
+        ..options(&[Handler { retry_policy: None, ..independent(4) }])
+    };
+    let others = [independent(1), passing(4), Handler { on_dead: OnDead::Park, ..independent(4) }];
+    for other in others.map(|handler| options(&[handler])).into_iter().chain([once_by_worker]) {
+        let mut service = Service::new(&other, |_| fails_if(true));
+        service.start_worker(1, &options(&[independent(4)]));
+        service.publish("job", None, 0..500);
+        service.pass(seconds(30));
+        assert!(service.calls.len() < 100, "{} calls with {other:?}", service.calls.len());
+    }
+}
+
+#[test]
+fn an_outage_does_not_use_up_the_attempts_of_independent_jobs() {
+    // Either all jobs are there at once, and retries are the probes, or new jobs keep coming and spare them that.
+    for (at_once, each_round, most_retries) in [(200, 0, 75), (10, 1, 10)] {
+        let mut service = Service::new(&options(&[independent(3)]), |call| fails_if(call.at < seconds(600)));
+        service.publish("job", None, 0..at_once);
+        for round in 0..118 {
+            service.publish("job", None, 1000 + round..1000 + round + each_round);
+            service.pass(seconds(5));
+        }
+        let retries = service.calls.iter().filter(|call| call.attempt > 1).count();
+        assert!(retries <= most_retries && service.database.dead_letters().is_empty(), "{retries} retries");
+        service.finish();
+    }
+}
+
+#[test]
+fn a_flow_of_jobs_that_all_fail_at_first_does_not_keep_their_retries_waiting() {
+    let mut service = Service::new(&options(&[independent(2)]), |call| fails_if(call.attempt == 1));
+    for job in 0..200 {
+        service.publish("job", None, [job]);
+        service.pass(seconds(1));
+    }
+    assert!(service.database.effects.len() > 120, "{} effects", service.database.effects.len());
 }

@@ -30,6 +30,19 @@ pub(crate) struct Rank {
     is_out_of_turn: bool,
 }
 
+/// Whether a handler has had an event before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    First,
+    Retry,
+}
+
+impl Attempt {
+    pub(crate) fn of(queue: &Queue) -> Self {
+        if queue.is_retry { Self::Retry } else { Self::First }
+    }
+}
+
 /// The state of one handler.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
@@ -38,6 +51,8 @@ pub(crate) struct Gate {
     types: Vec<String>,
     /// Whether any of its last workers has set `backoff`.
     pub(super) has_backoff: bool,
+    /// Whether its first attempts run in an outage, too.
+    pub(super) has_independent_jobs: bool,
     limit: LimitId,
     /// That of its limit.
     quota: Quota,
@@ -65,12 +80,13 @@ pub(crate) struct Gate {
 /// Whether a call may start.
 impl Gate {
     /// An event waits for its start. Returns the earliest time for that, and notes if the rate holds the event back.
-    pub(super) fn ask_for_start(&mut self, limit: &Limit, counter: CounterId, now: Time) -> Time {
+    pub(super) fn ask_for_start(&mut self, limit: &Limit, counter: CounterId, attempt: Attempt, now: Time) -> Time {
         let by_rate = limit.next_start_by_rate(counter);
         if by_rate > now {
             self.note_limited(by_rate);
         }
-        limit.opens_at(counter).max(self.outage(counter).map_or(Time::ZERO, Outage::next_trial))
+        let outage = self.outage(counter).filter(|_| self.outage_holds_back(attempt));
+        limit.opens_at(counter).max(outage.map_or(Time::ZERO, Outage::next_trial))
     }
 
     /// An event could start now. Returns whether it may run beside the other calls, and notes if `max_running` holds it
@@ -79,10 +95,12 @@ impl Gate {
         &mut self,
         limit: &Limit,
         counter: CounterId,
+        attempt: Attempt,
         inherited_calls: &HashMap<Label, usize>,
         now: Time,
     ) -> bool {
-        if self.outage(counter).is_some_and(Outage::has_running_trial) || !self.contention.allows(self.running) {
+        let outage = self.outage(counter).filter(|_| self.outage_holds_back(attempt));
+        if outage.is_some_and(Outage::has_running_trial) || !self.contention.allows(self.running) {
             return false;
         }
         let has_room = limit.has_room(counter, inherited_calls);
@@ -147,6 +165,11 @@ impl Gate {
             last_task: self.last_task,
             is_out_of_turn: self.has_served_retry == queue.is_retry,
         }
+    }
+
+    /// Returns whether such attempts have to wait while it is down.
+    pub(crate) fn outage_holds_back(&self, attempt: Attempt) -> bool {
+        attempt == Attempt::Retry || !self.has_independent_jobs
     }
 
     /// Returns whether it is down for all tenants together.
@@ -235,7 +258,11 @@ impl Gate {
 
     /// Returns whether an outage begins with this failure.
     pub(super) fn first_attempt_failed(&mut self, counter: CounterId, key: &Arc<str>, now: Time) -> bool {
-        self.outages.entry(self.scope(counter)).or_default().first_attempt_failed(key, now)
+        let outage = self.outages.entry(self.scope(counter)).or_default();
+        if self.has_independent_jobs {
+            outage.put_off_trial(now);
+        }
+        outage.first_attempt_failed(key, now)
     }
 
     /// Forgets the failures of tenants that have had no call for long. Returns whether the gate is still needed.

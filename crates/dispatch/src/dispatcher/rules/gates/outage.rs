@@ -5,6 +5,9 @@
 //!
 //! The cause may also be a long row of bad events. So the trials take the newest and the oldest untried event in turn,
 //! and the first ones follow each other quickly. Or the cause is one tenant, so the trials take the tenants in turn.
+//!
+//! Neither finds a few good jobs among many bad ones. So a handler of [independent jobs](super::Gates::follow_retries)
+//! keeps getting all first attempts, and only its retries wait and become trials.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +106,15 @@ impl Outage {
             self.next_trial = now + FIRST_PAUSE;
         }
         self.is_down()
+    }
+
+    /// A first attempt has failed that was no trial. It shows as much as one, so no retry has to spend an attempt for a
+    /// while. The first trial is not put off, for the reason of [`Trial::Repeated`].
+    pub(crate) fn put_off_trial(&mut self, now: Time) {
+        self.last_call = now;
+        if self.trials > Some(0) {
+            self.next_trial = now + LONGEST_PAUSE;
+        }
     }
 
     pub(crate) fn begin_trial(&mut self, tenant: &Tenant, now: Time) {

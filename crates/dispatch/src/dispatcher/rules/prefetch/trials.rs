@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use waljet_engine::rules::{Queue, QueuePosition, Schedule, Tenant, Time};
 
-use super::super::gates::{Gate, Gates, Trial};
+use super::super::gates::{Attempt, Gate, Gates, Trial};
 use super::super::handler::GateId;
 use super::opens_soon;
 
-/// The events of one handler that wait.
+/// The events of one handler that an outage holds back. The gate treats each of them like a retry.
 pub(super) struct Candidates<'a, M> {
     schedule: &'a Schedule<'a, M>,
     gate: GateId,
@@ -18,9 +18,10 @@ pub(super) struct Candidates<'a, M> {
 
 impl<'a, M> Candidates<'a, M> {
     /// `served` has the queues with waiting events, and their handlers.
-    pub(super) fn new(schedule: &'a Schedule<'a, M>, gate: GateId, served: &[(&'a Queue, GateId)], now: Time) -> Self {
-        let queues = served.iter().filter(|(_, id)| *id == gate).map(|(queue, _)| *queue).collect();
-        Self { schedule, gate, queues, now }
+    pub(super) fn new(schedule: &'a Schedule<'a, M>, gate: &Gate, served: &[(&'a Queue, GateId)], now: Time) -> Self {
+        let own = served.iter().filter(|(_, id)| *id == gate.id()).map(|(queue, _)| *queue);
+        let queues = own.filter(|queue| gate.outage_holds_back(Attempt::of(queue))).collect();
+        Self { schedule, gate: gate.id(), queues, now }
     }
 
     /// Chooses a lane for each outage of the handler whose next trial is near. Returns how many tenants it has visited.
@@ -28,14 +29,14 @@ impl<'a, M> Candidates<'a, M> {
         let tenants: BTreeSet<_> = self.queues.iter().flat_map(|queue| self.schedule.tenants_in(queue)).collect();
         let tenants = Vec::from_iter(tenants);
         if gates.get(self.gate).is_some_and(Gate::is_down) {
-            if opens_soon(gates, self.gate, None, self.now) {
+            if opens_soon(gates, self.gate, Attempt::Retry, None, self.now) {
                 self.choose(gates, &tenants);
             }
             return tenants.len();
         }
         for tenant in &tenants {
             let is_down = gates.get(self.gate).is_some_and(|gate| gate.is_down_for(tenant));
-            if is_down && opens_soon(gates, self.gate, Some(tenant), self.now) {
+            if is_down && opens_soon(gates, self.gate, Attempt::Retry, Some(tenant), self.now) {
                 self.choose(gates, &[tenant]);
             }
         }
@@ -49,7 +50,7 @@ impl<'a, M> Candidates<'a, M> {
         let Some(trial) = outage.wanted() else { return };
         let (chosen, trial_time) = (outage.candidate.clone(), outage.next_trial().max(self.now));
         let (behind, ahead) = tenants.split_at(tenants.partition_point(|tenant| !outage.is_ahead(tenant)));
-        let mut is_open = |tenant: &Tenant| gates.earliest_start(self.gate, Some(tenant), self.now) <= trial_time;
+        let mut is_open = |tenant: &Tenant| gates.earliest_start(self.gate, Attempt::Retry, Some(tenant), self.now) <= trial_time;
         // A choice stays. Its event may need a while to be loaded, and newer ones can keep coming.
         let stays = chosen.is_some_and(|(queue, position)| {
             self.queues.contains(&&queue) && self.schedule.is_waiting_at(&queue, &position) && is_open(&position.tenant)

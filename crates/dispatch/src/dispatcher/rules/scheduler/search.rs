@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use waljet_engine::rules::{Queue, Schedule, Time};
 
-use super::super::gates::Inquiry;
+use super::super::gates::{Attempt, Inquiry};
 use super::super::request::WorkerAddress;
 use super::super::workers::{Offer, PoolId, Route};
 use super::Advisers;
@@ -43,8 +43,12 @@ pub(super) fn search<M>(
     advisers: &mut Advisers<'_>,
 ) -> Search {
     let Advisers { clock, workers, gates, blame } = advisers;
-    let Some(mut inquiry) = gates.inquire(route.gate, clock.now) else { return Search::GateIsClosed(None) };
+    let Some(mut inquiry) = gates.inquire(route.gate, Attempt::of(queue), clock.now) else { return Search::GateIsClosed(None) };
     if !inquiry.is_open() {
+        if queue.is_retry && !inquiry.gate().outage_holds_back(Attempt::First) {
+            // The gate may still be open for first attempts.
+            return Search::QueueIsClosed(Obstacle { opening: inquiry.next_opening(), ..Obstacle::default() });
+        }
         return Search::GateIsClosed(inquiry.next_opening());
     }
     let needs_free_capacity = inquiry.gate().needs_free_capacity();
@@ -70,7 +74,7 @@ pub(super) fn search<M>(
 
 /// Returns the lanes of a queue that its open gate lets pass, in the order of their turns.
 ///
-/// Of a handler or a tenant that is down, that is at most the lane of its next trial.
+/// Of those that an outage holds back, that is at most the lane of its next trial.
 fn admitted_lanes<'a, M>(
     schedule: &'a Schedule<'_, M>,
     queue: &'a Queue,
@@ -79,7 +83,7 @@ fn admitted_lanes<'a, M>(
     let mut trials: Vec<_> = inquiry.gate().trial_lanes(queue).cloned().collect();
     trials.retain(|position| inquiry.is_open_for(&position.tenant));
     let trials = trials.into_iter().filter_map(|position| schedule.ready_lane_at(queue, &position));
-    let is_usual = !inquiry.gate().is_down();
+    let is_usual = !(inquiry.gate().is_down() && inquiry.gate().outage_holds_back(Attempt::of(queue)));
     let usual = is_usual.then(move || schedule.ready_lanes_of(queue, move |tenant| inquiry.works_for(tenant)));
     trials.chain(usual.into_iter().flatten())
 }
