@@ -39,7 +39,7 @@ pub use self::report::{Failures, HandlerReport, HandlerResults, Hindrance, Repor
 pub use self::shelf::{BackfilledRows, SHELVED};
 pub use self::skip::Skip;
 pub use self::subscription::{SkippedEvents, Subscription, TypeState};
-pub use self::tickets::Issuer;
+pub use self::tickets::{FormerSeries, Issuer};
 pub use self::type_range::{Backfill, TypeRange};
 pub use self::verdict::Verdict;
 pub use self::workers::{Declaration, OperatorPauses, OwnerStatus};

@@ -13,7 +13,7 @@ use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
 use crate::database::{
-    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, HandoverChange, InventoryPage, Issuer, JobChanges,
+    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, FormerSeries, HandoverChange, InventoryPage, Issuer, JobChanges,
     JobReport, JobTable, Listing, Owned, OwnerStatus, Takeover, add, hold_clean_up, journal_end, look, prepare,
     store_floor, take_over,
 };
@@ -108,6 +108,8 @@ pub enum Job {
     Release(Owned),
     /// Become able to issue tickets, beginning at this position, and to read the declaration.
     Issue(Owned, Position),
+    /// End the former series of tickets, and begin a new one.
+    NextSeries(Issuer, FormerSeries),
     /// Read what workers have declared.
     Declaration(Owned),
     /// Change what its types cover, and then read what workers have declared.
@@ -173,6 +175,13 @@ pub enum Reply {
     Jobs(Option<JobTable>),
     /// This owner can issue tickets now.
     Issuer(Issuer),
+    /// A new series of tickets has begun.
+    NextSeries {
+        /// It issues them.
+        issuer: Issuer,
+        /// Whether the rows that were kept for the former series are deleted.
+        has_deleted: bool,
+    },
     /// What workers have declared.
     Declaration(Declaration),
     /// Those of the events that are done.
@@ -322,6 +331,7 @@ impl Job {
             | Self::SyncJobs(owned, _)
             | Self::Release(owned)
             | Self::Issue(owned, _)
+            | Self::NextSeries(Issuer { owned, .. }, _)
             | Self::Declaration(owned)
             | Self::ChangeCoverage(owned, _)
             | Self::Check(owned, _)
@@ -409,6 +419,10 @@ async fn perform(tx: &mut dyn Connection, job: &Job) -> Result<Reply, SqlError> 
             owned.register_dispatcher(tx).await?;
             owned.prepare_declaration(tx).await?;
             Issuer::begin(*owned, tx, *position).await.map(Reply::Issuer)
+        }
+        Job::NextSeries(issuer, former) => {
+            let has_deleted = issuer.end_series(tx, former).await?;
+            Ok(Reply::NextSeries { issuer: issuer.begin_series(tx).await?, has_deleted })
         }
         Job::Declaration(owned) => Ok(owned.declaration(tx).await?.map_or(Reply::NotOwner, Reply::Declaration)),
         Job::ChangeCoverage(owned, change) => {

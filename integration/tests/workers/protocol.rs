@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::json;
 use waljet_integration::{LIMIT, oldest};
 
-use super::puppet::Puppet;
+use super::puppet::{Puppet, Task};
 use super::shop::Shop;
 
 fn sqlstate(result: Result<(), tokio_postgres::Error>) -> String {
@@ -74,4 +74,45 @@ async fn no_worker_can_lose_or_repeat_an_effect() -> Result<()> {
     assert_eq!(sqlstate(slow.begin(&orphan).await), "WJ002");
     shop.dispatcher.start_again()?;
     shop.until("NOT EXISTS (SELECT FROM waljet.consumer_done WHERE sequence <= 2)").await
+}
+
+/// Rejects new events until the tickets are of another series. Returns the first task.
+async fn fill_a_series(shop: &mut Shop, worker: &mut Puppet, orders: &mut u32) -> Result<Task> {
+    let lock = |task: &Task| task.json["ticket"].as_str().unwrap().split(',').nth(2).map(str::to_owned);
+    let mut first = None;
+    while *orders < 20_000 {
+        *orders += 1;
+        shop.publish("created", &format!("generate_series({orders}, {orders})"), 1).await?;
+        let task = worker.task().await?;
+        worker.answer(&task, "rejected").await?;
+        if let Some(first) = first.take_if(|first| lock(first) != lock(&task)) {
+            return Ok(first);
+        }
+        first.get_or_insert(task);
+    }
+    anyhow::bail!("no other series has begun")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_mark_of_a_failed_event_stays_until_its_ticket_can_no_longer_be_claimed() -> Result<()> {
+    let (mut shop, mut orders) = (Shop::open(oldest().await?).await?, 0);
+    let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    let has_mark = "EXISTS (SELECT FROM waljet.consumer_done WHERE sequence = 1)";
+    let old = fill_a_series(&mut shop, &mut worker, &mut orders).await?;
+    let late = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    assert!(sqlstate(late.begin(&old).await).starts_with("WJ"));
+
+    // A claim has stalled in the middle of the fence.
+    let consumer = old.json["ticket"].as_str().unwrap().split(',').next().unwrap();
+    late.database.batch_execute(&format!("ROLLBACK; SELECT pg_advisory_lock_shared(1463897418, {consumer})")).await?;
+    fill_a_series(&mut shop, &mut worker, &mut orders).await?;
+    shop.until(has_mark).await?;
+
+    late.database.batch_execute("SELECT pg_advisory_unlock_all()").await?;
+    // The renewal of a lease can look like such a claim, too.
+    while shop.holds(has_mark).await? {
+        fill_a_series(&mut shop, &mut worker, &mut orders).await?;
+    }
+    assert_eq!(sqlstate(late.begin(&old).await), "WJ002");
+    Ok(())
 }

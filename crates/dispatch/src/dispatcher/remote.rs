@@ -29,6 +29,8 @@ use super::{DeclaredConsumer, Role};
 pub(super) const BEAT: Duration = Duration::from_secs(1);
 /// So many messages are taken at once, so that their answers share a query.
 const MAIL_AT_ONCE: usize = 256;
+/// A new series of tickets begins when so many rows were kept. Each can hold 8 kB of an index, for two series.
+const ROWS_OF_A_SERIES: usize = 32;
 
 /// The workers of a consumer, in any processes.
 pub(super) struct RemoteWorkers {
@@ -236,7 +238,7 @@ impl RemoteWorkers {
             return Some(Job::SyncJobs(self.post.issuer.owned, changes));
         }
         // By turns: with a slow database, the jobs of each beat would keep the later ones waiting for ever.
-        let kinds = [Self::report_job, Self::sweep_job, Self::declaration_job, Self::check_job];
+        let kinds = [Self::report_job, Self::sweep_job, Self::series_job, Self::declaration_job, Self::check_job];
         let mut turns = kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_kind)).take(kinds.len());
         turns.find_map(|(index, job)| job(self, flow).inspect(|_| self.next_kind = index + 1))
     }
@@ -248,6 +250,10 @@ impl RemoteWorkers {
     fn sweep_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
         let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(flow)).flatten()?;
         Some(Job::EndOthers { issuer: self.post.issuer, open, last: self.rules.last_task() })
+    }
+
+    fn series_job(&mut self, _: &Flow<Event>) -> Option<Job> {
+        self.rules.series_to_end(ROWS_OF_A_SERIES).map(|former| Job::NextSeries(self.post.issuer, former))
     }
 
     fn declaration_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
@@ -281,7 +287,7 @@ impl RemoteWorkers {
 
 impl Outlet for &mut RemoteWorkers {
     async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
-        if self.rules.is_worn_out(flow) {
+        if self.rules.is_worn_out() {
             return Err(End::TakenOver);
         }
         if let Some(declared) = self.rules.unsure_type() {
@@ -363,6 +369,10 @@ impl Outlet for &mut RemoteWorkers {
                 }
             }
             Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
+            Reply::NextSeries { issuer, has_deleted } => {
+                self.post.issuer = issuer;
+                self.rules.begin_series(has_deleted);
+            }
             Reply::Jobs(table) => {
                 if table.is_none() {
                     let init = command("init --consumer --dispatcher ROLE");

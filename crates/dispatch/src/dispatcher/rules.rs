@@ -72,7 +72,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use waljet_engine::database::{
-    CommitTime, CoverageChange, Declaration, OperatorPauses, StoredJob, Subscription, TypeRange,
+    CommitTime, CoverageChange, Declaration, FormerSeries, OperatorPauses, StoredJob, Subscription, TypeRange,
 };
 use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Read, Time};
 
@@ -172,8 +172,8 @@ impl<M> Dispatch<M> {
     }
 
     /// Returns whether a new owner has to take over, which may be this process.
-    pub(crate) fn is_worn_out(&self, flow: &Flow<M>) -> bool {
-        self.tasks.is_worn_out(flow.running())
+    pub(crate) fn is_worn_out(&self) -> bool {
+        self.tasks.is_worn_out()
     }
 }
 
@@ -449,6 +449,16 @@ impl<M> Dispatch<M> {
     /// Returns the sequences whose rows in `waljet.consumer_done` have to stay when the position moves to `to`.
     pub(crate) fn rows_to_keep(&mut self, to: u64) -> Vec<u64> {
         self.tasks.rows_to_keep(to)
+    }
+
+    /// Returns a series of tickets to end, once so many more rows are kept. Answer with [`Dispatch::begin_series`].
+    pub(crate) fn series_to_end(&self, least_rows: usize) -> Option<FormerSeries> {
+        self.tasks.series_to_end(least_rows)
+    }
+
+    /// That series has ended, and all further tickets are of a new one.
+    pub(crate) fn begin_series(&mut self, has_deleted: bool) {
+        self.tasks.begin_series(has_deleted);
     }
 
     /// Returns the tasks whose transactions may stay open, if any other task can have one.

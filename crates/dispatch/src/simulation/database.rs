@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use waljet_engine::database::{Declaration, HandoverChange, OperatorPauses, Skip, TicketId, TypeRange, TypeState};
+use waljet_engine::database::{Declaration, FormerSeries, HandoverChange, OperatorPauses, Skip, TicketId, TypeRange, TypeState};
 use waljet_engine::rules::{
     Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
     Waiting,
@@ -99,6 +99,8 @@ pub(super) struct Database {
     /// A setting of the dispatchers.
     pub(super) max_moved_events: usize,
     pub(super) handover: StoredHandover,
+    /// The last task of the present owner whose series of tickets has ended.
+    last_void_task: u64,
     done: BTreeSet<Position>,
     /// The column `id_hash` of these marks.
     id_hashes: BTreeMap<Position, IdHash>,
@@ -168,9 +170,10 @@ impl Database {
     }
 
     pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
-        let Transaction { epoch, location, .. } = transaction;
+        let Transaction { epoch, location, task } = transaction;
+        let is_void = matches!(location, EventLocation::Stream(_)) && (1..=self.last_void_task).contains(&task);
         let is_job = self.is_job(transaction);
-        if epoch != self.epoch && !is_job {
+        if is_void || epoch != self.epoch && !is_job {
             Claim::TakenOver
         } else if self.is_claimed(location) {
             Claim::Waits
@@ -298,6 +301,7 @@ impl Database {
         self.open.retain(|open| self.exempt.contains(open));
         self.delete_revoked_jobs();
         self.handover.pass_waits_on();
+        self.last_void_task = 0;
         self.epoch += 1;
         self.done.retain(|done| done.sequence > self.position.sequence);
         let held: BTreeSet<_> = self.rows.values().map(|row| row.key.clone()).collect();
@@ -322,6 +326,14 @@ impl Database {
             self.done.retain(|done| !passed.contains(&done.sequence) || keep.contains(&done.sequence));
         }
         epoch == self.epoch
+    }
+
+    /// Makes old tickets invalid. Returns whether it has deleted the marks that were kept because of them.
+    pub(super) fn end_series(&mut self, former: &FormerSeries) -> bool {
+        self.last_void_task = former.last_task;
+        let is_safe = self.open.iter().all(|open| open.task > former.last_task || former.open.contains(&open.task));
+        self.done.retain(|done| !(is_safe && former.kept.contains(&done.sequence)));
+        is_safe
     }
 
     fn store(&mut self, events: &[Waiting<Message>], now: Time) {

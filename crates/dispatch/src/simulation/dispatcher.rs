@@ -100,6 +100,9 @@ impl Dispatcher {
                 if let Some(handover) = self.rules.take_handover(now).filter(|_| !crew.has_deployments) {
                     self.rules.note_wait_log(database.hand_over(self.epoch, handover, now));
                 }
+                if let Some(former) = self.rules.series_to_end(1).filter(|_| database.epoch == self.epoch) {
+                    self.rules.begin_series(database.end_series(&former));
+                }
                 if let Some(open) = self.rules.open_tasks(flow) {
                     database.end_others(self.epoch, &open);
                 }

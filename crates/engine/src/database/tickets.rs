@@ -18,16 +18,33 @@ use crate::sql::{Connection, SqlError};
 const SERVER_MARGIN: Duration = Duration::from_secs(1);
 
 /// An owner whose connection holds a lock on a random number. `waljet.claim` accepts its tickets only while it does.
+///
+/// The tickets for events of the stream come in *series*, each with a lock of its own. So the owner can make old ones
+/// invalid, and delete the marks that have guarded against them. A ticket for stored events needs no mark, and may
+/// belong to a long job, so it names the random number itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Issuer {
     /// Proves that this process is the owner.
     pub owned: Owned,
     /// The random number.
     pub token: i64,
+    /// The series of new tickets, counted from 1. The one before it is still valid, too.
+    series: u32,
+}
+
+/// The series of tickets before the present one, when no open task needs its lock any more.
+#[derive(Debug)]
+pub struct FormerSeries {
+    /// Its last task.
+    pub last_task: u64,
+    /// The tasks that are open.
+    pub open: Vec<u64>,
+    /// The sequences whose rows in `waljet.consumer_done` guard only against its tickets and older ones.
+    pub kept: Vec<u64>,
 }
 
 impl Issuer {
-    /// Takes the lock, and deletes the rows that former owners had to keep.
+    /// Takes the locks, and deletes the rows that former owners had to keep.
     pub(crate) async fn begin(owned: Owned, tx: &mut dyn Connection, position: Position) -> Result<Self, SqlError> {
         let consumer = owned.consumer;
         let sequence = position.sequence;
@@ -39,7 +56,43 @@ impl Issuer {
             SELECT token FROM random WHERE pg_try_advisory_lock(token)"
         );
         let token = tx.rows(&statements, &[]).await?.pop().ok_or_else(SqlError::no_answer)?.get(0)?;
-        Ok(Self { owned, token })
+        Self { owned, token, series: 0 }.begin_series(tx).await
+    }
+
+    /// Locks the next series.
+    pub(crate) async fn begin_series(self, tx: &mut dyn Connection) -> Result<Self, SqlError> {
+        let series = self.series + 1;
+        let statement = format!("SELECT '' WHERE pg_try_advisory_lock({})", self.lock_of(series));
+        tx.rows(&statement, &[]).await?.pop().map(|_| Self { series, ..self }).ok_or_else(SqlError::no_answer)
+    }
+
+    /// Makes the tickets of the former series invalid. Returns whether it could also delete the rows that were kept.
+    pub(crate) async fn end_series(self, tx: &mut dyn Connection, former: &FormerSeries) -> Result<bool, SqlError> {
+        if self.series > 1 {
+            tx.rows(&format!("SELECT pg_advisory_unlock({})", self.lock_of(self.series - 1)), &[]).await?;
+        }
+        // A claim may have tested that lock just before, and still be about to insert its mark. It holds the consumer's
+        // lock by then. So each holder of that has to show the label of a harmless task.
+        let (consumer, labels, last) = (self.owned.consumer, self.token >> 32, former.last_task);
+        let (open, kept) = (list(former.open.iter()), list(former.kept.iter()));
+        let late_claims = format!(
+            "SELECT '' FROM pg_locks
+            WHERE locktype = 'advisory' AND objsubid = 2 AND pid IS DISTINCT FROM pg_backend_pid()
+                AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+            GROUP BY virtualtransaction HAVING bool_or(classid = {LOCK} AND objid = {consumer})
+                AND NOT bool_or(classid = {labels} AND (objid > {last} OR objid = ANY ('{{{open}}}')))"
+        );
+        if !tx.rows(&late_claims, &[]).await?.is_empty() {
+            return Ok(false);
+        }
+        let statement =
+            format!("DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence = ANY ('{{{kept}}}')");
+        tx.rows(&statement, &[]).await.map(|_| true)
+    }
+
+    /// The upper half is the same for all series, because the labels of tasks are made of it.
+    fn lock_of(self, series: u32) -> i64 {
+        self.token ^ i64::from(series)
     }
 
     /// Returns the argument of `waljet.claim`.
@@ -54,7 +107,8 @@ impl Issuer {
         let id_hashes = with_id.map(|work| IdHash::of(work.message.id()).0);
         let events = list(sequences.chain(times).chain(fingerprints).chain(id_hashes).chain(stored));
         let sign = if has_fingerprints && !streamed.is_empty() { "-" } else { "" };
-        format!("{consumer},{epoch},{},{task},{limit},{sign}{},{events}", self.token, streamed.len())
+        let lock = if streamed.is_empty() { self.token } else { self.lock_of(self.series) };
+        format!("{consumer},{epoch},{lock},{task},{limit},{sign}{},{events}", streamed.len())
     }
 
     /// Ends the transactions of the tasks up to `last` that are not `open`.

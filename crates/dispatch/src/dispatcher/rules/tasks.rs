@@ -18,6 +18,7 @@
 //! - **The record that an event is done stays while an old ticket for it may still be claimed.** See
 //!   [`Tasks::rows_to_keep`].
 
+mod series;
 mod succession;
 mod verdict;
 
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use waljet_engine::rules::{EventLocation, Flow, Retries, Time, Work};
 
+use self::series::KeptRows;
 pub(super) use self::verdict::{Circumstances, FailedEvent, Verdict};
 use super::blame::Suspicion;
 use super::clock::{Beat, Clock, HEARTBEAT};
@@ -36,10 +38,6 @@ use super::handler::{GateId, Label, stable_hash};
 use super::request::{Answer, Answered, Listed, Topic, WorkerAddress};
 use super::workers::{Offer, Worker, Workers};
 
-/// The rows of [`Tasks::rows_to_keep`] pile up in `waljet.consumer_done`, and only the next owner may delete them. So
-/// with this many, the owner gives the consumer up and takes it again when no task is open. With ten times as many, it
-/// does so at once.
-const MOST_KEPT_ROWS: usize = 10_000;
 /// The database takes the number of a task as an `integer`.
 const MOST_TASKS: u64 = 2_000_000_000;
 /// What a task may take beyond its handler's time for each call and for the commit. A worker may wait 10 s for a claim,
@@ -60,8 +58,7 @@ pub(super) struct Tasks {
     has_given_up: bool,
     /// The sequences after the stored position for which the ticket of an ended task may still be claimed.
     may_be_claimed_late: BTreeSet<u64>,
-    /// How many rows [`Tasks::rows_to_keep`] has returned so far.
-    kept_rows: usize,
+    kept: KeptRows,
 }
 
 /// Events that a worker has a ticket for. The other parts can only read a task.
@@ -337,12 +334,12 @@ impl Tasks {
     /// Returns the sequences whose rows in `waljet.consumer_done` have to stay when the position moves to `to`.
     ///
     /// The other rows up to the position are deleted. But a worker that was frozen, or a thread that has timed out, can
-    /// still claim its old ticket, and only the row refuses that second effect. The next owner deletes these rows,
-    /// since its epoch refuses all older tickets.
+    /// still claim its old ticket, and only the row refuses that second effect. These rows are deleted at the end
+    /// of a [`series`], or by the next owner, whose epoch refuses all older tickets.
     pub(super) fn rows_to_keep(&mut self, to: u64) -> Vec<u64> {
         let later = self.may_be_claimed_late.split_off(&(to + 1));
         let passed = std::mem::replace(&mut self.may_be_claimed_late, later);
-        self.kept_rows += passed.len();
+        self.kept.present.extend(&passed);
         passed.into_iter().collect()
     }
 
@@ -354,10 +351,9 @@ impl Tasks {
         (self.has_given_up && matters).then(|| self.open.keys().copied().collect())
     }
 
-    /// Returns whether a new owner has to take over, while so many events are running.
-    pub(super) fn is_worn_out(&self, running: usize) -> bool {
-        let most_rows = if running == 0 { MOST_KEPT_ROWS } else { 10 * MOST_KEPT_ROWS };
-        self.last_number >= MOST_TASKS || self.kept_rows >= most_rows
+    /// Returns whether a new owner has to take over.
+    pub(super) fn is_worn_out(&self) -> bool {
+        self.last_number >= MOST_TASKS
     }
 }
 
@@ -494,6 +490,31 @@ mod tests {
         }
         assert_eq!(tasks.rows_to_keep(3), [3]);
         assert_eq!(tasks.rows_to_keep(9), [4]);
+    }
+
+    #[test]
+    fn a_kept_row_outlasts_its_own_series_and_is_named_until_it_is_deleted() {
+        let mut tasks = Tasks::default();
+        for (sequence, kept, has_deleted) in [(1, &[][..], true), (2, &[1], false), (3, &[1, 2], true), (4, &[3], true)] {
+            run(&mut tasks, &[sequence], Answer::Lost);
+            done_events(&mut tasks, &[sequence]);
+            assert!(tasks.series_to_end(1).is_none());
+            tasks.rows_to_keep(sequence);
+            let former = tasks.series_to_end(1).unwrap();
+            assert_eq!((former.last_task, &former.kept[..]), (sequence - 1, kept));
+            tasks.begin_series(has_deleted);
+        }
+    }
+
+    #[test]
+    fn a_series_waits_for_its_open_tasks_unless_their_events_are_stored() {
+        for (location, can_end) in [(event(1), false), (EventLocation::Stored(1), true)] {
+            let mut tasks = Tasks { last_number: 1, ..Tasks::default() };
+            let runs = vec![Run { key: "order".into(), locations: vec![location], done: 0 }];
+            tasks.open.insert(1, Task { runs, ..Task::default() });
+            tasks.begin_series(true);
+            assert_eq!(tasks.series_to_end(0).is_some(), can_end);
+        }
     }
 
     #[test]
