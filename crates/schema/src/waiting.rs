@@ -63,6 +63,9 @@ pub const WAITS_AFTER_FAILURE: &str = "(due > now() AND attempts > 0 AND NOT is_
 /// Whether a row must not be tried now, even if it is the first one of its aggregate.
 pub const IS_BLOCKED: &str = "(dead OR coalesce(due > now(), false))";
 
+/// Whether a row is a dead letter that later events pass. Its key has a tab and a number after the aggregate.
+pub const IS_PASSED: &str = "(dead AND key ~ (chr(9) || '[0-9]'))";
+
 /// The columns that a row keeps in `waljet.consumer_discarded`, beside its history.
 pub const KEPT_WHEN_DISCARDED: &str =
     "number, consumer, sequence, key, event_id, head, attempts, dead, reason, stored_at";

@@ -2,7 +2,7 @@
 
 use tokio_postgres::Row;
 use waljet_engine::database::Layout;
-use waljet_schema::waiting::Counted;
+use waljet_schema::waiting::{Counted, IS_PASSED};
 
 /// The events of a consumer in its database. A role that may not read a column gets 0 or `None` for what needs it.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +21,10 @@ pub struct Backlog {
     pub behind_dead_letters: u64,
     /// Events that are not tried any more.
     pub dead_letters: u64,
+    /// Those of them that later events pass.
+    pub passed: u64,
+    /// Those of the passed ones that have not changed for a day.
+    pub passed_long_ago: u64,
 }
 
 /// Writes the query for the backlog of consumer `c`.
@@ -48,6 +52,11 @@ pub(super) fn query(readable: &Layout) -> String {
     } else {
         "0".to_owned()
     };
+    let (is_passed, is_old) = if has("key") && has("changed_at") {
+        (IS_PASSED, "changed_at < now() - interval '24 h'")
+    } else {
+        ("false", "false")
+    };
     format!(
         "SELECT (SELECT count(*) FROM {events} AND NOT dead) AS waiting,
             (SELECT extract(epoch FROM now() - min({since}))::float8 FROM {events} AND NOT dead) AS age,
@@ -55,7 +64,9 @@ pub(super) fn query(readable: &Layout) -> String {
             coalesce(array_agg(DISTINCT {event_type}) FILTER (WHERE {is_failing}), '{{}}') AS failing_types,
             count(*) FILTER (WHERE {is_postponed}) AS postponed,
             ({behind})::bigint AS behind_dead_letters,
-            count(*) FILTER (WHERE dead) AS dead_letters
+            count(*) FILTER (WHERE dead) AS dead_letters,
+            count(*) FILTER (WHERE {is_passed}) AS passed,
+            count(*) FILTER (WHERE {is_passed} AND {is_old}) AS passed_long_ago
         FROM {events} AND {is_counted}"
     )
 }
@@ -73,6 +84,8 @@ impl Backlog {
             postponed: number("postponed")?,
             behind_dead_letters: number("behind_dead_letters")?,
             dead_letters: number("dead_letters")?,
+            passed: number("passed")?,
+            passed_long_ago: number("passed_long_ago")?,
         })
     }
 }

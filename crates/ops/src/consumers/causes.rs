@@ -246,8 +246,10 @@ fn of_handler(consumer: &str, handler: &Handler) -> Option<Cause> {
 fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);
+    // Nothing waits for a passed dead letter, and jobs that fail for good are usual. After a day, it is only a remark.
+    let condition = if dead > consumer.passed { Stuck } else { Attention };
     let causes = [
-        (dead > 0).then(|| Cause::problem(Stuck, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())),
+        (dead > consumer.passed_long_ago).then(|| Cause::problem(condition, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())),
         (failing > 0).then(|| {
             Cause::problem(
                 Attention,

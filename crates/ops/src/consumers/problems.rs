@@ -2,11 +2,11 @@
 
 use waljet_event::check_pattern;
 use waljet_fault::hint::command;
-use waljet_fault::{hint, shell_operand, shell_option};
+use waljet_fault::{Hint, hint, shell_operand, shell_option};
 
 use super::{Cause, ConsumerState};
 use crate::problem::Condition::{Attention, Unknown};
-use crate::problem::{Part, Problem, events, late};
+use crate::problem::{Part, Problem, dead_letters, events, late};
 
 /// Some causes are problems at once. The others only explain why an event is late.
 pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
@@ -51,6 +51,15 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
     problems
 }
 
+/// Names the dead letters of a consumer, if none of them is a problem any more.
+pub(crate) fn remark(consumer: &ConsumerState) -> Option<Hint> {
+    let old = Some(consumer.passed_long_ago).filter(|old| *old > 0 && *old == consumer.dead_letters)?;
+    let what = format!("{} from more than a day ago, for which no event waits", dead_letters(old, 0));
+    let whose = shell_option("--consumer", &consumer.name);
+    let discard = command(format!("dead-letters discard --all --only-dead --reason old {whose}"));
+    Some(Part::Consumer.line(&consumer.name, &what.into(), Some(&hint!("to clear the list: {}", discard))))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -58,6 +67,7 @@ mod tests {
 
     use super::*;
     use crate::consumers::{WorkersState, causes};
+    use crate::problem::Condition::Stuck;
     use crate::problem::LATE;
 
     fn problems(consumer: &ConsumerState) -> Vec<Problem> {
@@ -104,6 +114,17 @@ mod tests {
             let unserved_types = unserved.map(str::to_owned).into_iter().collect();
             let of_workers = Some(WorkersState { workers, unserved_types, ..WorkersState::default() });
             assert_eq!(states(&ConsumerState { of_workers, ..running.clone() }), [state]);
+        }
+    }
+
+    #[test]
+    fn a_passed_dead_letter_needs_attention_for_a_day_and_hides_no_other_one() {
+        let running = ConsumerState { owner: Some("a:1".to_owned()), dead_letters: 2, ..ConsumerState::default() };
+        let cases = [(1, 0, Some(Stuck)), (1, 1, Some(Stuck)), (2, 1, Some(Attention)), (2, 2, None)];
+        for (passed, passed_long_ago, condition) in cases {
+            let consumer = ConsumerState { passed, passed_long_ago, ..running.clone() };
+            assert_eq!(problems(&consumer).pop().map(|problem| problem.condition), condition);
+            assert_eq!(remark(&consumer).is_some(), condition.is_none());
         }
     }
 

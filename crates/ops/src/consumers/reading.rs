@@ -52,6 +52,12 @@ pub struct ConsumerState {
     pub behind_dead_letters: u64,
     /// Events that are not tried any more.
     pub dead_letters: u64,
+    /// Those of them that later events pass; 0 for a role that may not read aggregates.
+    #[serde(skip)]
+    pub(crate) passed: u64,
+    /// Those of the passed ones that are older than a day.
+    #[serde(skip)]
+    pub(crate) passed_long_ago: u64,
     /// The messages of the stream from the consumer's next one on, including those of other subjects.
     pub lag_messages: Option<u64>,
     /// The age of its oldest event without an effect, in the stream or in the database. Dead letters do not count.
@@ -206,6 +212,8 @@ impl ConsumerState {
             postponed: backlog.postponed,
             behind_dead_letters: backlog.behind_dead_letters,
             dead_letters: backlog.dead_letters,
+            passed: backlog.passed,
+            passed_long_ago: backlog.passed_long_ago,
             lag_seconds: backlog.age,
             is_age_hidden: backlog.waiting > 0 && backlog.age.is_none(),
             is_partly_read: true,

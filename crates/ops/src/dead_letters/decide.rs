@@ -88,7 +88,10 @@ impl DeadLetters<'_> {
             let none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
             let is_by_name = matches!(&selection, Selection::Matching(filter, _) if filter.names_events());
             let how_to_ask = (is_by_name && none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
-            Ok(Outcome::of(decisions).remarks(none).remarks(how_to_ask))
+            let is_bulk_discard = decision == Decision::Discard && matches!(selection, Selection::Matching(..));
+            let took_more = (is_bulk_discard && not_dead(&found) > 0)
+                .then(|| format!("these were {}; --only-dead keeps those that wait", counted(&found)));
+            Ok(Outcome::of(decisions).remarks(took_more).remarks(none).remarks(how_to_ask))
         })
     }
 
@@ -155,7 +158,9 @@ impl DeadLetters<'_> {
                         check_one_aggregate(filter, &found)?;
                     }
                     let verb = if decision == Decision::Retry { "retried" } else { "discarded" };
-                    effect.confirm(&format!("{} would be {verb}", counted(&found)))?;
+                    let takes_more = decision == Decision::Discard && not_dead(&found) > 0;
+                    let flags = if takes_more { "--only-dead to keep those that wait, or --yes" } else { "--yes" };
+                    effect.confirm_with(flags, &format!("{} would be {verb}", counted(&found)))?;
                 }
                 Ok(found)
             }
@@ -240,10 +245,15 @@ fn check_one_aggregate(filter: &Filter, found: &[(u64, Option<DeadLetterRecord>)
 
 /// Says how many dead letters these are, and how many other events.
 fn counted(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
-    let records = selected.iter().filter_map(|(_, record)| record.as_ref());
-    let dead = records.filter(|record| record.letter.state == DeadLetterState::Dead).count();
-    match selected.len() - dead {
+    let others = not_dead(selected);
+    let dead = selected.len() - others;
+    match others {
         0 => format!("{dead} dead letters"),
-        others => format!("{dead} dead letters and {others} events that wait for their next try"),
+        _ => format!("{dead} dead letters and {others} events that wait for their next try"),
     }
+}
+
+fn not_dead(selected: &[(u64, Option<DeadLetterRecord>)]) -> usize {
+    let records = selected.iter().filter_map(|(_, record)| record.as_ref());
+    records.filter(|record| record.letter.state != DeadLetterState::Dead).count()
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use waljet_event::{Timestamp, original_id, pasted};
+use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::DeadLetterRecord;
 
 use crate::type_filter::names_type;
@@ -23,6 +24,8 @@ pub struct Filter {
     pub since: Option<Timestamp>,
     /// It became a dead letter before this time.
     pub until: Option<Timestamp>,
+    /// It is not tried any more.
+    pub only_dead: bool,
 }
 
 impl Filter {
@@ -51,5 +54,6 @@ impl Filter {
             && self.code.as_ref().is_none_or(|code| record.letter.reason == *code)
             && self.since.is_none_or(|since| record.letter.at >= since)
             && self.until.is_none_or(|until| record.letter.at < until)
+            && (!self.only_dead || record.letter.state == DeadLetterState::Dead)
     }
 }

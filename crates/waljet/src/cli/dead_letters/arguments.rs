@@ -56,6 +56,9 @@ pub(super) struct Retry {
 pub(super) struct Discard {
     #[command(flatten)]
     pub(super) which: Which,
+    /// Leave out the events that still have attempts. Without this flag, `--all` and the filters discard those, too
+    #[arg(long)]
+    pub(super) only_dead: bool,
     /// Your reason, which is stored in the dead letter's history
     #[arg(long, value_name = "TEXT", required = true)]
     pub(super) reason: String,
@@ -156,7 +159,7 @@ pub(super) struct Which {
     /// Only dead letters with this error code
     #[arg(long, value_name = "CODE")]
     pub(super) code: Option<String>,
-    /// All dead letters
+    /// All dead letters. This can include failed and postponed events that wait for their next try
     #[arg(long, conflicts_with = "numbers")]
     pub(super) all: bool,
     /// Confirm the command. This is needed if you select dead letters with a filter or `--all` instead of their numbers
@@ -173,7 +176,7 @@ impl Who {
 impl Selection {
     pub(super) fn filter(&self, code: Option<&String>) -> Filter {
         let Self { id, aggregate, event_type, tenant, since, until } = self.clone();
-        Filter { id, aggregate, event_type, tenant, code: code.cloned(), since, until }
+        Filter { id, aggregate, event_type, tenant, code: code.cloned(), since, until, only_dead: false }
     }
 }
 
@@ -186,8 +189,8 @@ impl List {
 }
 
 impl Which {
-    pub(super) fn selection(&self) -> Result<dead_letters::Selection, Failure> {
-        let filter = self.like.filter(self.code.as_ref());
+    pub(super) fn selection(&self, only_dead: bool) -> Result<dead_letters::Selection, Failure> {
+        let filter = Filter { only_dead, ..self.like.filter(self.code.as_ref()) };
         if !self.numbers.is_empty() {
             return Ok(dead_letters::Selection::Exactly(self.numbers.clone(), filter));
         }
