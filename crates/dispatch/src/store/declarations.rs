@@ -174,6 +174,12 @@ impl ConsumerTables {
         self.query("pause the consumer", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
     }
 
+    /// Removes a pause, and brings no retry forward.
+    pub async fn remove_pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
+        let sql = "UPDATE waljet.consumer_declaration SET paused_types = array_remove(paused_types, $2) WHERE name = $1";
+        self.query("remove the pause", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
+    }
+
     /// Removes the `ended` pauses, and asks the dispatcher to try the events of a pattern now.
     pub async fn resume(&self, name: &str, pattern: &str, ended: &[&String]) -> Result<(), Fault> {
         let sql = "

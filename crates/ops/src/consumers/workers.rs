@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
-use waljet_event::Timestamp;
+use waljet_event::{Timestamp, patterns_overlap};
 use waljet_event::headers::commit_time;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand};
@@ -13,6 +13,7 @@ use waljet_job::{Job, halt};
 
 use super::Consumers;
 use super::backfill::{check_drop, wait_for_drop};
+use super::causes::ALL_TYPES;
 use super::gap::{GapAcceptance, GapDecision};
 use super::location::{Location, locate, locate_unless, nothing_to_do};
 use super::polling::poll_declaration;
@@ -73,7 +74,7 @@ impl Consumers {
         })
     }
 
-    /// Removes a declared type. Its waiting events are skipped, and its backfill is cancelled.
+    /// Removes a declared type. Its waiting events are skipped, its backfill is cancelled, and its pauses end.
     pub fn drop_type<'a>(&'a self, name: &'a str, pattern: &'a str, effect: Effect) -> Operation<'a, TypeRemoval> {
         Box::pin(async move {
             let unchanged = |types| TypeRemoval {
@@ -86,7 +87,7 @@ impl Consumers {
                 Ok(location) => location,
                 Err(why) => return nothing_to_do(why, effect, unchanged(Vec::new())),
             };
-            let DeclarationRow { name, mut types, crew, .. } = with_known_workers(&at.tables, at.declared()?).await?;
+            let DeclarationRow { name, mut types, crew, pauses, .. } = with_known_workers(&at.tables, at.declared()?).await?;
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let why = halt(CONSUMER, format!("consumer {name:?} has no type {pattern:?}; found {types:?}"));
                 return nothing_to_do(why.hint("name it exactly as it was declared"), effect, unchanged(types));
@@ -106,6 +107,11 @@ impl Consumers {
                     hint!("a later backfill may lack the events that wait in the stream: {}", why_unread(fault))
                 });
                 at.tables.drop_type((&name, &subscription), &pattern, &unread.unwrap_or_default()).await?;
+                for pause in pauses.iter().flat_map(|pauses| &pauses.types) {
+                    if pause != ALL_TYPES && !types.iter().any(|other| patterns_overlap(other, pause)) {
+                        at.tables.remove_pause(&name, pause).await?;
+                    }
+                }
                 wait_for_drop(&at, crew.as_ref()).await?;
             }
             let what = format!(
