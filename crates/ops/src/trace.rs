@@ -1,8 +1,8 @@
 //! Where events are, from the table to each effect.
 //!
 //! 1. `search` finds the events that are [`Wanted`]: in the timers, the `outbox`, the relay's dead letters and the
-//!    stream. It looks for an unknown id also in the streams of other services and in the rows of consumers. All that
-//!    these have of one event is a `finding`.
+//!    stream. It also asks the rows of consumers and targets, and for an unknown id the streams of other services. All
+//!    that these have of one event is a `finding`.
 //! 2. `effects` follows the findings to each consumer and target.
 //! 3. The result is the [`Trace`] of one event, or a [`Listing`] of several.
 

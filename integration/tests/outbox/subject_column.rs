@@ -46,7 +46,18 @@ async fn a_restarted_relay_finds_its_events_under_each_prefix(rig: Rig) -> Resul
     assert_eq!(subjects(&messages), ["orders.42.paid", "payments.taken", "mail.sent", "orders.sent"]);
     assert_eq!(header(&messages[1], "Waljet-Type"), Some("payments.taken"));
     assert!(succeeds(&rig, "trace 2").await?.contains("payments.taken"));
-    succeeds(&rig, "verify").await.map(drop)
+    succeeds(&rig, "verify").await?;
+
+    // Only the table has these events, and not under the keys that their messages will have.
+    rig.relay()?.kill()?;
+    let rows = "('orders.null', NULL), ('orders.blank', ' '), ('orders.copied', 'waljet:event:4')";
+    sql_on(&rig, &format!("INSERT INTO outbox (topic, key) VALUES {rows}")).await?;
+    for (key, id) in [("waljet:event:4", "4"), ("waljet:event:5", "5"), ("waljet:key:waljet:event:4", "6")] {
+        let found = succeeds(&rig, &format!("trace --aggregate {key} --json")).await?;
+        let events = serde_json::from_str::<serde_json::Value>(&found)?["events"].take();
+        ensure!(events[0]["id"] == id && events[0]["aggregate"] == key && events[1].is_null(), "{found}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

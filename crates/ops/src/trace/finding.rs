@@ -192,7 +192,7 @@ impl Findings {
     }
 
     /// Returns them in the order of the stream. One that it does not have follows the row before it, or comes last if
-    /// it is still to be published.
+    /// it is still to be published. One that only a reader keeps comes first.
     pub(super) fn in_order(self) -> Vec<Finding> {
         let mut sequence = 0;
         let with_place = |finding: Finding| {
@@ -205,7 +205,7 @@ impl Findings {
             (place, finding)
         };
         let mut placed: Vec<_> = self.all.into_iter().map(with_place).collect();
-        placed.sort_by_key(|(place, _)| *place);
+        placed.sort_by_key(|(place, finding)| (!finding.is_kept_by_reader).then_some(*place));
         placed.into_iter().map(|(_, finding)| finding).collect()
     }
 }

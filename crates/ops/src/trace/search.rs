@@ -5,9 +5,11 @@
 
 mod elsewhere;
 mod stream;
+mod waiting;
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::{OptionFuture, join};
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::Timestamp;
@@ -22,6 +24,7 @@ use waljet_relay::RelayOptions;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 pub(super) use self::stream::{open_other_stream, open_stream};
+use self::waiting::Waiting;
 use super::finding::{Finding, Findings, Letter, event_of};
 use super::found_message::FoundMessage;
 use super::outbox::{AggregateRows, Outbox};
@@ -78,6 +81,8 @@ pub(super) struct Results {
     pub(super) refusal: Option<Fault>,
     /// Whether the tables were searched for the aggregate in time.
     has_searched_tables: bool,
+    /// The first sequence that the stream still has.
+    first_sequence: u64,
     /// `None` if it has found the wanted id.
     pub(super) searched: Option<Searched>,
     /// Which places could not be searched, and why.
@@ -113,7 +118,11 @@ pub(super) async fn run(
         results.add_message(known, &request.wanted);
     }
     let began = Instant::now();
-    Box::pin(stream::search(config, request, &templates, &mut results, reporter)).await?;
+    let aggregate = request.wanted.aggregate().filter(|_| request.before.is_none());
+    let in_rows = aggregate.map(|aggregate| Box::pin(waiting::search(config, aggregate, request.limit + 1)));
+    let in_stream = Box::pin(stream::search(config, request, &templates, &mut results, reporter));
+    let (searched, waiting) = join(in_stream, OptionFuture::from(in_rows)).await;
+    searched?;
     let unstored = results.findings.all.iter().filter(|found| found.row.is_some() && found.message.is_none()).count();
     // A search can be continued only in the stream.
     if !results.has_the_id() && unstored >= request.limit {
@@ -124,6 +133,11 @@ pub(super) async fn run(
     if let Some(id) = request.wanted.id().filter(|_| has_nothing) {
         let rest = SearchRequest { patience: request.patience.saturating_sub(began.elapsed()), ..request.clone() };
         Box::pin(elsewhere::search(config, &rest, id, &mut results)).await;
+    }
+    // An event of another stream is always reported alone.
+    let is_settled = results.is_only_id_wanted(&request.wanted) || has_nothing && results.has_the_id();
+    if let Some(waiting) = waiting.filter(|_| !is_settled) {
+        results.add_expired(waiting, request, &templates);
     }
     Ok(results)
 }
@@ -246,6 +260,25 @@ impl Results {
         if left_out > 0 {
             self.warnings
                 .push(hint!("{left_out} more dead letters are not listed: {}", command("dead-letters list --all")));
+        }
+    }
+
+    /// Adds the waiting events that no search of the stream finds, not even a continued one.
+    fn add_expired(&mut self, waiting: Waiting, request: &SearchRequest, templates: &Templates) {
+        self.warnings.extend(waiting.warnings);
+        let (limit, mut added) = (request.limit, 0);
+        for (sequence, event) in waiting.events {
+            let is_gone = sequence < self.first_sequence || self.is_whole();
+            if !is_gone || self.findings.get(event.original_id()).is_some() || !request.wanted.takes(&event, templates) {
+                continue;
+            }
+            if added == limit {
+                self.warnings.push(hint!("of the expired events that still wait, only the oldest {limit} are listed"));
+                break;
+            }
+            added += 1;
+            let finding = self.findings.entry(&event);
+            (finding.is_kept_by_reader, finding.has_expired) = (true, true);
         }
     }
 

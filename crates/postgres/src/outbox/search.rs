@@ -109,7 +109,9 @@ impl RowSearch {
         limit: usize,
     ) -> Result<Option<Vec<EventRow>>, Fault> {
         let Columns { aggregate_type, aggregate_id, event_type, .. } = &table.columns;
-        let condition = is_aggregate([aggregate_type, aggregate_id, event_type].map(String::as_str), aggregate);
+        // Any other key is the column itself, which may have an index.
+        let key = if aggregate.contains("waljet:") { table.key() } else { as_text(aggregate_id) };
+        let condition = has_aggregate([as_text(aggregate_type), key, as_text(event_type)], aggregate);
         let sql = format!("{} WHERE {condition} ORDER BY t.{} DESC LIMIT {limit}", table.select(), table.rank());
         match self.rows(table, &sql).await {
             Err(fault) if ServerError::is_behind(&fault, QUERY_CANCELED) => Ok(None),
@@ -170,20 +172,32 @@ impl SearchedTable {
 
     /// Returns the query for [`EventRow`], without a condition.
     fn select(&self) -> String {
-        let Columns { id, aggregate_type, aggregate_id, event_type, tenant_id, created_at, .. } = &self.columns;
+        let Columns { id, aggregate_type, event_type, tenant_id, created_at, .. } = &self.columns;
         let name = |column: &str| format!("left({}, {LONGEST_NAME})", as_text(column));
         format!(
-            "SELECT {} AS id, {} AS aggregate_type, {} AS aggregate_id, {} AS event_type, {} AS tenant_id, \
-             {} AS created, {} AS stored, {}::text AS rank FROM {} t",
+            "SELECT {} AS id, {} AS aggregate_type, left({}, {LONGEST_NAME}) AS aggregate_id, {} AS event_type, \
+             {} AS tenant_id, {} AS created, {} AS stored, {}::text AS rank FROM {} t",
             as_text(id),
             name(aggregate_type),
-            name(aggregate_id),
+            self.key(),
             name(event_type),
             tenant_id.as_deref().map_or_else(|| "NULL".to_owned(), name),
             micros(created_at.as_deref()),
             self.is_stored.as_deref().unwrap_or("NULL"),
             self.rank(),
             self.name.quoted()
+        )
+    }
+
+    /// Returns the expression for the aggregate id that the relay gives to the event of a row.
+    fn key(&self) -> String {
+        let (key, id) = (as_text(&self.columns.aggregate_id), as_text(&self.columns.id));
+        if !self.columns.allows_null_key {
+            return key;
+        }
+        format!(
+            r"CASE WHEN btrim(coalesce({key}, ''), E' \t\n\f\r') = '' THEN 'waljet:event:' || {id}
+                WHEN left({key}, 7) = 'waljet:' THEN 'waljet:key:' || {key} ELSE {key} END"
         )
     }
 
@@ -225,7 +239,11 @@ pub(crate) fn is_id(expression: &str, id: &str) -> String {
 
 /// Returns the condition of [`pasted::is_aggregate`] for the columns of aggregate type, aggregate id and event type.
 pub(crate) fn is_aggregate(columns: [&str; 3], aggregate: &str) -> String {
-    let [aggregate_type, aggregate_id, event_type] = columns.map(as_text);
+    has_aggregate(columns.map(as_text), aggregate)
+}
+
+/// The same for expressions.
+fn has_aggregate([aggregate_type, aggregate_id, event_type]: [String; 3], aggregate: &str) -> String {
     // The same as `pasted::words`.
     let words = format!(
         "'.' || translate(lower(regexp_replace({event_type} COLLATE \"C\", '(?<=[a-z0-9])(?=[A-Z])', '.', 'g')), {}, '{}') || '.'",

@@ -65,6 +65,7 @@ pub(super) async fn search(
 ) -> Result<(), Fault> {
     let (relay, stream) = (&config.relay, open_stream(config).await?);
     let all = stream.bounds.sequences();
+    results.first_sequence = all.start;
     let start = match request.since {
         // The search by the commit reads thousands of ids, which may have to come over a slow connection.
         Some(time) if relay.has_own_broker => stream.last_before(time).await? + 1,
