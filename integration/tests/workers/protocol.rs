@@ -3,6 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 use waljet_integration::{LIMIT, oldest};
+use waljet_testbed::connect;
 
 use super::puppet::{Puppet, Task};
 use super::shop::Shop;
@@ -77,7 +78,7 @@ async fn no_worker_can_lose_or_repeat_an_effect() -> Result<()> {
 }
 
 /// Rejects new events until the tickets are of another series. Returns the first task.
-async fn fill_a_series(shop: &mut Shop, worker: &mut Puppet, orders: &mut u32) -> Result<Task> {
+async fn fill_a_series(shop: &Shop, worker: &mut Puppet, orders: &mut u32) -> Result<Task> {
     let lock = |task: &Task| task.json["ticket"].as_str().unwrap().split(',').nth(2).map(str::to_owned);
     let mut first = None;
     while *orders < 20_000 {
@@ -95,23 +96,24 @@ async fn fill_a_series(shop: &mut Shop, worker: &mut Puppet, orders: &mut u32) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mark_of_a_failed_event_stays_until_its_ticket_can_no_longer_be_claimed() -> Result<()> {
-    let (mut shop, mut orders) = (Shop::open(oldest().await?).await?, 0);
+    let (shop, mut orders) = (Shop::open(oldest().await?).await?, 0);
     let mut worker = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
     let has_mark = "EXISTS (SELECT FROM waljet.consumer_done WHERE sequence = 1)";
-    let old = fill_a_series(&mut shop, &mut worker, &mut orders).await?;
+    let old = fill_a_series(&shop, &mut worker, &mut orders).await?;
     let late = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
     assert!(sqlstate(late.begin(&old).await).starts_with("WJ"));
 
     // A claim has stalled in the middle of the fence.
     let consumer = old.json["ticket"].as_str().unwrap().split(',').next().unwrap();
     late.database.batch_execute(&format!("ROLLBACK; SELECT pg_advisory_lock_shared(1463897418, {consumer})")).await?;
-    fill_a_series(&mut shop, &mut worker, &mut orders).await?;
+    fill_a_series(&shop, &mut worker, &mut orders).await?;
     shop.until(has_mark).await?;
 
     late.database.batch_execute("SELECT pg_advisory_unlock_all()").await?;
+    let owner = connect(&shop.rig.postgres.url()).await?;
     // The renewal of a lease can look like such a claim, too.
-    while shop.holds(has_mark).await? {
-        fill_a_series(&mut shop, &mut worker, &mut orders).await?;
+    while owner.query_one(&format!("SELECT {has_mark}"), &[]).await?.get(0) {
+        fill_a_series(&shop, &mut worker, &mut orders).await?;
     }
     assert_eq!(sqlstate(late.begin(&old).await), "WJ002");
     Ok(())

@@ -1,7 +1,7 @@
 //! Completes the events of a target that have no copy in the database.
 //!
-//! Only an event that has failed gets a copy. The row of one that waits behind it has no tenant and no headers, and its
-//! id may be cut off. The stream has all of that.
+//! An event that only waits gets its copy after a while, and only with `retention.stream`. Until then, its row has no
+//! tenant and no headers, and its id may be cut off. The stream has all of that.
 
 use std::time::Duration;
 
