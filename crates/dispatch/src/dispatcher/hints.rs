@@ -18,7 +18,9 @@ pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> Hint {
         // The command finds the gap's id in the database.
         Situation::Gap { .. } => {
             hint!(
-                "to see how to fill the gap, or to continue without its events: {}",
+                "first see whether the stream can get the events back in their order: {}; if not, this shows how to \
+                 fill the gap, or to continue without its events: {}",
+                command("repair"),
                 command(format!("consumers accept-gap {name}"))
             )
         }

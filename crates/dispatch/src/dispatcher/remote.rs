@@ -31,6 +31,8 @@ pub(super) const BEAT: Duration = Duration::from_secs(1);
 const MAIL_AT_ONCE: usize = 256;
 /// A new series of tickets begins when so many rows were kept. Each can hold 8 kB of an index, for two series.
 const ROWS_OF_A_SERIES: usize = 32;
+/// After so many echoes that have not come back, the owner reports that it does not reach NATS.
+const LOST_ECHOES: u32 = 10;
 
 /// The workers of a consumer, in any processes.
 pub(super) struct RemoteWorkers {
@@ -45,6 +47,8 @@ pub(super) struct RemoteWorkers {
     refusals: Repeats,
     ticks: Interval,
     last_beat: Instant,
+    /// The echoes that were sent since then. A time would also pass while this process is frozen.
+    open_echoes: u32,
     /// The declaration as it was last read, and the beats since then.
     declaration: Option<Declaration>,
     declaration_age: Beat,
@@ -98,6 +102,7 @@ impl RemoteWorkers {
             refusals: Repeats::default(),
             ticks: ticks(BEAT),
             last_beat,
+            open_echoes: 0,
             declaration: None,
             declaration_age: 0,
             changes,
@@ -172,7 +177,17 @@ impl RemoteWorkers {
         }
     }
 
+    /// Asks NATS for the next beat. Without beats, nothing else would tell operators why the events wait.
+    fn tick(&mut self, flow: &Flow<Event>) {
+        self.post.echo();
+        self.open_echoes += 1;
+        if self.open_echoes > LOST_ECHOES {
+            self.report(flow);
+        }
+    }
+
     fn beat(&mut self, flow: &mut Flow<Event>) {
+        self.open_echoes = 0;
         if std::mem::replace(&mut self.last_beat, Instant::now()).elapsed() > BEAT * 3 / 2 {
             self.rules.outage_is_over();
         }
@@ -192,6 +207,7 @@ impl RemoteWorkers {
     fn report(&mut self, flow: &Flow<Event>) {
         let mut status = OwnerStatus { attempts: flow.attempts(), ..self.rules.status() };
         status.report.is_search_stalled = self.earlier.is_stalled();
+        status.report.obstacle = self.obstacle();
         let report = Some((status.workers, status.unserved_types.clone(), status.report.clone()));
         // The date differs a little from one call to the next, so it is not compared.
         for handler in &mut status.report.handlers {
@@ -281,7 +297,8 @@ impl RemoteWorkers {
         let too_large = self.post.size_limit.too_large().map(|bytes| {
             format!("a task of {bytes} bytes does not reach the workers; raise max_payload on the servers in between")
         });
-        self.broker.obstacle().map(|why| why.to_string()).or(too_large)
+        let silence = (self.open_echoes > LOST_ECHOES).then(|| "NATS does not answer".to_owned());
+        silence.or_else(|| self.broker.obstacle().map(|why| why.to_string())).or(too_large)
     }
 }
 
@@ -307,7 +324,7 @@ impl Outlet for &mut RemoteWorkers {
             sightings = self.scout.next() => sightings.for_each(|sighting| self.rules.sight(flow, sighting)),
             Ok(()) = self.consumer.changed() => self.is_outdated = true,
             batch = self.earlier.next() => batch.into_iter().for_each(|batch| self.rules.backfills().offer(batch)),
-            _ = self.ticks.tick() => self.post.echo(),
+            _ = self.ticks.tick() => self.tick(flow),
             () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
         }
         Ok(())

@@ -26,6 +26,8 @@ pub struct Report {
     pub runs_backfills: bool,
     /// Whether the search of the backfills keeps failing, or hangs.
     pub is_search_stalled: bool,
+    /// Why no events get from the stream to the workers, although the owner keeps its lease.
+    pub obstacle: Option<String>,
     /// Set while the workers return their tasks instead of running them. It is the last reason that one has given.
     pub returning: Option<String>,
     /// Whether events that could start stay in the stream, because the database holds as many as it may.

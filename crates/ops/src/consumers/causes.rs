@@ -96,18 +96,14 @@ pub(crate) fn of(consumer: &ConsumerState) -> Vec<Cause> {
 fn standstill(consumer: &ConsumerState) -> Option<Cause> {
     let (cause, what, hint) = match (&consumer.of_workers, consumer.gap) {
         (workers, Some(code)) => {
-            let first = if code == WENT_BACK {
-                hint!("first let the relay repair the stream: {}; if the gap stays: ", CatchUp)
-            } else {
-                String::new().into()
-            };
-            let accept =
-                hint!("{}{}", first, command(format!("consumers accept-gap {}", shell_operand(&consumer.name))));
-            let hint =
+            let accept = command(format!("consumers accept-gap {}", shell_operand(&consumer.name)));
+            let then =
                 if workers.is_some() { accept } else { "start the service: its error says how to continue".into() };
-            let what = match code {
-                TYPE_UNSURE => "a restore may have lost the declaration of a type",
-                _ => "events may be missing in the stream",
+            let (what, hint) = if code == TYPE_UNSURE {
+                ("a restore may have lost the declaration of a type", then)
+            } else {
+                let repair = if code == WENT_BACK { CatchUp.into() } else { command("repair") };
+                ("events may be missing in the stream", hint!("first: {}; if the gap stays: {}", repair, then))
             };
             return Some(Cause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
         }
@@ -121,6 +117,12 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
                 "no dispatcher serves it",
                 Hint::from(StartDispatcher),
             ));
+        }
+        (Some(WorkersState { obstacle: Some(why), .. }), _) => {
+            let owner = consumer.owner.as_deref().unwrap_or_default();
+            let what = format!("its dispatcher {owner} gets no events to the workers: {why}");
+            let hint = "read the log of that process; if a dispatcher that stands by reaches NATS, stop this one";
+            return Some(Cause::problem(Stuck, "stalled", what, hint));
         }
         (Some(WorkersState { workers: Some(0), .. }), _) => ("no worker", "it has no worker", "start a worker"),
         (None, _) if consumer.owner.is_none() => ("not running", "its service is not running", "start the service"),

@@ -116,6 +116,9 @@ pub struct WorkersState {
     /// Whether their search makes no progress.
     #[serde(skip)]
     pub(crate) is_search_stalled: bool,
+    /// Why its dispatcher gets no events to the workers.
+    #[serde(skip)]
+    pub(crate) obstacle: Option<String>,
     /// Whether the named stream does not exist.
     #[serde(skip)]
     pub(crate) lacks_stream: bool,
@@ -152,6 +155,7 @@ impl From<DeclarationRow> for WorkersState {
             late_types,
             runs_backfills: report.runs_backfills,
             is_search_stalled: report.is_search_stalled,
+            obstacle: report.obstacle,
             lacks_stream: false,
             is_in_copy,
             confirmed_pauses: report.paused_types,
