@@ -13,9 +13,9 @@ use waljet_stream::{Event, JournalEnd};
 
 use crate::LOG;
 use crate::database::{
-    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, FormerSeries, HandoverChange, InventoryPage, Issuer, JobChanges,
-    JobReport, JobTable, Listing, Owned, OwnerStatus, Takeover, add, hold_clean_up, journal_end, look, prepare,
-    store_floor, take_over,
+    Abandoned, CoverageChange, Declaration, DueCursor, DuePage, FormerSeries, HandoverChange, InventoryPage, Issuer,
+    JobChanges, JobReport, JobTable, Listing, Owned, OwnerStatus, Takeover, add, hold_clean_up, journal_end, look,
+    prepare, store_floor, take_over,
 };
 use crate::error::{DATABASE, DATABASE_UNAVAILABLE};
 use crate::rules::{Command, EventLocation, Loaded, MovedMark, Opened, Position};

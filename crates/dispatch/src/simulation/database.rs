@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use waljet_engine::database::{Declaration, FormerSeries, HandoverChange, OperatorPauses, Skip, TicketId, TypeRange, TypeState};
+use waljet_engine::database::{
+    Declaration, FormerSeries, HandoverChange, OperatorPauses, Skip, TicketId, TypeRange, TypeState,
+};
 use waljet_engine::rules::{
     Command, EventLocation, Flow, IdHash, Loaded, MovedMark, Opened, Position, Record, StoredEvent, Time, Tried,
     Waiting,

@@ -176,7 +176,8 @@ impl ConsumerTables {
 
     /// Removes a pause, and brings no retry forward.
     pub async fn remove_pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
-        let sql = "UPDATE waljet.consumer_declaration SET paused_types = array_remove(paused_types, $2) WHERE name = $1";
+        let sql =
+            "UPDATE waljet.consumer_declaration SET paused_types = array_remove(paused_types, $2) WHERE name = $1";
         self.query("remove the pause", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
     }
 

@@ -251,7 +251,8 @@ fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
     // Nothing waits for a passed dead letter, and jobs that fail for good are usual. After a day, it is only a remark.
     let condition = if dead > consumer.passed { Stuck } else { Attention };
     let causes = [
-        (dead > consumer.passed_long_ago).then(|| Cause::problem(condition, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())),
+        (dead > consumer.passed_long_ago)
+            .then(|| Cause::problem(condition, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())),
         (failing > 0).then(|| {
             Cause::problem(
                 Attention,

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::Serialize;
 use waljet_dispatch::UNSURE_TYPE_GAP;
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
-use waljet_event::{Timestamp, patterns_overlap};
 use waljet_event::headers::commit_time;
+use waljet_event::{Timestamp, patterns_overlap};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::{Job, halt};
@@ -87,7 +87,8 @@ impl Consumers {
                 Ok(location) => location,
                 Err(why) => return nothing_to_do(why, effect, unchanged(Vec::new())),
             };
-            let DeclarationRow { name, mut types, crew, pauses, .. } = with_known_workers(&at.tables, at.declared()?).await?;
+            let DeclarationRow { name, mut types, crew, pauses, .. } =
+                with_known_workers(&at.tables, at.declared()?).await?;
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let why = halt(CONSUMER, format!("consumer {name:?} has no type {pattern:?}; found {types:?}"));
                 return nothing_to_do(why.hint("name it exactly as it was declared"), effect, unchanged(types));

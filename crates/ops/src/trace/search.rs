@@ -269,7 +269,8 @@ impl Results {
         let (limit, mut added) = (request.limit, 0);
         for (sequence, event) in waiting.events {
             let is_gone = sequence < self.first_sequence || self.is_whole();
-            if !is_gone || self.findings.get(event.original_id()).is_some() || !request.wanted.takes(&event, templates) {
+            if !is_gone || self.findings.get(event.original_id()).is_some() || !request.wanted.takes(&event, templates)
+            {
                 continue;
             }
             if added == limit {

@@ -99,7 +99,8 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
                 global.print(letters.show(request).await?, *json, details)
             }
             Command::Retry(Retry { which, reason, who, wait }) => {
-                let decided = letters.decide(Decision::Retry, which.selection(false)?, who.caller(reason.as_ref())).await?;
+                let decided =
+                    letters.decide(Decision::Retry, which.selection(false)?, who.caller(reason.as_ref())).await?;
                 let pending = decided.report.pending.clone();
                 let exit = global.print(decided, false, results)?;
                 let Some(limit) = wait else { return Ok(exit) };
@@ -107,7 +108,8 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
             }
             Command::Edit(args) => global.print(letters.edit(args.request()).await?, false, result),
             Command::Discard(Discard { which, only_dead, reason, who }) => {
-                let decided = letters.decide(Decision::Discard, which.selection(*only_dead)?, who.caller(Some(reason))).await?;
+                let decided =
+                    letters.decide(Decision::Discard, which.selection(*only_dead)?, who.caller(Some(reason))).await?;
                 global.print(decided, false, results)
             }
         }

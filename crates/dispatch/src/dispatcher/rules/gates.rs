@@ -516,8 +516,8 @@ impl Inquiry<'_> {
         if opens_at > self.now {
             self.next_opening = Some(self.next_opening.map_or(opens_at, |earliest| earliest.min(opens_at)));
         }
-        let is_open =
-            opens_at <= self.now && self.gate.ask_for_room(self.limit, counter, self.attempt, self.inherited_calls, self.now);
+        let is_open = opens_at <= self.now
+            && self.gate.ask_for_room(self.limit, counter, self.attempt, self.inherited_calls, self.now);
         self.refusals += u32::from(!is_open);
         is_open
     }

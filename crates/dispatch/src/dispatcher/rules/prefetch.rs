@@ -233,8 +233,9 @@ impl<M> Review<'_, M> {
         let mut with_per: Vec<_> = served.iter().copied().filter(|(_, id)| has_per(*id)).collect();
         let lanes: usize = with_per.iter().map(|(queue, _)| schedule.ready_lanes_in(queue)).sum();
         let is_minority = 2 * lanes < schedule.ready_lanes();
-        with_per
-            .retain(|&(queue, id)| is_minority && schedule.tenants_in(queue).any(|of| self.is_open(id, queue, of, self.now)));
+        with_per.retain(|&(queue, id)| {
+            is_minority && schedule.tenants_in(queue).any(|of| self.is_open(id, queue, of, self.now))
+        });
         let handlers = |queues: &[(&Queue, GateId)]| queues.iter().map(|(_, id)| *id).collect();
         Demand { busy: handlers(served), have_enough_tenants: handlers(&with_per) }
     }
@@ -301,8 +302,9 @@ impl<M> Review<'_, M> {
         let (id, mut positions) = (gate.id(), gate.trial_lanes(queue).cloned().collect::<Vec<_>>());
         let attempt = Attempt::of(queue);
         if !(gate.is_down() && gate.outage_holds_back(attempt)) && opens_soon(self.gates, id, attempt, None, self.now) {
-            positions
-                .extend(schedule.next_positions(queue, queues, |tenant| self.is_open(id, queue, tenant, self.now + SOON)));
+            positions.extend(
+                schedule.next_positions(queue, queues, |tenant| self.is_open(id, queue, tenant, self.now + SOON)),
+            );
         }
         positions
     }

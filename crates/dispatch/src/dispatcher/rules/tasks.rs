@@ -495,7 +495,8 @@ mod tests {
     #[test]
     fn a_kept_row_outlasts_its_own_series_and_is_named_until_it_is_deleted() {
         let mut tasks = Tasks::default();
-        for (sequence, kept, has_deleted) in [(1, &[][..], true), (2, &[1], false), (3, &[1, 2], true), (4, &[3], true)] {
+        for (sequence, kept, has_deleted) in [(1, &[][..], true), (2, &[1], false), (3, &[1, 2], true), (4, &[3], true)]
+        {
             run(&mut tasks, &[sequence], Answer::Lost);
             done_events(&mut tasks, &[sequence]);
             assert!(tasks.series_to_end(1).is_none());

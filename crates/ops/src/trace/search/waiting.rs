@@ -62,7 +62,8 @@ fn has_key(aggregate: &str) -> String {
     let (key, mut conditions) = ("split_part(key, chr(9), 1)", Vec::new());
     for (kind, id) in pasted::readings(aggregate) {
         for id in pasted::spellings(id) {
-            let names = RowNames { aggregate_type: kind.map(str::to_owned), aggregate_id: Some(id), ..RowNames::default() };
+            let names =
+                RowNames { aggregate_type: kind.map(str::to_owned), aggregate_id: Some(id), ..RowNames::default() };
             let EventKey { full, without_type } = EventKey::of(&event_of("", &names));
             conditions.push(match without_type {
                 Some(short) => format!("{key} IN ({}, {})", quote_literal(&full), quote_literal(&short)),
@@ -74,7 +75,12 @@ fn has_key(aggregate: &str) -> String {
 }
 
 /// A table that does not exist counts as empty.
-async fn read(database: &ConnectOptions, table: &str, condition: &str, most: usize) -> Result<Vec<(u64, Event)>, Fault> {
+async fn read(
+    database: &ConnectOptions,
+    table: &str,
+    condition: &str,
+    most: usize,
+) -> Result<Vec<(u64, Event)>, Fault> {
     let (session, context) = (SqlSession::read_only(database).await?, "look for the waiting events");
     let exists = format!("SELECT 1 FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}'");
     if session.first_column(context, &exists).await?.is_empty() {

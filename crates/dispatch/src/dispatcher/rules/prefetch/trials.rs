@@ -50,7 +50,8 @@ impl<'a, M> Candidates<'a, M> {
         let Some(trial) = outage.wanted() else { return };
         let (chosen, trial_time) = (outage.candidate.clone(), outage.next_trial().max(self.now));
         let (behind, ahead) = tenants.split_at(tenants.partition_point(|tenant| !outage.is_ahead(tenant)));
-        let mut is_open = |tenant: &Tenant| gates.earliest_start(self.gate, Attempt::Retry, Some(tenant), self.now) <= trial_time;
+        let mut is_open =
+            |tenant: &Tenant| gates.earliest_start(self.gate, Attempt::Retry, Some(tenant), self.now) <= trial_time;
         // A choice stays. Its event may need a while to be loaded, and newer ones can keep coming.
         let stays = chosen.is_some_and(|(queue, position)| {
             self.queues.contains(&&queue) && self.schedule.is_waiting_at(&queue, &position) && is_open(&position.tenant)

@@ -43,7 +43,9 @@ pub(super) fn search<M>(
     advisers: &mut Advisers<'_>,
 ) -> Search {
     let Advisers { clock, workers, gates, blame } = advisers;
-    let Some(mut inquiry) = gates.inquire(route.gate, Attempt::of(queue), clock.now) else { return Search::GateIsClosed(None) };
+    let Some(mut inquiry) = gates.inquire(route.gate, Attempt::of(queue), clock.now) else {
+        return Search::GateIsClosed(None);
+    };
     if !inquiry.is_open() {
         if queue.is_retry && !inquiry.gate().outage_holds_back(Attempt::First) {
             // The gate may still be open for first attempts.
