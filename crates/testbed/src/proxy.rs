@@ -84,6 +84,8 @@ struct State {
     resets: u64,
     /// Increased to leave the server with the existing connections.
     strands: u64,
+    /// Whether the kernel ignores the server on those connections, too.
+    strands_silently: bool,
 }
 
 /// A change of the state, with the channel to confirm it.
@@ -124,7 +126,7 @@ impl Proxy {
         };
         let (requests, queue) = mpsc::channel(REQUESTS);
         let counts = Arc::new(Counts::default());
-        let state = State { mode: Mode::Pass, generation: 0, upstream, resets: 0, strands: 0 };
+        let state = State { mode: Mode::Pass, generation: 0, upstream, resets: 0, strands: 0, strands_silently: false };
         let accepting = Accepting { lease, listener: Some(listener), state, counts: counts.clone() };
         let thread = thread::Builder::new().name("proxy".to_owned());
         let thread = thread.spawn(move || runtime.block_on(accepting.run(queue))).context("start the proxy")?;
@@ -159,7 +161,13 @@ impl Proxy {
     /// This is the state of a server after a network failure: a walsender still holds its slot. The proxy keeps these
     /// connections until [`Proxy::reset_connections`]; new clients are served normally.
     pub fn strand_server(&self) -> Result<()> {
-        self.request(|state| state.strands += 1)
+        self.request(|state| (state.strands, state.strands_silently) = (state.strands + 1, false))
+    }
+
+    /// Like [`Proxy::strand_server`], but as if the clients' machine had vanished: on Linux, not even the kernel
+    /// acknowledges the server's data and keepalives.
+    pub fn strand_server_silently(&self) -> Result<()> {
+        self.request(|state| (state.strands, state.strands_silently) = (state.strands + 1, true))
     }
 
     /// Returns how many connections are open, including those that are only kept for the server.

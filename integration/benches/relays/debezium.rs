@@ -53,6 +53,15 @@ pub(crate) const RECOVERY: Settings = &[
     "retriable.restart.connector.wait.ms=1000",
 ];
 
+/// In addition to [`RECOVERY`], for a fast takeover from a vanished machine. PostgreSQL frees the slot after the same
+/// time as for waljet, instead of a minute. The engine reports often enough for that, and keeps asking for the slot.
+pub(crate) const TAKEOVER: Settings = &[
+    "driver.options=-c wal_sender_timeout=10s",
+    "status.update.interval.ms=1000",
+    "slot.retry.delay.ms=250",
+    "slot.max.retries=1000",
+];
+
 /// Returns the folder with the libraries, if one is named.
 pub(crate) fn libraries() -> Option<PathBuf> {
     std::env::var_os("WALJET_DEBEZIUM").map(PathBuf::from)
@@ -80,7 +89,7 @@ pub(crate) fn compile(rig: &Rig) -> Result<()> {
 }
 
 /// Returns what starts it. The settings in `WALJET_DEBEZIUM_SETTINGS` override the given ones.
-pub(crate) fn options(rig: &Rig, access: &Access, settings: Settings) -> Result<ProgramOptions> {
+pub(crate) fn options(rig: &Rig, access: &Access, settings: &[&str]) -> Result<ProgramOptions> {
     let options = rig.program_options(&[]);
     let path = std::env::join_paths([options.dir.clone(), class_path()?])?;
     // Without a limit, the heap grows with the machine's memory.

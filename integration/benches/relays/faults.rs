@@ -7,6 +7,7 @@ mod fault;
 mod trial;
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use waljet_testbed::Comparison;
@@ -19,7 +20,7 @@ const USAGE: &str = "\
 usage: ./bench --faults [OPTION]...
 
   --rounds N         how often each fault happens to each contestant; 1
-  --only PART        only faults with this in their names; may be given several times
+  --only PART        only faults with this in their names, such as vanished; may be given several times
   --contestant PART  only such contestants: defaults, catch-up, Debezium
   --logs FOLDER      keep the contestants' logs there
 
@@ -67,9 +68,11 @@ async fn count(trial: &mut Trial, fault: Fault, who: &str) -> Result<Comparison>
     let service = trial.start_service().await?;
     trial.supervise_for(3).await?;
     ensure!(trial.catches_up().await?, "it publishes nothing even before the fault");
+    let began = Instant::now();
     fault.inject(trial).await?;
     // The recovery has to work under load, too.
     let has_recovered = trial.catches_up().await?;
+    let pause = began.elapsed();
     trial.supervise_for(1).await?;
     service.stop().await;
     let publishes = has_recovered && trial.catches_up().await?;
@@ -81,6 +84,9 @@ async fn count(trial: &mut Trial, fault: Fault, who: &str) -> Result<Comparison>
         (false, _) => Some("yes: it has stopped"),
     };
     print_row(who, &counts, trial.exits, need.unwrap_or("no"));
+    if fault == Fault::VanishedMachine && has_recovered {
+        println!("    the replacement has stored a new event {:.1} s after the loss", pause.as_secs_f64());
+    }
     if need.is_none() {
         return Ok(counts);
     }

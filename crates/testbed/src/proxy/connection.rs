@@ -81,6 +81,10 @@ pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<Stat
         }
         Ending::Stranded => {
             reset(client);
+            if state.borrow().strands_silently {
+                #[cfg(target_os = "linux")]
+                drop_all_packets(&server);
+            }
             // Do not read: after a real network failure, the peer acknowledges nothing either.
             let _ = state.wait_for(|state| state.resets != first.resets).await;
             reset(server);
@@ -186,6 +190,19 @@ fn reset(stream: TcpStream) {
     drop(stream);
 }
 
+/// Lets the socket demand a higher time to live than any packet has. Unlike a firewall, this needs no privilege.
+#[cfg(target_os = "linux")]
+fn drop_all_packets(stream: &TcpStream) {
+    use std::os::fd::AsRawFd;
+
+    let least: i32 = 255;
+    // SAFETY: the descriptor is open, and the pointer is to four bytes that outlive the call.
+    let result = unsafe {
+        libc::setsockopt(stream.as_raw_fd(), libc::IPPROTO_IP, libc::IP_MINTTL, (&raw const least).cast(), 4)
+    };
+    assert_eq!(result, 0, "each socket of IPv4 has this option");
+}
+
 /// The number of bytes of a connection since the mode was set.
 #[derive(Default)]
 struct Passed(Mutex<Count>);
@@ -227,7 +244,7 @@ mod tests {
     #[test]
     fn bytes_are_counted_from_the_change_of_the_mode() {
         let mode = Mode::Cut { direction: Direction::ToClient, after: 10 };
-        let mut state = State { mode, generation: 1, upstream: 0, resets: 0, strands: 0 };
+        let mut state = State { mode, generation: 1, upstream: 0, resets: 0, strands: 0, strands_silently: false };
         let passed = Passed::default();
         assert_eq!(passed.allow(state, Direction::ToServer, 100), 100);
         assert_eq!(passed.allow(state, Direction::ToClient, 7), 7);

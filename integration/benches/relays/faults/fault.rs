@@ -8,6 +8,7 @@ use waljet_integration::{LIMIT, copy, make_standby, newest, slot_free, sql_on, t
 use waljet_testbed::{Direction, Mode, Pair, Postgres, PostgresOptions, SLOT, connect, wait_for};
 
 use super::trial::{Relay, Trial};
+use crate::debezium;
 
 /// The stream's duplicate window in the trials with a long outage, which would otherwise have to last for over two minutes.
 const SHORT_WINDOW: Duration = Duration::from_secs(10);
@@ -22,6 +23,7 @@ pub(super) enum Outage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Kill(Outage),
+    VanishedMachine,
     PostgresRestart,
     NatsRestart,
     NatsLosesItsEnd,
@@ -29,9 +31,10 @@ pub(super) enum Fault {
     Failover,
 }
 
-pub(super) const FAULTS: [(&str, Fault); 8] = [
+pub(super) const FAULTS: [(&str, Fault); 9] = [
     ("kill, short outage", Fault::Kill(Outage::Short)),
     ("kill, long outage", Fault::Kill(Outage::Long)),
+    ("vanished machine", Fault::VanishedMachine),
     ("PostgreSQL restarts", Fault::PostgresRestart),
     ("NATS restarts", Fault::NatsRestart),
     ("NATS loses its end", Fault::NatsLosesItsEnd),
@@ -48,12 +51,13 @@ impl Fault {
             rig.set("nats.duplicate_window", &format!("{}s", SHORT_WINDOW.as_secs()))?;
         }
         if self != Self::Failover {
-            return Trial::start(relay, rig, None).await;
+            let tuning = if self == Self::VanishedMachine { debezium::TAKEOVER } else { &[] };
+            return Trial::start(relay, rig, None, tuning).await;
         }
         let standby = Postgres::start(PostgresOptions::new(&Pair::newest()?)).await?;
         make_standby(&rig, &standby).await?;
         rig.postgres.set(&[("synchronized_standby_slots", "standby")]).await?;
-        Trial::start(relay, rig, Some(standby)).await
+        Trial::start(relay, rig, Some(standby), &[]).await
     }
 
     /// Returns when both servers are available again.
@@ -63,6 +67,7 @@ impl Fault {
                 kill(trial, outage).await?;
                 trial.program.start_again()
             }
+            Self::VanishedMachine => replace_machine(trial),
             Self::PostgresRestart => {
                 trial.rig.postgres.kill().await?;
                 trial.supervise_for(2).await?;
@@ -93,6 +98,15 @@ async fn kill(trial: &mut Trial, outage: Outage) -> Result<()> {
     trial.to_nats.set(Mode::Pass)?;
     sleep(if outage == Outage::Long { SHORT_WINDOW.mul_f64(1.5) } else { Duration::from_secs(1) }).await;
     Ok(())
+}
+
+/// No packet of the servers gets an answer any more. A replacement starts at once, with the files of the lost relay.
+fn replace_machine(trial: &mut Trial) -> Result<()> {
+    // It must not connect again before it is killed.
+    trial.program.signal(libc::SIGSTOP)?;
+    trial.to_postgres.strand_server_silently()?;
+    trial.to_nats.strand_server_silently()?;
+    trial.program.start_again()
 }
 
 /// Takes the files of NATS back by some seconds, as a power cut does with what was not synced.

@@ -49,7 +49,13 @@ pub(super) struct Trial {
 
 impl Trial {
     /// `waljet init` creates table, publication, slot and stream for each relay, so that all of them have the same.
-    pub(super) async fn start(relay: Relay, mut rig: Rig, standby: Option<Postgres>) -> Result<Self> {
+    /// Debezium also gets the settings in `tuning`.
+    pub(super) async fn start(
+        relay: Relay,
+        mut rig: Rig,
+        standby: Option<Postgres>,
+        tuning: debezium::Settings,
+    ) -> Result<Self> {
         let (to_postgres, to_nats) = (Proxy::start(rig.postgres.port())?, Proxy::start(rig.nats.port())?);
         let (postgres, nats) = (rig.postgres.url_at(to_postgres.port()), rig.nats.url_at(to_nats.port()));
         rig.set("postgres.url", &postgres)?;
@@ -63,7 +69,7 @@ impl Trial {
         let options = if relay == Relay::Debezium {
             debezium::compile(&rig)?;
             let access = Access { postgres, nats, ..Access::direct(&rig)? };
-            let mut options = debezium::options(&rig, &access, debezium::RECOVERY)?;
+            let mut options = debezium::options(&rig, &access, &[debezium::RECOVERY, tuning].concat())?;
             // Java starts faster without its optimizing compiler, which this load does not need.
             options.args.insert(0, "-XX:TieredStopAtLevel=1".into());
             options
