@@ -22,12 +22,13 @@ jobs:
     # The oldest supported nats-server, 2.9, is a package of Debian 12. The init process collects the servers that tests kill.
     container:
       image: rust:1.95.0-bookworm
-      options: --init
+      # Hosts are network namespaces, which an ordinary container may not create.
+      options: --init ${{ matrix.form == 'hosts' && '--cap-add=NET_ADMIN --cap-add=SYS_ADMIN --cap-add=SYS_PTRACE' || '' }}
     timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        form: ${{ fromJSON(inputs.forms || '["heavy", "simulations", "soak", "matrix", "poll", "streaming", "recipes", "workers", "newest", "webhooks", "year", "real", "mutants"]') }}
+        form: ${{ fromJSON(inputs.forms || '["heavy", "simulations", "soak", "matrix", "poll", "streaming", "recipes", "workers", "newest", "webhooks", "year", "real", "hosts", "mutants"]') }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -40,7 +41,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           apt-get install --yes --no-install-recommends \
-            chromium default-jdk-headless locales maven postgresql python3-pip python3-venv valgrind
+            chromium default-jdk-headless iproute2 locales maven postgresql python3-pip python3-venv valgrind
         env:
           DEBIAN_FRONTEND: noninteractive
       - run: ./test --long ${{ matrix.form }}

@@ -10,13 +10,13 @@ years=conformance/test_year.py
 files_that_run_alone='/test_(examples|faults|first_invoice|go|install|providers|readme|two_services_under_load)\.py'
 
 # Each of these is a function.
-forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real mutants'
+forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real hosts mutants'
 
 # long [NAME [ARGUMENT...]]
 long() {
     case ${1:-} in
     '') side_by_side each_form_with_servers simulations_in_idle_time && return ;;
-    heavy | soak | workers | newest | real | mutants) ;;
+    heavy | soak | workers | newest | real | hosts | mutants) ;;
     simulations | matrix | poll | recipes | streaming | webhooks | year) [ $# = 1 ] || die "--long $1 takes no arguments" ;;
     *) die "there is no long form $1; the names are: simulations $forms_with_servers" ;;
     esac
@@ -151,6 +151,18 @@ real() {
     [ $# != 0 ] || stage "the commands for the client nats" pytest --long conformance/test_nats_commands.py
 }
 
+# hosts [ARGUMENT...]
+hosts() {
+    use_servers
+    use_program release
+    keep_files_in_memory
+    # The four sites mostly wait for timeouts, so they run at once.
+    stage "hosts that vanish" pytest --only-long --numprocesses=4 -raP conformance/test_hosts.py "$@"
+    [ $# = 0 ] || return 0
+    install_libraries
+    stage "the workers of each language on such hosts" pytest --only-long -raP conformance/test_vanished_hosts.py
+}
+
 # mutants [NAME...]
 mutants() {
     use_tools --mutants
@@ -176,9 +188,9 @@ workers() {
 }
 
 long_tests_of_libraries() {
-    # If they cannot be listed, the stage says why.
+    # If they cannot be listed, the stage says why. The years and the hosts have their own forms.
     listed=$(clients/conformance/run --only-long --ignore="$years" --collect-only -q) || listed=conformance::
-    listed=$(echo "$listed" | sed -n 's/::.*//p' | sort -u)
+    listed=$(echo "$listed" | sed -n 's/::.*//p' | sort -u | grep -v '_hosts\.py$')
     for file in $(echo "$listed" | grep -E "$files_that_run_alone"); do
         stage "the long tests of clients/$file" pytest --only-long -raP -k "not $outage" "$file"
     done

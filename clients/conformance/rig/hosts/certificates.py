@@ -27,8 +27,9 @@ def why_unavailable() -> str | None:
 
 
 def _create(file: Path, extensions: list[str], *signer: str) -> None:
-    command = "openssl req -x509 -config /dev/null -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256".split()
-    command += ["-subj", f"/CN={file.stem}", "-out", str(file), "-keyout", str(file.with_suffix(".key")), *signer]
+    options = "-x509 -config /dev/null -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256"
+    command = ["openssl", "req", *options.split(), *signer]
+    command += ["-subj", f"/CN={file.stem}", "-out", str(file), "-keyout", str(file.with_suffix(".key"))]
     for extension in extensions:
         command += ["-addext", extension]
     subprocess.run(command, check=True, capture_output=True)

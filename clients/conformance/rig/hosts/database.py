@@ -61,8 +61,10 @@ class Database:
         if not host.is_up:
             host.boot()
         self.standby = Server(host, self._folder, self._cleanup)
-        options = "--checkpoint=fast --wal-method=fetch --no-sync --no-manifest --no-verify-checksums".split()
-        self.standby.run("pg_basebackup", *options, f"--dbname={self.primary.url()}", f"--pgdata={self.standby.data}")
+        options = "--checkpoint=fast --wal-method=fetch --no-sync --no-manifest --no-verify-checksums"
+        self.standby.run(
+            "pg_basebackup", *options.split(), f"--dbname={self.primary.url()}", f"--pgdata={self.standby.data}"
+        )
         self.standby.start_as_standby(PORT, self.primary)
 
     def fail_over(self) -> None:
