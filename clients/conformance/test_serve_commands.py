@@ -194,7 +194,7 @@ def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_wit
     assert serve.stop() == 0
     assert without(OF_PROCESS, results(shop, READING, values)) == without(OF_PROCESS, beside)
     code, status = complete(shop, "status --json")
-    assert (code, status.get("ready"), status["stream"]["last_sequence"]) == (1, None, 36)
+    assert (code, status.get("ready"), status["stream"]["last_sequence"]) == (1, False, 36)
     assert status["problems"][0]["what"] == "no process of waljet serve works"
 
     dead = [number for (number,) in shop.sql("SELECT number::text FROM waljet.consumer_event WHERE dead")]

@@ -8,6 +8,7 @@ mod existing_slot;
 mod hints;
 mod roles;
 mod second_service;
+mod status;
 mod subscribers;
 mod unnamed_slot;
 mod unnamed_table;

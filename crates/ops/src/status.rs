@@ -7,7 +7,8 @@ use serde::Serialize;
 use tokio::time::timeout;
 use waljet_config::{Config, Effective};
 use waljet_event::headers::POSITION;
-use waljet_fault::{Check, Fault, Finding, Hint, Remedy};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::ModeChoice;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
@@ -17,9 +18,10 @@ use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
 use crate::consumers::failed_events::{Kind, Lister};
-use crate::consumers::{Consumers, FailedEvents, GivenUp, given_up};
+use crate::consumers::{Consumers, FailedEvents, GivenUp, database_name, given_up};
 use crate::init::first_start;
 use crate::overview::{self, Condition, Overview, Part, Problem};
+use crate::problem::why_unread;
 use crate::running_relay::{self, RunningRelay};
 use crate::streams::Streams;
 use crate::{Operation, Outcome, admission, served};
@@ -40,6 +42,9 @@ const HOSTS_WITHIN: Duration = Duration::from_secs(6);
 pub struct Status {
     /// Such as "the relay at 127.0.0.1:9464".
     pub from: String,
+    /// `false` if no relay has answered, and the database shows that none works. A relay's answer has this member itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ready: Option<bool>,
     /// What it has said.
     #[serde(flatten)]
     pub answer: Answer,
@@ -56,7 +61,7 @@ pub struct Status {
 impl Status {
     /// Takes what is known about the relay.
     pub fn of_relay(from: String, answer: Answer, problems: Vec<Problem>) -> Self {
-        Self { from, answer, problems, failures: Vec::new(), given_up: Vec::new(), remarks: Vec::new() }
+        Self { from, ready: None, answer, problems, failures: Vec::new(), given_up: Vec::new(), remarks: Vec::new() }
     }
 }
 
@@ -126,7 +131,7 @@ pub struct StreamState {
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
-        let (relay, others, given_up, objection) = tokio::join!(
+        let (relay, others, (given_up, unread_notes), objection) = tokio::join!(
             relay_status(config),
             overview::apart_from_the_relay(config),
             all_given_up(config),
@@ -160,6 +165,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         }
         relay.report.failures = Box::pin(failures(config, &relay.report.problems)).await;
         relay.report.given_up = given_up;
+        relay.report.remarks.extend(unread_notes);
         relay.report.answer = match relay.report.answer {
             Answer::Relay(said) => {
                 relay.report.remarks.extend(ways_out_of_serial(&config.relay, &said));
@@ -216,13 +222,28 @@ async fn failures(config: &Config, problems: &[Problem]) -> Vec<Failures> {
     all
 }
 
-async fn all_given_up(config: &Config) -> Vec<GivenUp> {
+/// Returns the notes about given-up events, and why some could not be read.
+async fn all_given_up(config: &Config) -> (Vec<GivenUp>, Vec<Hint>) {
     let databases = Consumers::new(config, None).databases;
-    let (of_outbox, of_consumers) = tokio::join!(
-        timeout(NOTES_WITHIN, Box::pin(given_up::read_of_relay_and_deliverer(&config.relay.source.connect))),
-        join_all(databases.iter().map(|database| timeout(NOTES_WITHIN, given_up::read(database))))
-    );
-    [of_outbox].into_iter().chain(of_consumers).flatten().flatten().flatten().collect()
+    let mut places = Vec::from([Part::Relay, Part::Webhooks].map(|part| (&config.relay.source.connect, part)));
+    for database in &databases {
+        places.push((database, Part::Consumer));
+    }
+    let mut readings = Vec::new();
+    for &(database, part) in &places {
+        readings.push(timeout(NOTES_WITHIN, given_up::read_of(database, part)));
+    }
+    let (mut all, mut unread) = (Vec::new(), Vec::new());
+    for (read, (database, _)) in join_all(readings).await.into_iter().zip(places) {
+        let unknown = |why: Hint| hint!("given-up events of {} may not be listed: {}", database_name(database), why);
+        match read {
+            Ok(Ok(notes)) => all.extend(notes),
+            Ok(Err(fault)) => unread.push(unknown(why_unread(&fault))),
+            Err(_) => unread.push(unknown(format!("no answer within {} s", NOTES_WITHIN.as_secs()).into())),
+        }
+    }
+    unread.dedup();
+    (all, unread)
 }
 
 /// Asks the running relay, or both servers if no relay answers. It ends like `waljet run` if the relay has a gap.
@@ -243,7 +264,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let ((answer, faults), gap, loss, stored, holes) = tokio::join!(
+        let (FromServers { answer, without_relay, faults }, gap, loss, stored, holes) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
             gap::pending(&config.relay),
             gap::stream_loss(&config.relay),
@@ -253,6 +274,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
+        let ready = without_relay.is_some().then_some(false);
+        // A relay would only stop at the gap again, so its start is no advice yet.
+        problems.extend(without_relay.filter(|_| !has_gap));
         let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
         let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
         let unread = stored.err().into_iter().chain(holes.err());
@@ -260,7 +284,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             let what = format!("gaps cannot be seen: {message}");
             problems.push(Problem { hint, ..Problem::new(Part::Relay, "", Condition::Unknown, "not seen", what) });
         }
-        let status = Status::of_relay(format!("the servers, since {why}"), answer, problems);
+        let status = Status { ready, ..Status::of_relay(format!("the servers, since {why}"), answer, problems) };
         let outcome = Outcome::of(status).remarks(new).missing(faults);
         Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
@@ -268,14 +292,15 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
 
 /// Reports what the database knows while no process of `waljet serve` gives its state. That is always a failure.
 async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
-    let ((answer, mut faults), stopped) =
-        (ask_servers(&config.relay, kept_state(config)).await, served::without_state(why));
+    let FromServers { answer, mut faults, .. } = ask_servers(&config.relay, kept_state(config)).await;
+    let stopped = served::without_state(why);
     let problems = vec![Problem {
         hint: stopped.advice.clone(),
         ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
     }];
     faults.push(stopped);
-    Outcome::of(Status::of_relay("the database".to_owned(), answer, problems)).missing(faults)
+    let status = Status { ready: Some(false), ..Status::of_relay("the database".to_owned(), answer, problems) };
+    Outcome::of(status).missing(faults)
 }
 
 /// Describes the stream with which the next built-in NATS server begins.
@@ -288,23 +313,44 @@ async fn kept_state(config: &Config) -> Result<StreamState, Fault> {
     Ok(StreamState { name, last_sequence, last_position, server: "built-in".to_owned(), server_version: String::new() })
 }
 
-/// Returns what the servers say, and why a part of that is missing.
-async fn ask_servers(
-    relay: &RelayOptions,
-    stream: impl Future<Output = Result<StreamState, Fault>>,
-) -> (Answer, Vec<Fault>) {
+/// What the servers say while no relay answers.
+struct FromServers {
+    answer: Answer,
+    /// Set if the slot or the lease shows that no relay works. A silent admin endpoint does not prove that.
+    without_relay: Option<Problem>,
+    /// Why a part of the answer is missing.
+    faults: Vec<Fault>,
+}
+
+async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<StreamState, Fault>>) -> FromServers {
     let mut faults = Vec::new();
-    let answer = if relay.polls() {
+    if relay.polls() {
         let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream);
         let checkpoint = checkpoint.map_err(|fault| faults.push(fault)).ok();
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
-        Answer::Polled { polling: true, slot: (), checkpoint, stream }
+        let is_unowned = checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.owned);
+        let without_relay = is_unowned.then(|| not_running("no relay has the lease for polling"));
+        FromServers { answer: Answer::Polled { polling: true, slot: (), checkpoint, stream }, without_relay, faults }
     } else {
         let (slot, stream) = tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream);
+        let without_relay = slot.as_ref().ok().and_then(|slot| unread_slot(relay, slot.as_ref()));
         let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
-        Answer::Replicated { slot, stream: stream.map_err(|fault| faults.push(fault)).ok() }
-    };
-    (answer, faults)
+        let stream = stream.map_err(|fault| faults.push(fault)).ok();
+        FromServers { answer: Answer::Replicated { slot, stream }, without_relay, faults }
+    }
+}
+
+fn unread_slot(relay: &RelayOptions, slot: Option<&SlotState>) -> Option<Problem> {
+    let (name, database) = (&relay.source.slot, relay.source.connect.dbname());
+    match slot {
+        Some(slot) => slot.active_pid.is_none().then(|| not_running(&format!("no relay reads slot {name:?}"))),
+        None => Some(not_running(&format!("database {database:?} has no slot {name:?}")).hint(command("check"))),
+    }
+}
+
+fn not_running(what: &str) -> Problem {
+    let hint = hint!("start it: {}; if it runs, its log says what it does or waits for", Remedy::StartRelay);
+    Problem::new(Part::Relay, "", Condition::Stuck, "not running", what).hint(hint)
 }
 
 fn gap_problem(fault: Fault) -> Problem {

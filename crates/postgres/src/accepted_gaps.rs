@@ -5,6 +5,7 @@ use waljet_fault::Fault;
 
 use crate::connect::control::text;
 use crate::connect::options::ConnectOptions;
+use crate::error::{PRIVILEGE, hint_own_tables};
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
@@ -45,22 +46,25 @@ pub fn add_given_up(gap: &str, events: Option<u64>, since: &str) -> String {
 }
 
 /// Returns the notes of [`add_given_up`] in a table of schema `waljet`, the oldest first. There are none if the column
-/// does not exist, or the role may not read it.
+/// does not exist. The role needs a privilege only if the table has had rows.
 pub fn notes_of_given_up<'a>(
     database: &'a ConnectOptions,
     table: &'a str,
 ) -> BoxFuture<'a, Result<Vec<String>, Fault>> {
     Box::pin(async move {
         let (context, table) = ("read which events were given up", TableName::new("waljet", table));
-        let may_read = format!(
-            "SELECT FROM pg_attribute WHERE attrelid = {} AND attname = 'given_up' \
-             AND has_column_privilege(attrelid, attnum, 'SELECT')",
+        let if_used = format!(
+            "SELECT current_user AS role FROM pg_attribute \
+             WHERE attrelid = {0} AND attname = 'given_up' AND pg_relation_size({0}) > 0",
             table.oid()
         );
-        if database.rows(context, &may_read).await?.is_empty() {
-            return Ok(Vec::new());
-        }
+        let Some(used) = database.rows(context, &if_used).await?.pop() else { return Ok(Vec::new()) };
         let sql = format!("SELECT jsonb_array_elements(given_up) AS note FROM {}", table.quoted());
-        Ok(database.rows(context, &sql).await?.iter().map(|row| text(row, "note").to_owned()).collect())
+        match database.rows(context, &sql).await {
+            Err(fault) if fault.code == PRIVILEGE => {
+                Err(hint_own_tables(fault, "SELECT", &table.to_string(), text(&used, "role")))
+            }
+            rows => Ok(rows?.iter().map(|row| text(row, "note").to_owned()).collect()),
+        }
     })
 }

@@ -11,6 +11,7 @@ use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::Fault;
 use waljet_job::now;
+use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{ConnectOptions, accepted_gaps, notes_of_given_up};
 
 use super::reading::database_name;
@@ -105,12 +106,24 @@ pub(crate) async fn read(database: &ConnectOptions) -> Result<Vec<GivenUp>, Faul
     Ok(parse(database, Part::Consumer, accepted_gaps(database).await?))
 }
 
-/// Reads the notes of the relays and of the deliverer in the database of the outbox.
+/// Reads the notes of the relays, of the deliverer, or else of the consumers.
+pub(crate) async fn read_of(database: &ConnectOptions, part: Part) -> Result<Vec<GivenUp>, Fault> {
+    let notes = match part {
+        Part::Relay => notes_of_given_up(database, "journal").await?,
+        Part::Webhooks => notes_of_given_up(database, "delivery").await?,
+        _ => return read(database).await,
+    };
+    Ok(parse(database, part, notes.into_iter().map(|note| (String::new(), note))))
+}
+
+/// Reads the notes of the relays and of the deliverer in the database of the outbox, as far as the role may.
 pub(crate) async fn read_of_relay_and_deliverer(database: &ConnectOptions) -> Result<Vec<GivenUp>, Fault> {
     let mut all = Vec::new();
-    for (part, table) in [(Part::Relay, "journal"), (Part::Webhooks, "delivery")] {
-        let notes = notes_of_given_up(database, table).await?;
-        all.extend(parse(database, part, notes.into_iter().map(|note| (String::new(), note))));
+    for part in [Part::Relay, Part::Webhooks] {
+        match read_of(database, part).await {
+            Err(fault) if fault.code == PRIVILEGE => {}
+            notes => all.extend(notes?),
+        }
     }
     Ok(all)
 }

@@ -31,6 +31,7 @@ pub(super) fn text(status: &Status, style: Style) -> String {
         rows.append(&mut of_others);
     }
     rows.push(("from", status.from.clone()));
+    rows.extend((status.ready == Some(false)).then(|| ("ready", "no".to_owned())));
     match &status.answer {
         Answer::Relay(relay) => {
             rows.extend(readiness(relay));
