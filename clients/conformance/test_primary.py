@@ -10,8 +10,8 @@ import psycopg
 import pytest
 from rig.process import Process, free_port, wait_for
 from rig.proxy import Proxy
-from rig.serve import WORKER, Installation, installed
-from rig.servers import Nats, Postgres, program
+from rig.serve import WORKER, Installation, Instance, installed
+from rig.servers import Nats, Postgres, body_of, program
 
 pytestmark = pytest.mark.independent
 
@@ -27,12 +27,12 @@ def as_superuser(server: Postgres, statement: str) -> list[tuple[Any, ...]]:
         return cursor.fetchall() if cursor.description else []
 
 
-def set_read_only(server: Postgres, value: str) -> None:
-    as_superuser(server, f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+def set_read_only(server: Postgres, value: str, scope: str = "SYSTEM") -> None:
+    as_superuser(server, f"ALTER {scope} SET default_transaction_read_only = {value}")
     as_superuser(server, "SELECT pg_reload_conf()")
 
     def has_reloaded() -> bool:
-        with psycopg.connect(server.url()) as connection:
+        with psycopg.connect(server.url("shop", "shop")) as connection:
             return connection.info.parameter_status("default_transaction_read_only") == value
 
     wait_for("the new setting", has_reloaded)
@@ -63,25 +63,33 @@ def running(shop: Installation, form: str, source: str) -> Iterator[list[Process
         yield [start(verb, program("WALJET_PROGRAM"), verb) for verb in ("run", "dispatch", "deliver")]
 
 
+def overview(serve: Instance) -> str:
+    return str(body_of(f"http://127.0.0.1:{serve.port}/overview", timeout=30) or "")
+
+
 def long(*values: str) -> Any:
     return pytest.param(*values, marks=pytest.mark.long)
 
 
 @pytest.mark.parametrize(
-    ("form", "source", "variant"),
+    ("form", "source", "variant", "scope"),
     [
-        ("serve", "wal", "sessions end"),
-        ("run", "poll", "sessions stay"),
-        long("serve", "wal", "sessions stay"),
-        long("serve", "poll", "two hosts"),
-        long("serve with NATS", "wal", "sessions stay"),
-        long("serve with NATS", "poll", "sessions end"),
-        long("run", "wal", "two hosts"),
-        long("run", "wal", "no timers"),
-        long("run", "poll", "no timers"),
+        ("serve", "wal", "sessions end", "SYSTEM"),
+        ("serve", "wal", "sessions end", "DATABASE shop"),
+        ("run", "poll", "sessions stay", "SYSTEM"),
+        long("serve", "wal", "sessions stay", "SYSTEM"),
+        long("serve", "poll", "two hosts", "SYSTEM"),
+        long("serve with NATS", "wal", "sessions stay", "SYSTEM"),
+        long("serve with NATS", "poll", "sessions end", "SYSTEM"),
+        long("run", "wal", "two hosts", "SYSTEM"),
+        long("run", "wal", "no timers", "SYSTEM"),
+        long("run", "poll", "no timers", "SYSTEM"),
+        long("run", "poll", "sessions end", "ROLE shop"),
+        long("serve", "poll", "sessions stay", "DATABASE shop"),
+        long("run", "wal", "sessions stay", "ROLE shop"),
     ],
 )
-def test_all_parts_leave_a_read_only_server_for_a_writable_one(form: str, source: str, variant: str) -> None:
+def test_all_parts_leave_a_read_only_server_for_a_writable_one(form: str, source: str, variant: str, scope: str) -> None:
     with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
         blue, level = shop.postgres, f"wal_level={shop.sql('SHOW wal_level')[0][0]}"
         green = Postgres(shop.folder, blue.binaries, level, primary=blue.url())
@@ -97,7 +105,7 @@ def test_all_parts_leave_a_read_only_server_for_a_writable_one(form: str, source
         shop.check_webhooks()
         shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 10", 1)
 
-        set_read_only(blue, "on")
+        set_read_only(blue, "on", scope)
         if variant == "sessions end":
             name.cut()
         wait_for("the warnings", lambda: all(READ_ONLY in process.log.read_text() for process in processes))
@@ -109,6 +117,8 @@ def test_all_parts_leave_a_read_only_server_for_a_writable_one(form: str, source
             wait_for("further logins", lambda: name.accepted >= accepted + 2 * len(processes))
             assert as_superuser(blue, SESSIONS)
         as_superuser(green, "SELECT pg_promote()")
+        if scope != "SYSTEM":
+            set_read_only(green, "off", scope)
         if not second:
             name.target = green.port
 
@@ -147,6 +157,26 @@ def test_with_a_full_disk_the_relay_continues_and_timers_wait(form: str, source:
             set_read_only(shop.postgres, "off")
             shop.wait_for_rows("waljet.checkpoint WHERE stream_sequence = 3", 1)
             assert READ_ONLY not in shop.waljet("status")
+
+
+@pytest.mark.parametrize("source", ["wal", long("poll")])
+def test_timers_wait_for_as_long_as_a_login_that_was_writable_is_read_only(source: str) -> None:
+    with installed(has_slot=source == "wal") as shop:
+        serve = shop.serve([])
+        serve.wait_until("to lead", serve.leads)
+        scopes = ["DATABASE shop", "ROLE shop", "ROLE shop IN DATABASE shop", "ROLE ALL"]
+        for fired, scope in enumerate(scopes):
+            set_read_only(shop.postgres, "on", scope)
+            if scope == "ROLE shop":
+                # The next sessions keep their read-only default, also after the reset.
+                as_superuser(shop.postgres, f"SELECT pg_terminate_backend(pid) FROM ({SESSIONS}) s")
+            as_superuser(shop.postgres, "SELECT waljet.schedule('reminder.due', '1', now())")
+            serve.wait_until("to notice it", lambda: READ_ONLY in overview(serve))
+            shop.wait_for_rows("waljet.timer WHERE due_at < now() - interval '2 s'", 1)
+            assert shop.count(FIRED) == fired, scope
+            as_superuser(shop.postgres, f"ALTER {scope} RESET default_transaction_read_only")
+            shop.wait_for_rows(FIRED, fired + 1)
+            serve.wait_until("to forget it", lambda: READ_ONLY not in (overview(serve) or READ_ONLY))
 
 
 @pytest.mark.parametrize(("source", "owner"), [("wal", "ROLE"), long("poll", "DATABASE")])

@@ -3,8 +3,12 @@
 //! A server whose default for transactions is read-only may be a former primary, or have a full disk. So its sessions
 //! continue, and one of them keeps opening new connections. When one of those reaches another server that is writable,
 //! all sessions with the read-only one end, and each part connects again as it does after a failover.
+//!
+//! On hosted servers, only `ALTER DATABASE` or `ALTER ROLE` can change that default. But such a setting can also be a
+//! lasting precaution, so it counts only in a process that has seen the same login writable.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -22,9 +26,17 @@ pub(super) const SETTING: &str = "default_transaction_read_only";
 pub(super) const READ_ONLY_BY: &str = "CASE WHEN pg_catalog.current_setting('default_transaction_read_only') = 'on' \
     THEN (SELECT source FROM pg_catalog.pg_settings WHERE name = 'default_transaction_read_only') END AS read_only_by";
 
-/// The condition that the default is read-only by now. A session that overrides the default sees it only by going
-/// back to it, which this does until the end of the transaction.
-pub(super) const IS_READ_ONLY: &str = "set_config('default_transaction_read_only', NULL, true) = 'on'";
+/// The condition that a new session would be read-only. A session that overrides the server's default sees it only by
+/// going back to it, which this does until the end of the transaction. A change for the role or the database reaches no
+/// open session, so that is read from the catalogue. An option in the URL has priority over both.
+pub(super) const IS_READ_ONLY: &str = "(SELECT CASE WHEN coalesce(stored, own) THEN \
+      (SELECT source <> 'client' AND (stored OR source IN ('configuration file', 'command line')) \
+      FROM pg_settings WHERE name = 'default_transaction_read_only') END \
+    FROM (SELECT set_config('default_transaction_read_only', NULL, true) = 'on' AS own, \
+      (SELECT split_part(s, '=', 2) FROM pg_db_role_setting, unnest(setconfig) s \
+      WHERE s LIKE 'default_transaction_read_only=%' AND (setrole = 0 OR pg_get_userbyid(setrole) = session_user) \
+        AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())) \
+      ORDER BY setrole DESC, setdatabase DESC LIMIT 1)::bool AS stored) d)";
 
 /// The pause between two logins that look for a writable server.
 const LOOK: Duration = Duration::from_secs(2);
@@ -38,7 +50,9 @@ pub(super) enum Access {
     Writable,
     /// The whole server is read-only.
     ReadOnly,
-    /// The role, the database or the URL is read-only by a setting of its own, which hides that of the server.
+    /// The role or the database is read-only by a setting of its own.
+    ReadOnlyLogin,
+    /// The URL, or another client of a pooler, has made the session read-only, which hides all other settings.
     Hidden,
 }
 
@@ -47,6 +61,7 @@ impl Access {
         match read_only_by {
             "" => Self::Writable,
             "configuration file" | "command line" => Self::ReadOnly,
+            "database" | "user" | "database user" | "global" => Self::ReadOnlyLogin,
             _ => Self::Hidden,
         }
     }
@@ -57,6 +72,8 @@ impl Access {
 struct Address {
     /// The read-only ones, by the time of their start.
     servers: watch::Sender<BTreeMap<String, Standing>>,
+    /// Whether any login of this process has found a writable default.
+    was_writable: AtomicBool,
     /// Is held by the session that looks for a writable server.
     search: tokio::sync::Mutex<()>,
 }
@@ -79,8 +96,10 @@ impl Primary {
     /// Takes note of a login. Returns `None` if the session cannot see whether its server becomes read-only.
     pub(super) fn at_login(options: &ConnectOptions, started: &str, access: Access) -> Option<Self> {
         let primary = Self { address: options.address(), started: started.to_owned() };
+        let was_writable = primary.address.was_writable.fetch_or(access == Access::Writable, Ordering::Relaxed);
+        let access = if access == Access::ReadOnlyLogin && !was_writable { Access::Hidden } else { access };
         match access {
-            Access::ReadOnly => primary.note_read_only(),
+            Access::ReadOnly | Access::ReadOnlyLogin => primary.note_read_only(),
             Access::Writable => primary.address.servers.send_modify(|servers| {
                 servers.remove(started);
                 servers.values_mut().for_each(|standing| *standing = Standing::Replaced);
