@@ -95,6 +95,27 @@ async fn given_up(shop: &Shop) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn at_a_hole_the_advice_is_a_repair_which_keeps_the_order() -> Result<()> {
+    let (mut shop, _) = after_one_event("true").await?;
+    shop.dispatcher.terminate(LIMIT)?;
+    shop.publish("created", ONE, 3).await?;
+    shop.until("(SELECT stream_sequence = 4 FROM waljet.checkpoint)").await?;
+    shop.rig.relay()?.terminate(LIMIT)?;
+    broker(&shop.rig).await?.get_stream(STREAM).await?.purge().sequence(4).await?;
+    shop.rig.nats.restart().await?;
+    start_until_the_gap(&mut shop).await?;
+
+    let (said, replay) = advice(&shop).await?;
+    let repair = said.lines().next().and_then(|line| line.split_once("run: waljet ")?.1.split(';').next());
+    ensure!(replay.is_empty() && repair == Some("repair --yes --replace-stream"), "{said}");
+    shop.run(&repair.unwrap_or_default().split(' ').collect::<Vec<_>>()).await?;
+    shop.rig.start_relay()?;
+    let mut billing = Puppet::new(&shop, "billing", json!({ "types": ["order.*"] })).await?;
+    assert_eq!(rest(&shop, &mut billing, 5).await?, [2, 3, 4, 5]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn after_a_catch_up_no_replay_is_advised() -> Result<()> {
     let (mut shop, mut billing) = after_a_power_cut().await?;
     shop.publish("created", ONE, 2).await?;

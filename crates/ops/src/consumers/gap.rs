@@ -6,6 +6,8 @@ mod loss;
 use serde::Serialize;
 use waljet_dispatch::store::{ConsumerRow, ConsumerTables};
 use waljet_fault::Fault;
+use waljet_pipeline::journal::Holes;
+use waljet_relay::{RelayOptions, journal};
 
 use self::advice::{Advice, Cost};
 use self::loss::Loss;
@@ -75,7 +77,11 @@ pub(super) async fn accept(
     }
     let remarks = match (fills, accepted) {
         (true, _) => advice.check_of(replays),
-        (false, false) => advice.choices(),
+        (false, false) => match Box::pin(unread_holes(relay, consumer)).await {
+            Ok(Some(holes)) => advice.choices_at(&holes),
+            Ok(None) => advice.choices(),
+            Err(fault) => [advice::holes_unknown(&fault)].into_iter().chain(advice.choices()).collect(),
+        },
         (false, true) => Vec::new(),
     };
     let how = if fills { "with the copies" } else { "without a replay" };
@@ -87,4 +93,10 @@ pub(super) async fn accept(
         .remarks(accepted.then(|| format!("consumer {name:?} continues {how}: it {}", cost.text())))
         .shows_fault(stays_open)
         .and(effect.confirm(&result)))
+}
+
+/// Returns the holes of the consumer's stream, unless it has passed them all.
+async fn unread_holes(relay: &RelayOptions, consumer: Option<&ConsumerRow>) -> Result<Option<Holes>, Fault> {
+    let Some(consumer) = consumer.filter(|consumer| consumer.stream == relay.stream.stream) else { return Ok(None) };
+    Ok(journal::holes(relay).await?.filter(|holes| holes.last_sequence > consumer.position))
 }

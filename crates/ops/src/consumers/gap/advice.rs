@@ -4,8 +4,9 @@ use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::hint::command;
-use waljet_fault::{Hint, hint, shell_operand, shell_option};
+use waljet_fault::{Fault, Hint, hint, shell_operand, shell_option};
 use waljet_job::now;
+use waljet_pipeline::journal::Holes;
 
 use super::loss::{Comparison, Damage, Loss, Outbox};
 use crate::consumers::given_up::{Span, at_most};
@@ -24,6 +25,16 @@ impl Cost {
     pub(super) fn text(self) -> String {
         format!("misses {}, and may repeat {}", at_most(self.missed), at_most(self.repeated))
     }
+}
+
+/// Says that a repair may be better than all other choices.
+pub(super) fn holes_unknown(fault: &Fault) -> Hint {
+    hint!(
+        "first run {} as the relay's role: it may bring the events back in their order, which this command could not \
+         find out ({})",
+        command("repair"),
+        fault.summary()
+    )
 }
 
 /// The advice for one consumer.
@@ -131,6 +142,16 @@ impl Advice<'_> {
             ),
         };
         self.doubt().map(Hint::from).into_iter().chain(self.long_transactions(&run)).chain([choice]).collect()
+    }
+
+    /// Says the same if the stream has holes. A refill keeps the order of their events, and a replay does not.
+    pub(super) fn choices_at(&self, holes: &Holes) -> Vec<Hint> {
+        let run = format!("gap{}", self.position);
+        let accept = command(format!("consumers accept-gap --replay {run} --yes {}", shell_operand(self.name)));
+        vec![
+            hint!("{}. To get the events back in their order, {}", holes.describe(), holes.hint),
+            hint!("only if the stream must not be replaced: {}, and then {}", self.replay(&run), accept),
+        ]
     }
 
     /// Says whether the stream has the copies that an operator has named.
