@@ -8,6 +8,7 @@ use waljet_event::{Lsn, Timestamp, headers};
 use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint};
 use waljet_jetstream::Copier;
+use waljet_job::error::CONFIRMATION;
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
 use waljet_postgres::error::REPLAY_WINDOW;
@@ -17,7 +18,7 @@ use waljet_relay::drive::Ended;
 use waljet_relay::replay::{self, From, Omitted, Prepared, Published, ReplayRequest};
 
 use crate::problem::counted;
-use crate::{Effect, HOW_TO_ASK, Outcome};
+use crate::{HOW_TO_ASK, Outcome};
 
 /// What a replay publishes, and where.
 #[derive(Debug, Serialize)]
@@ -128,7 +129,9 @@ impl Replay {
             hint!("not possible while the relay runs: {}; {}", fault.message, fault.advice.unwrap_or_default())
         });
         let what = format!("{} would be published to stream {stream:?} once more", counted(*events, "event"));
-        Outcome::of(self.plan).remarks(conflict).and(Effect::DryRun.confirm(&what)).shows_fault(fails)
+        // Nothing is wrong, but scripts rely on the code and the exit code.
+        let result = format!("dry run: {what}; add --yes to do it [{CONFIRMATION}]");
+        Outcome { exit: Exit::Usage, ..Outcome::of(self.plan).remarks(conflict).remark(result) }.shows_fault(fails)
     }
 
     /// Publishes the copies.

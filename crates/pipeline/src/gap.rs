@@ -67,8 +67,8 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
          slot, or it was created again; events between these positions may not be published"
     );
     Fault::new(SLOT_MOVED, message).hint(hint!(
-        "find out who did it, or whether the relay ran with another checkpoint.store; then publish the missing events \
-         from the table: {}",
+        "unless you have dropped the slot yourself, make sure that no other program uses it, and that checkpoint.store \
+         is unchanged; then publish the missing events from the table: {}",
         CatchUp
     )).asking_for(CatchUp)
 }

@@ -44,7 +44,7 @@ async fn new_slot(rig: Rig, store: &str) -> Result<()> {
         run_ends(&mut rig, 4, "slot-moved")
             .await?
             .says(&["slot \"waljet\"", &before, &after, "the last checkpoint is from 20"])
-            .hints(&["find out who did it", "waljet repair --yes"]);
+            .hints(&["unless you have dropped the slot yourself", "waljet repair --yes"]);
         found(&rig, "slot-moved").await?.says(&[&before, &after, "the last checkpoint is from 20"]);
     }
     ensure!(rig.stored().await? == 3, "published over a gap");

@@ -154,7 +154,7 @@ async fn a_replay_across_an_accepted_gap_names_the_command_for_its_events() -> R
     let across = run_cli(&rig, &["replay", "--from-lsn", "0/0"]).await?.out;
     let hint = across.lines().find_map(|line| line.split_once("their rows: waljet ")).context(across.clone())?.1;
     let from_table = run_cli(&rig, &hint.split(' ').collect::<Vec<_>>()).await?.err;
-    ensure!(from_table.contains("13 events would be"), "{from_table}");
+    ensure!(from_table.contains("dry run: 13 events would be") && !from_table.contains("error"), "{from_table}");
     let later = run_cli(&rig, &["replay", "--from-lsn", &after_gap, "--yes"]).await?.err;
     ensure!(later.contains("published 1 event in") && !later.contains("accepted gap"), "{later}");
     Ok(())
