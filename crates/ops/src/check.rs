@@ -22,7 +22,10 @@ pub use self::standby::StandbyChecks;
 use crate::init::Parts;
 use crate::overview::durable_consumers;
 use crate::servers::OtherTables;
-use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, timers};
+use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, served, timers};
+
+/// What a command says that cannot reach the NATS server of `waljet serve`.
+const BUILT_IN: &str = "built in; its stream and the refill are checked only in the folder of the running process";
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
@@ -87,6 +90,11 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
         let mut preflight = Preflight::make(&config.relay, &SharedControl::default()).await;
         preflight.compare_checkpoint(&config.relay).await;
+        let mut runs = false;
+        if config.servers.is_store_elsewhere {
+            runs = served::leader(config).await.is_ok_and(|leader| leader.is_some_and(|leader| leader.runs));
+            preflight.nats = vec![Check::good("server", BUILT_IN)];
+        }
         let delivers = config.deliver.is_used() || duties.deliver == Duty::Certain;
         if delivers {
             // A fault of a server is already reported, and one cause gives one message.
@@ -149,7 +157,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             }
         }
         warn_of_weak_logins(config, &mut preflight);
-        let runs = running_relay::probe(config, "/livez").await.is_ok();
+        let runs = runs || running_relay::probe(config, "/livez").await.is_ok();
         let mut results: Vec<_> = preflight.checks().map(|(end, check)| CheckResult::new(end, check)).collect();
         Box::pin(propose_columns(config, &mut results)).await;
         let summary =

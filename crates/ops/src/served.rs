@@ -32,7 +32,7 @@ pub(crate) async fn leader(config: &Config) -> Result<Option<Leader>, Fault> {
 }
 
 /// Returns whether a relay without such a lease reads the outbox. `waljet run` of release 0.4.0 leaves no other sign.
-async fn has_other_relay(config: &Config) -> bool {
+pub(crate) async fn has_other_relay(config: &Config) -> bool {
     let is_without_leader = leader(config).await.is_ok_and(|leader| leader.is_none_or(|leader| !leader.runs));
     is_without_leader && is_read(&config.relay).await.unwrap_or(false)
 }
@@ -44,17 +44,14 @@ pub(crate) fn without_state(why: &str) -> Fault {
 }
 
 /// Refuses a command that reads or writes NATS itself, if only the machine of `waljet serve` can reach that.
-pub async fn require_store(config: &Config, name: &str) -> Result<(), Failure> {
-    if Box::pin(has_other_relay(config)).await {
-        return Ok(());
-    }
+pub(crate) fn needs_store(name: &str) -> Fault {
     let what =
         format!("waljet {name} needs the built-in NATS server of waljet serve, which cannot be reached from here");
     let hint = hint!(
         "repeat it on the machine of the running process, as its user and in its folder; to see events from here: {}",
         command("trace AGGREGATE")
     );
-    Err(halt(SERVE, what).hint(hint).into())
+    halt(SERVE, what).hint(hint)
 }
 
 /// Says so if the process has consumers in databases that a command does not know.

@@ -161,8 +161,14 @@ fn note(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
     }
 }
 
-/// Returns the servers to try: the configured ones, and those that the cluster has announced.
+/// Returns the servers to try: the configured ones, and those that the cluster has announced. A command that has found
+/// a built-in server elsewhere has no address.
 pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<ServerAddr>, Fault> {
+    if options.servers.is_empty() && options.servers_file.is_none() {
+        let what = "the built-in NATS server of waljet serve cannot be reached from here";
+        let hint = "repeat this command in the folder of the running process; to use another server, set NATS_URL";
+        return Err(Fault::new(error::UNREACHABLE, what).hint(hint));
+    }
     let read = options.servers_file.clone().map(|path| Secret::in_file(path).read()).transpose()?;
     let listed: Vec<&str> = match &read {
         Some(text) => text.split([',', ' ', '\n']).map(str::trim).filter(|server| !server.is_empty()).collect(),
@@ -281,7 +287,8 @@ pub(crate) fn unauthorized(options: &NatsOptions, cause: impl Into<Box<dyn Error
 
 /// Creates the fault for servers that cannot be reached.
 pub(crate) fn unreachable(options: &NatsOptions, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Fault {
-    Fault::new(error::UNREACHABLE, format!("could not connect to {}", options.describe()))
+    let origin = if options.servers == NatsOptions::default().servers { ", the default of nats.url" } else { "" };
+    Fault::new(error::UNREACHABLE, format!("could not connect to {}{origin}", options.describe()))
         .hint("start the server, or correct nats.url")
         .cause(cause)
 }
@@ -315,6 +322,13 @@ mod tests {
         assert_eq!(parsed(subscribe), Some(("subscribe", "_INBOX.x.*".to_owned())));
         assert_eq!(parsed("Slow Consumer"), None);
         assert_eq!(parsed("Permissions Violation for Publish"), None);
+    }
+
+    #[test]
+    fn only_the_default_address_is_called_a_default() {
+        let named = NatsOptions { servers: vec!["nats://h:1".to_owned()], ..NatsOptions::default() };
+        let messages = [NatsOptions::default(), named].map(|options| unreachable(&options, "refused").message);
+        assert_eq!(messages.map(|message| message.contains("default")), [true, false]);
     }
 
     #[tokio::test]

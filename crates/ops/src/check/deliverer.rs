@@ -12,12 +12,18 @@ use waljet_postgres::{Duty, Holders, check_journal_reader, deliverer_grants};
 use crate::webhooks::{missing_headers, source};
 
 pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
+    let is_elsewhere = config.servers.is_store_elsewhere;
     let mut checks = vec![match master_key(config).await {
+        Err(_) if is_elsewhere && config.deliver.options.master_key.is_none() => {
+            Check::good("master key", "not checked, since only the process has it")
+        }
         Ok(()) => Check::good("master key", "it and the files of targets can be read"),
         Err(fault) => Check::fault("master key", fault),
     }];
     checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
-    checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
+    if !is_elsewhere {
+        checks.push(retention(config).await.unwrap_or_else(|fault| Check::fault(RETENTION, fault)));
+    }
     let database = &config.relay.source.connect;
     checks.extend(Box::pin(check_journal_reader(database, &deliverer_grants())).await.unwrap_or_default());
     checks.extend(missing_headers(config).map(|(what, hint)| Check::warning("headers", what, hint)));

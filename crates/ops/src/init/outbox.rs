@@ -12,7 +12,7 @@ use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, gap, journal};
 
 use super::warnings::warn_of;
-use super::{InitRequest, Roles, Step, StepReporter};
+use super::{InitRequest, Step, StepReporter};
 
 /// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
 /// send.
@@ -46,11 +46,9 @@ pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream:
 
 /// Returns whether `waljet serve` has the stream in its built-in server. `init` itself reports a database that does not
 /// answer.
-pub async fn is_stream_built_in(relay: &RelayOptions, roles: &Roles) -> bool {
-    // While no process runs, any other `init` may prepare a move to the default NATS server.
-    let is_for_service = roles.producer.is_some() && roles.grant_to.is_none();
+pub async fn is_stream_built_in(relay: &RelayOptions) -> bool {
     let all = Box::pin(async { Installation::inspect(&relay.source).await?.built_in().await }).await;
-    all.is_ok_and(|all| all.iter().any(|found| found.slot == relay.source.slot && (found.runs() || is_for_service)))
+    all.is_ok_and(|all| all.iter().any(|found| found.slot == relay.source.slot))
 }
 
 /// Creates everything, and returns whether the slot is new.

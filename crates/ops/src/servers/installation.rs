@@ -27,6 +27,8 @@ pub enum OfServe {
     Nothing,
     /// How it reads the outbox.
     Source,
+    /// The settings, unless the user names a NATS server. It reports by itself what it cannot read.
+    Check,
     /// The settings with which the events are found in the database.
     Settings,
     /// The same, but it can list or change the rows of waljet's tables without them.
@@ -46,7 +48,8 @@ impl Choice {
             }
             let names_nats = self.names_nats();
             // The server that the user names may be the built-in one.
-            let needs = if names_nats && matches!(needs, OfServe::Store(_)) { OfServe::Source } else { needs };
+            let needs =
+                if names_nats && matches!(needs, OfServe::Store(_) | OfServe::Check) { OfServe::Source } else { needs };
             let is_wanted = needs != OfServe::Source;
             let depends = matches!(needs, OfServe::Settings | OfServe::Tables) || is_wanted && !names_nats;
             let installation = match inspect(&self.config, if depends { LIMIT_FOR_SETTINGS } else { LIMIT }).await {
@@ -56,17 +59,26 @@ impl Choice {
                 }
                 // The next login may work. These commands keep their NATS server: `waljet run` may use the default one,
                 // and they are needed while its database is down.
-                Err(fault) if is_wanted && fault.action == Action::Retry => {
+                Err(fault) if is_wanted && needs != OfServe::Check && fault.action == Action::Retry => {
                     self.hide_values(&fault, reporter);
                     return Ok(false);
                 }
                 Err(_) => return Ok(false),
             };
             let stored =
-                if needs == OfServe::Source { Ok(None) } else { built_in::settings(self, &installation).await };
+                if is_wanted || !names_nats { built_in::settings(self, &installation).await } else { Ok(None) };
+            let built_in_slot = match &stored {
+                Ok(Some(Choice { config, .. })) if !names_nats => {
+                    let may_keep_default = matches!(needs, OfServe::Source | OfServe::Check | OfServe::Store(_));
+                    let has_moved = may_keep_default && Box::pin(served::has_other_relay(config)).await;
+                    (!has_moved).then(|| config.relay.source.slot.clone())
+                }
+                _ => None,
+            };
             match (stored, needs) {
-                (Ok(None), _) => {}
-                (Ok(Some(stored)), OfServe::Store(name)) => served::require_store(&stored.config, name).await?,
+                (Ok(None), _) | (_, OfServe::Source) => {}
+                (_, OfServe::Check) | (Ok(_), OfServe::Store(_)) if built_in_slot.is_none() => {}
+                (Ok(_), OfServe::Store(name)) => return Err(served::needs_store(name).into()),
                 (Ok(Some(stored)), _) => *self = stored,
                 (Err(fault), _) => return self.do_without(fault, needs, reporter).await.map(|()| true),
             }
@@ -78,6 +90,9 @@ impl Choice {
             if let Some(fault) = followed.as_ref().err().or(place.as_ref().err()) {
                 reporter
                     .warn(&hint!("the relay may have another slot or source than this command: {}", why_unread(fault)));
+            }
+            if built_in_slot.is_some_and(|slot| slot == self.config.relay.source.slot) {
+                self.forget_default_nats();
             }
             Ok(place.ok().flatten().is_some_and(|place| place.is_of_slot || self.config.servers.is_store_elsewhere))
         })
@@ -94,9 +109,16 @@ impl Choice {
             }
             self.inputs.stored = Some(StoredSettings::default());
             self.config = waljet_config::load(&self.inputs).map_err(Failure::usage)?;
+            self.forget_default_nats();
         }
         self.hide_values(&fault, reporter);
         Ok(())
+    }
+
+    /// A server at the default address would be somebody else's, with another stream of the same name.
+    fn forget_default_nats(&mut self) {
+        self.config.relay.nats.servers.clear();
+        self.config.dispatch.options.nats.servers.clear();
     }
 
     fn hide_values(&mut self, fault: &Fault, reporter: &dyn Reporter) {

@@ -86,7 +86,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         return Ok(Exit::Done);
     }
     let with = Part::all(&args.with);
-    let without_stream = !needs_nats && wait(async { Ok(init::is_stream_built_in(&config.relay, &roles).await) })?;
+    let without_stream = !needs_nats && wait(async { Ok(init::is_stream_built_in(&config.relay).await) })?;
     let request = InitRequest {
         partitioned,
         failover,
