@@ -24,6 +24,11 @@ pub const AFTER_RESTORE: &str = "after a restore, mind what the backup lacks: re
     before its workers start, or they process the kept events again; a later consumer with start=\"new\" skips the \
     events until its workers start";
 
+/// What an operator has to know whose timers may fire a second time.
+const TIMERS_AFTER_RESTORE: &str = "if the database was restored, the timers that have fired since the backup fire \
+    again, and the stream still has their first events: set the option inbox before the workers start, or these timers \
+    take effect twice";
+
 /// What the operator allows.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
@@ -53,7 +58,7 @@ impl Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StepKind {
-    /// Stores what `waljet serve --is-original` does.
+    /// Stores that the database is the original. The service keeps or stores its own address.
     ConfirmOriginal,
     /// Deletes a stream that has holes.
     DeleteStream,
@@ -94,7 +99,8 @@ pub struct Repair {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<Missing>,
     /// What the steps delete, or cannot bring back.
-    pub losses: Vec<Hint>,
+    #[serde(flatten)]
+    pub losses: Losses,
     /// Who may get the events of a refill a second time.
     pub copiers: Vec<Copier>,
     /// The process that has to stop first.
@@ -104,6 +110,27 @@ pub struct Repair {
     /// Whether readers have to wait for a refill, so that their gaps cannot be judged yet.
     #[serde(skip)]
     pub awaits_refill: bool,
+    /// Whether the database may have gone back to timers whose events are in the stream.
+    #[serde(skip)]
+    may_repeat_timers: bool,
+}
+
+/// What the steps of a repair delete, or cannot bring back. Scripts rely on the serialized names.
+#[derive(Debug, Default, Serialize)]
+pub struct Losses {
+    /// Each of them, including those that are only possible.
+    #[serde(rename = "losses")]
+    pub all: Vec<Hint>,
+    /// Whether some events are known not to come back, or a gap has to be accepted.
+    pub loses_events: bool,
+}
+
+impl Losses {
+    /// Adds events that are known not to come back.
+    pub fn push_certain(&mut self, events: Hint) {
+        self.all.push(events);
+        self.loses_events = true;
+    }
 }
 
 fn faults<S: Serializer>(faults: &[Fault], serializer: S) -> Result<S::Ok, S::Error> {
@@ -120,13 +147,26 @@ impl Repair {
         self.found.iter().all(|fault| request.allows(fault.remedy))
     }
 
+    /// Says why the result is incomplete, if it is.
+    #[must_use]
+    pub fn why_incomplete(&self) -> Option<String> {
+        let done = self.steps.iter().filter(|step| step.done).count();
+        let reasons = [
+            (1..self.steps.len()).contains(&done).then_some("some steps are left"),
+            self.losses.loses_events.then_some("some events are lost or given up"),
+            (!self.unchecked.is_empty()).then_some("not everything could be checked"),
+        ];
+        let reasons: Vec<&str> = reasons.into_iter().flatten().collect();
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+
     /// Adds the exit code, the faults that need more than the request allows, and what to type next.
     #[must_use]
     pub fn into_outcome(mut self, request: Request) -> Outcome<Self> {
         let may_accept = request.accepts_gap
             || self.found.iter().any(|fault| matches!(fault.remedy, Remedy::AcceptGap | Remedy::AcceptWebhookGap));
         if may_accept && self.steps.iter().any(|step| step.kind == StepKind::CatchUp && !step.done) {
-            self.losses.push(hint!(
+            self.losses.all.push(hint!(
                 "with --accept-gap, also all unpublished events if the catch-up refuses; to find that out first: {}",
                 Remedy::CatchUp
             ));
@@ -149,12 +189,20 @@ impl Repair {
             let then = (!self.unchecked.is_empty())
                 .then(|| hint!("; then look at what was not checked: {}", command("status")));
             is_repaired.then(|| {
-                hint!("repaired: start the service as usual, without any further flag{}", then.unwrap_or_default())
+                let result =
+                    self.why_incomplete().map_or_else(|| "repaired".into(), |why| format!("incomplete ({why})"));
+                hint!("{result}: start the service as usual, without any further flag{}", then.unwrap_or_default())
             })
         };
         let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };
-        let note = request.is_original.then(|| Hint::from(AFTER_RESTORE));
-        Outcome { report: self, remarks: note.into_iter().chain(next).collect(), exit, faults }
+        let notes =
+            [request.is_original.then_some(AFTER_RESTORE), self.may_repeat_timers.then_some(TIMERS_AFTER_RESTORE)];
+        Outcome {
+            report: self,
+            remarks: notes.into_iter().flatten().map(Hint::from).chain(next).collect(),
+            exit,
+            faults,
+        }
     }
 
     fn plan(&mut self, kind: StepKind, what: impl Into<String>) {

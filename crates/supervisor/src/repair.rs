@@ -1,12 +1,13 @@
 //! `waljet repair`: runs the steps that [`waljet_ops::repair`] has planned, and ends.
 
 use waljet_config::{Config, Inputs};
-use waljet_fault::{Action, Fault, Hint, Remedy, hint};
+use waljet_fault::{Action, Fault, Remedy, hint};
 use waljet_job::{Failure, Job, Shutdown};
 use waljet_ops::init::{self, Changes, InitRequest, StepReporter};
-use waljet_ops::repair::{self, Repair, Request, StepKind};
+use waljet_ops::repair::{self, Losses, Repair, Request, StepKind};
 use waljet_ops::{Effect, Outcome};
 use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+use waljet_postgres::installation::Installation;
 use waljet_relay::service::{self, OnGap};
 use waljet_relay::{RelayOptions, journal};
 
@@ -47,7 +48,8 @@ impl Run<'_> {
         }
         let steps = async {
             if request.effect.is_confirmed() && !plan.steps.is_empty() {
-                Box::pin(self.repair_relay(&mut plan)).await?;
+                let repaired = Box::pin(self.repair_relay(&mut plan)).await;
+                repaired.and(Box::pin(self.admit_service(&plan)).await)?;
             }
             Ok::<_, Failure>(repair::repair_readers(config, request, &mut plan).await?)
         };
@@ -69,7 +71,7 @@ impl Run<'_> {
         for (index, step) in plan.steps.iter_mut().enumerate() {
             self.reporter.remark(&format!("step {} of {count}: {}", index + 1, step.what));
             match step.kind {
-                StepKind::ConfirmOriginal => drop(self.serve()?.confirm_original().await?),
+                StepKind::ConfirmOriginal => drop(self.serve().await?.confirm_original().await?),
                 StepKind::DeleteStream => repair::delete_stream(relay).await?,
                 StepKind::AcceptHoles => journal::accept_holes(relay).await?,
                 StepKind::CreateStream => repair::create_stream(relay, self.reporter).await?,
@@ -80,7 +82,7 @@ impl Run<'_> {
                 }
                 StepKind::CatchUp if relay.has_own_broker => {
                     let catch_up = async |relay: &RelayOptions| self.catch_up(relay, &mut *losses).await;
-                    Box::pin(self.serve()?.with_own_store(relay, self.reporter, catch_up)).await?;
+                    Box::pin(self.serve().await?.with_own_store(relay, self.reporter, catch_up)).await?;
                 }
                 StepKind::CatchUp => self.catch_up(relay, losses).await?,
                 // The setup of the built-in store creates the publication, and the readers come later.
@@ -92,8 +94,16 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// This comes after the steps, since a service that waits at a new address then replaces the place that they use.
+    async fn admit_service(&self, plan: &Repair) -> Result<(), Failure> {
+        if plan.steps.iter().any(|step| step.kind == StepKind::ConfirmOriginal && step.done) {
+            Installation::inspect(&self.config.relay.source).await?.note_confirmation().await?;
+        }
+        Ok(())
+    }
+
     /// Accepts the relay's gap only if the catch-up itself says that it cannot close it.
-    async fn catch_up(&self, relay: &RelayOptions, losses: &mut Vec<Hint>) -> Result<(), Failure> {
+    async fn catch_up(&self, relay: &RelayOptions, losses: &mut Losses) -> Result<(), Failure> {
         let Err(mut failure) = service::repair(relay, OnGap::CatchUp, self.reporter).await else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
         if refusal.code == OTHER_CLUSTER && self.request.is_original {
@@ -106,12 +116,12 @@ impl Run<'_> {
         if refusal.remedy != Remedy::AcceptGap || !self.request.accepts_gap {
             return Err(failure);
         }
-        losses.push(hint!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
+        losses.push_certain(hint!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
         repair::replace_lost_slot(relay).await?;
         service::repair(relay, OnGap::Accept, self.reporter).await
     }
 
-    fn serve(&self) -> Result<Serve, Failure> {
-        Serve::open(self.inputs.clone())
+    async fn serve(&self) -> Result<Serve, Failure> {
+        Box::pin(Serve::in_place_of_service(self.inputs.clone())).await
     }
 }

@@ -68,6 +68,17 @@ impl Serve {
         Ok(Self { base, database })
     }
 
+    /// Like [`open`](Self::open), for a command that acts for the service. It takes the stored place for its own, because
+    /// it may reach the database through a tunnel, or lack `serve.name`.
+    pub(crate) async fn in_place_of_service(inputs: Inputs) -> Result<Self, Failure> {
+        let mut serve = Self::open(inputs)?;
+        serve.database.inherit_record().await?;
+        if let Some(place) = serve.database.record().await?.and_then(|record| record.place) {
+            Arc::make_mut(&mut serve.base.config).serve_name = Some(place);
+        }
+        Ok(serve)
+    }
+
     /// Returns the configuration, without the settings that depend on the database.
     pub fn config(&self) -> &Arc<Config> {
         &self.base.config

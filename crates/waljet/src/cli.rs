@@ -198,8 +198,13 @@ fn load(inputs: &Inputs) -> Result<Config, Failure> {
 
 /// Reads the configuration without asking a server, and logs only errors.
 fn read_quietly(inputs: Inputs) -> Result<Choice, Failure> {
+    read_logging(inputs, QUIET)
+}
+
+/// The same, with another filter for the log.
+fn read_logging(inputs: Inputs, filter: &str) -> Result<Choice, Failure> {
     let mut choice = Choice::preliminary(inputs, &load)?;
-    QUIET.clone_into(&mut choice.config.log.level);
+    filter.clone_into(&mut choice.config.log.level);
     telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     Ok(choice)
 }

@@ -114,7 +114,12 @@ async fn repairs_each(polls: bool, incidents: &[Incident]) -> Result<()> {
                 _ => (Vec::new(), &[][..]),
             };
             let output = run_cli_with(rig, &login, &[&["repair", "--yes"], flags].concat()).await?;
-            ensure!(output.code == 0 && output.err.contains("start the service"), "{}{}", output.out, output.err);
+            ensure!(
+                output.code == 0 && output.err.contains("repaired: start the service"),
+                "{}{}",
+                output.out,
+                output.err
+            );
             ensure!(!output.out.contains("not checked"), "{}", output.out);
             assert_eq!((rig.stored().await?, shop.webhooks()), (u64::from(events) + 4, events as usize));
             assert!(steps(&changes_nothing(rig, &["--yes"], 0).await?).is_empty());
@@ -245,7 +250,9 @@ async fn the_dry_run_names_what_is_in_the_way_deleted_lost_and_repeated_and_no_t
     let timer = "INSERT INTO waljet.timer (id, aggregate_type, aggregate_id, event_type, due_at, payload)
         VALUES (gen_random_uuid(), 'order', '1', 'due', now(), '{}')";
     sql_on(&rig, timer).await?;
-    repair(&rig, &printed[1..], 0).await?;
+    let done = run_cli(&rig, &printed).await?;
+    let is_honest = done.out.starts_with("incomplete") && done.err.contains("2 lost messages cannot be restored");
+    ensure!(done.code == 0 && is_honest && !done.err.contains("repaired:"), "{}{}", done.out, done.err);
     assert_eq!(rig.stored().await?, 8);
     until_true(&rig, "EXISTS (SELECT FROM waljet.timer)").await?;
     rig.start_relay()?;
@@ -263,11 +270,24 @@ async fn only_what_cannot_be_repaired_is_given_up() -> Result<()> {
             fails(&rig, &["repair", "--yes"], 4, "catch-up-unfinished").await?.hints(&["repair --yes --accept-gap"]);
             run_ends(&mut rig, 4, "slot-missing").await?;
         }
-        repair(&rig, &["--yes", "--accept-gap"], 0).await?;
+        assert_eq!(repair(&rig, &["--yes", "--accept-gap"], 0).await?["loses_events"], store == "none");
         rig.start_relay()?;
         insert(&rig, 13..=13).await?;
         waljet_integration::stored(&rig, events).await?;
         assert_eq!(rig.stored().await?, events);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_what_may_be_a_restore_a_service_with_timers_is_told_of_the_inbox() -> Result<()> {
+    let mut rig = with_ten_events(false, &[]).await?;
+    stop(&mut rig).await?;
+    let timer = "SELECT waljet.schedule('order.due', '1', now() + interval '1 day')";
+    for (change, is_told) in [(DROP_SLOT, false), (timer, true)] {
+        sql_on(&rig, change).await?;
+        let said = run_cli(&rig, &["repair"]).await?.err;
+        ensure!(said.contains("set the option inbox") == is_told, "{said}");
     }
     Ok(())
 }

@@ -107,7 +107,7 @@ impl Facts {
             return Some("it was restored from a dump".to_owned());
         }
         // An installation may get its first name without further ado.
-        (before != now && *before != self.address)
+        (before != now && *before != self.address && !place.is_confirmed)
             .then(|| format!("waljet serve has run as {before:?}, and would now run as {now:?}"))
     }
 }
@@ -125,6 +125,7 @@ mod tests {
         let named = |place| Facts { name: Some("production".to_owned()), ..served(place) };
         let declared = Place { is_restored: true, ..Place::default() };
         let worked = |name| Place { has_had_relay: true, ..at(name) };
+        let confirmed = Place { is_confirmed: true, ..at("old/shop") };
         let restarted = |facts| Facts { is_unused_since_start: true, ..facts };
         for (facts, expected) in [
             (new.clone(), ["New"; 3]),
@@ -139,6 +140,8 @@ mod tests {
             (served(Place { is_used_by_run: true, ..at("old/shop") }), ["MayBeCopy", "Own", "OfAnother"]),
             (served(Place { is_of_slot: true, ..at("production") }), ["MayBeCopy", "Own", "OfAnother"]),
             (served(Place { is_of_slot: true, ..at("old/shop") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
+            (served(confirmed.clone()), ["Own", "Own", "OfAnother"]),
+            (served(Place { is_restored: true, ..confirmed }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (named(Place { is_restored: true, ..at("production") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (Facts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
             (Facts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),

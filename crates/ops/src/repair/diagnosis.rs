@@ -12,6 +12,7 @@ use waljet_pipeline::gap::other_cluster;
 use waljet_pipeline::journal::Holes;
 use waljet_pipeline::recovery::CatchUps;
 use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_ACTIVE, SLOT_INVALIDATED, SLOT_MISSING};
+use waljet_postgres::timers::Timers;
 use waljet_postgres::{SharedControl, identify, slot};
 use waljet_relay::catch_up::{StreamFound, forecast};
 use waljet_relay::gap::Unconfirmed;
@@ -72,6 +73,10 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
                 "the checkpoint does not cover the newest state, as after a crash; a start compares it, as does --yes";
             repair.unchecked.push(why.into());
         }
+        let may_be_restored = needs_table || is_unproven || request.is_original;
+        // If the timers cannot be read, the warning does no harm.
+        repair.may_repeat_timers =
+            may_be_restored && !relay.has_own_broker && Box::pin(has_timers(relay)).await.unwrap_or(true);
         repair.steps.sort_by_key(|step| step.kind);
         Ok(repair)
     })
@@ -109,6 +114,11 @@ async fn damage(relay: &RelayOptions, stored: Option<&Checkpoint>) -> Result<Vec
     Ok(found)
 }
 
+async fn has_timers(relay: &RelayOptions) -> Result<bool, Fault> {
+    let Some(options) = relay.timers() else { return Ok(false) };
+    Timers::connect(&options).await?.are_used().await
+}
+
 fn is_loss_of_stream(fault: &Fault) -> bool {
     fault.code == STREAM_MISSING || CatchUps::is_closed_by_refill(std::slice::from_ref(fault))
 }
@@ -125,7 +135,7 @@ impl Repair {
         match admit(config, if is_served { Applicant::Serve } else { Applicant::Other }).await {
             Err(fault) if fault.code == MAY_BE_COPY => {
                 self.found.push(fault);
-                self.plan(StepKind::ConfirmOriginal, "store that the database is the original, at its present address");
+                self.plan(StepKind::ConfirmOriginal, "store that the database is the original, and no copy");
             }
             admitted => drop(admitted?),
         }
@@ -154,7 +164,8 @@ impl Repair {
         match if is_new { None } else { journal::holes(relay).await? } {
             Some(holes) if request.accepts_gap && !request.replaces_stream && !would_repeat(&holes) => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
-                self.losses.push(hint!("{}, which --replace-stream could refill", counted(holes.events, "event")));
+                self.losses
+                    .push_certain(hint!("{}, which --replace-stream could refill", counted(holes.events, "event")));
                 self.found.push(holes.into_fault().asking_for(AcceptGap));
             }
             Some(holes) => {
@@ -174,16 +185,17 @@ impl Repair {
             return Ok(());
         }
         let kept = if is_new { 0 } else { Streams::new(config).end(name).await? };
-        self.losses.extend(match journal::without_rows(relay, kept).await? {
-            Some(0) => None,
-            Some(count) => Some(hint!(
+        match journal::without_rows(relay, kept).await? {
+            Some(0) => {}
+            Some(count) => self.losses.push_certain(hint!(
                 "{} without a row in the outbox; a reader that has not passed them stops",
                 counted(count, "message")
             )),
             None => {
-                Some("messages without a row, and the old sequences, since no journal has them; consumers stop".into())
+                let loss = "messages without a row, and the old sequences, since no journal has them; consumers stop";
+                self.losses.all.push(loss.into());
             }
-        });
+        }
         let inherited = journal::for_new_stream(relay).await?;
         self.copiers = waljet_jetstream::copiers(&relay.nats, name, ">".into(), inherited.as_ref()).await?;
         self.copiers.retain(Copier::repeats_refill);
@@ -191,20 +203,21 @@ impl Repair {
     }
 
     async fn name_what_is_deleted(&mut self, config: &Config) {
-        self.losses.push("any messages of other publishers in the stream, and the copies of replays".into());
+        self.losses.all.push("any messages of other publishers in the stream, and the copies of replays".into());
         match Streams::new(config).durable_consumers(&config.relay.stream.stream).await {
             Ok(all) => {
                 self.losses
+                    .all
                     .extend(all.consumers.iter().map(|durable| format!("durable consumer {:?}", durable.name).into()));
             }
-            Err(fault) => self.losses.push(hint!("all durable consumers of the stream ({})", why_unread(&fault))),
+            Err(fault) => self.losses.all.push(hint!("all durable consumers of the stream ({})", why_unread(&fault))),
         }
     }
 
     async fn name_lack_of_room(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let check = waljet_jetstream::check_room_for_refill(&relay.nats, &relay.stream.stream).await?;
         if let Some(Check { finding: Finding::Warning { message, .. }, advice: Some(raise), .. }) = check {
-            self.losses.push(hint!(
+            self.losses.all.push(hint!(
                 "{message}; the new stream gets the limit that a running relay has last seen, so first: {}",
                 raise
             ));
@@ -235,9 +248,9 @@ impl Repair {
         ];
         self.plan(StepKind::CatchUp, parts.into_iter().flatten().collect::<Vec<_>>().join(", then "));
         if needs_table {
-            self.losses.push("any unpublished event whose row was deleted, or is in a detached partition".into());
+            self.losses.all.push("any unpublished event whose row was deleted, or is in a detached partition".into());
             if relay.outbox.message_prefix.is_some() {
-                self.losses.push("any logical message that a lost slot had not sent".into());
+                self.losses.all.push("any logical message that a lost slot had not sent".into());
             }
         }
     }

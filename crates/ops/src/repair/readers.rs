@@ -2,7 +2,7 @@
 
 use waljet_config::Config;
 use waljet_deliver::{OnGap, WebhookRepair};
-use waljet_fault::Remedy::AcceptGap;
+use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Code, Fault, hint, shell_operand};
 use waljet_job::Job;
@@ -69,7 +69,8 @@ impl Repair {
                 AcceptGap
             );
             self.found.push(fault.hint(hint).asking_for(AcceptGap));
-            self.losses.push(hint!("the events that consumer {name:?} has not read, and that the stream lacks"));
+            self.losses
+                .push_certain(hint!("the events that consumer {name:?} has not read, and that the stream lacks"));
             let done = request.effect.is_confirmed() && request.allows(AcceptGap);
             for gap in gaps.iter().filter(|_| done) {
                 gaps_at_start::accept_gap(&tables, name, gap).await?;
@@ -92,6 +93,7 @@ impl Repair {
             return Ok(());
         }
         let done = request.effect.is_confirmed() && gaps.iter().all(|gap| request.allows(gap.remedy));
+        self.losses.loses_events |= gaps.iter().any(|gap| gap.remedy != CatchUp);
         self.found.extend(gaps);
         if done {
             webhooks.continue_after_gaps(if request.accepts_gap { OnGap::Accept } else { OnGap::Stop }).await?;

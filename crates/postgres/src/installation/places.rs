@@ -15,6 +15,14 @@ pub(super) const OBJECT_IDS: &str = "(SELECT format('%s/%s', oid, 'waljet.instal
 /// No slot has such a name, and the row has no place, so release 0.4.0 ignores it.
 pub(super) const RUN: &str = "run ";
 
+/// A row whose key is this text and a slot says that `waljet repair` was told that the database is the original. The
+/// command may have another address than the service, so the row names the running server, by [`SERVER_START`]. It is
+/// removed when `waljet serve` next leads. Earlier releases ignore it, too.
+pub(super) const CONFIRMED: &str = "confirmed ";
+
+/// A copy of the files keeps the [`OBJECT_IDS`], but runs in a server with another start.
+const SERVER_START: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
+
 /// What `waljet serve` has noted about an installation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
@@ -26,6 +34,8 @@ pub struct Place {
     pub is_used_by_run: bool,
     /// Whether the note has come with a restored dump.
     pub is_restored: bool,
+    /// Whether a repair has confirmed that the original is in this running server, at whatever address.
+    pub is_confirmed: bool,
     /// Whether the server's statistics show that a relay has worked in this very database. They survive a restart, but
     /// no dump, base backup or standby has them. A crash clears them, too, so their absence proves nothing.
     pub has_had_relay: bool,
@@ -40,7 +50,7 @@ impl Installation {
         }
         // No column is compared in SQL: through a cast, the table's owner could run code as a superuser who asks.
         let sql = format!(
-            "SELECT slot, place, object_ids, {OBJECT_IDS} AS present_ids,
+            "SELECT slot, place, object_ids, {OBJECT_IDS} AS present_ids, {SERVER_START} AS server_start,
                 pg_stat_get_tuples_updated(to_regclass('waljet.checkpoint')) > 0 AS has_had_relay
             FROM ONLY waljet.installation"
         );
@@ -48,12 +58,17 @@ impl Installation {
         let of_run: Vec<&str> = rows.iter().filter_map(|row| text(row, "slot").strip_prefix(RUN)).collect();
         let is_own = |row: &SimpleQueryRow| text(row, "slot") == self.slot;
         let is_restored = |row: &SimpleQueryRow| text(row, "object_ids") != text(row, "present_ids");
+        let is_confirmed = rows.iter().any(|row| {
+            text(row, "slot").strip_prefix(CONFIRMED) == Some(self.slot.as_str())
+                && text(row, "object_ids") == text(row, "server_start")
+        });
         let best = rows.iter().max_by_key(|row| (is_own(row), optional(row, "place").is_some(), !is_restored(row)));
         Ok(best.map(|row| Place {
             name: optional(row, "place"),
             is_of_slot: is_own(row) && !of_run.contains(&self.slot.as_str()),
             is_used_by_run: !of_run.is_empty(),
             is_restored: is_restored(row),
+            is_confirmed,
             has_had_relay: flag(row, "has_had_relay"),
         }))
     }
@@ -65,6 +80,16 @@ impl Installation {
         let times = times.iter().map(|time| quote_literal(time)).collect::<Vec<_>>().join(",");
         let sql = format!("SELECT pg_postmaster_start_time() > ALL (ARRAY[{times}]::timestamptz[]) AS is_unused");
         Ok(flag(&self.control.row("read when the server has started", &sql).await?, "is_unused"))
+    }
+
+    /// Lets the next `waljet serve` store its own place, unless the database is restarted or copied first.
+    pub async fn note_confirmation(&self) -> Result<(), Fault> {
+        let sql = format!(
+            "INSERT INTO waljet.installation (slot, object_ids) VALUES ({}, {SERVER_START})
+            ON CONFLICT (slot) DO UPDATE SET object_ids = excluded.object_ids",
+            quote_literal(&format!("{CONFIRMED}{}", self.slot))
+        );
+        self.control.rows("store that the database is the original", &sql).await.map(drop)
     }
 
     /// Notes that `waljet run` takes the configured slot, if `waljet serve` has ever used the database.

@@ -8,9 +8,13 @@ use waljet_ops::repair::{Repair, Request};
 use waljet_ops::servers::Choice;
 use waljet_supervisor::repair::Run;
 
-use super::{Global, effect, read_quietly, until_stopped};
+use super::{Global, effect, read_logging, until_stopped};
 use crate::progress::Remarks;
 use crate::render::{lines, printed};
+
+/// The temporary relay says in its warnings what it waits for, and what it cannot restore. Those about the setup are left
+/// to `waljet check`.
+const WARNINGS: &str = "warn,waljet_checks=off,async_nats=off";
 
 /// Repair after an incident.
 #[derive(Debug, Args)]
@@ -35,7 +39,7 @@ pub(crate) struct Arguments {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
-    let Choice { config, inputs } = global.settle(read_quietly(global.inputs())?)?;
+    let Choice { config, inputs } = global.settle(read_logging(global.inputs(), WARNINGS)?)?;
     let request = Request {
         effect: effect(args.yes),
         replaces_stream: args.replace_stream,
@@ -69,9 +73,9 @@ fn text(repair: &Repair) -> String {
         }
         rows.extend(missing.uncertainty().map(|uncertainty| ("order", uncertainty)));
     }
-    rows.extend(repair.losses.iter().map(|loss| ("lost", printed(loss))));
+    rows.extend(repair.losses.all.iter().map(|loss| ("lost", printed(loss))));
     rows.extend(repair.copiers.iter().map(|copier| ("repeats", format!("the refill may repeat events for {copier}"))));
     rows.extend(repair.in_the_way.iter().map(|process| ("stop first", process.clone())));
     rows.extend(repair.unchecked.iter().map(|what| ("not checked", printed(what))));
-    lines(rows)
+    lines(repair.why_incomplete().map(|why| ("incomplete", why)).into_iter().chain(rows))
 }
