@@ -152,7 +152,13 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
             relay.report.problems.extend(problems_of_slot(&config.relay).await);
             let unpublished = timeout(HOSTS_WITHIN, Box::pin(first_start::remark(&config.relay))).await;
             let late = |_| Some("the unpublished rows of the outbox were not counted in time".into());
-            relay.report.remarks.extend(unpublished.unwrap_or_else(late));
+            if matches!(unpublished, Ok(Some(_)))
+                && let Ok(Some(recent)) = timeout(HOSTS_WITHIN, Box::pin(first_start::problem(&config.relay))).await
+            {
+                relay.report.problems.push(recent);
+            } else {
+                relay.report.remarks.extend(unpublished.unwrap_or_else(late));
+            }
         }
         // All other problems follow from this one, and their hints would start the parts in a copy.
         if let Some(objection) = objection {
