@@ -12,7 +12,7 @@ use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
-use super::places::{OBJECT_IDS, RUN};
+use super::places::{CONFIRMED, OBJECT_IDS, RUN};
 use super::{LACKS_KEYS, earlier_rows};
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
 use crate::connect::fence::{Fence, INCARNATION};
@@ -436,6 +436,8 @@ impl Served {
         }
         let settings = settings.map_or_else(|| "NULL".to_owned(), ascii_literal);
         let sql = format!("UPDATE waljet.installation SET settings = {settings} WHERE slot = {}", self.slot);
+        // This process leads at its stored place, so the confirmation of a repair has served its purpose.
+        let sql = format!("{sql}; DELETE FROM waljet.installation WHERE slot = '{CONFIRMED}' || {}", self.slot);
         self.rows(CONTEXT, &sql).await.map(|_| true)
     }
 
