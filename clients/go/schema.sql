@@ -2,7 +2,7 @@
 
 DO $outbox$ DECLARE is_new boolean; BEGIN
 PERFORM pg_advisory_xact_lock(1463897418, 0);
-is_new := to_regnamespace('waljet') IS NULL;
+is_new := to_regnamespace('waljet') IS NULL OR EXISTS (SELECT FROM pg_tables WHERE schemaname = 'waljet' AND tablename = 'outbox_mark');
 is_new := is_new OR to_regclass('public.outbox') IS NULL;
 DECLARE existing constant oid[] := ARRAY(SELECT to_regclass('public.outbox')::oid UNION SELECT objid FROM pg_catalog.pg_depend WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_class'::regclass, to_regclass('public.outbox')));
     revocation text;
@@ -3867,3 +3867,56 @@ END LOOP;
 END;
 PERFORM set_config('search_path', path, true);
 END $timers$;
+
+DO $row$ BEGIN
+PERFORM pg_advisory_xact_lock(1463897418, 0);
+DECLARE existing constant oid[] := ARRAY(SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'));
+    revocation text;
+BEGIN
+EXECUTE $sql$
+-- Moves the mark of a new outbox from its comment into a row, so that each run of the migrations gives the same schema.
+-- The comment stays if there is no schema waljet, or if the role lacks a privilege.
+DO $move$
+DECLARE
+    numbers regclass;
+    note text;
+    heir regrole;
+BEGIN
+    SELECT pg_get_serial_sequence('public.outbox', attname) INTO numbers
+    FROM pg_attribute WHERE attrelid = to_regclass('public.outbox') AND attname = 'seq';
+    IF numbers IS NULL OR to_regnamespace('waljet') IS NULL THEN RETURN; END IF;
+
+    IF to_regclass('waljet.outbox_mark') IS NULL THEN
+        -- It has no key, with which the row of a loaded dump could collide.
+        CREATE TABLE waljet.outbox_mark (mark text NOT NULL);
+        ALTER TABLE waljet.outbox_mark REPLICA IDENTITY FULL, DISABLE ROW LEVEL SECURITY;
+        COMMENT ON TABLE waljet.outbox_mark IS 'When and where the outbox was created, until a relay has begun to read it.';
+        SELECT nspowner INTO heir FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE');
+        IF FOUND THEN EXECUTE format('ALTER TABLE waljet.outbox_mark OWNER TO %s', heir); END IF;
+    END IF;
+
+    note := obj_description(numbers, 'pg_class');
+    IF starts_with(note, '[waljet.created: ') THEN
+        EXECUTE format('COMMENT ON SEQUENCE %s IS NULL', numbers);
+        -- An outbox keeps its first mark.
+        INSERT INTO waljet.outbox_mark SELECT note
+        WHERE NOT EXISTS (SELECT FROM waljet.outbox_mark WHERE split_part(mark, ' ', 3) = split_part(note, ' ', 3));
+    END IF;
+EXCEPTION WHEN insufficient_privilege THEN NULL;
+END
+$move$;
+$sql$;
+-- Default privileges, such as those of anon on Supabase, must not apply to a new table of events.
+FOR revocation IN
+    SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', c.oid::regclass,
+        coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC'))
+    FROM pg_catalog.pg_class c, pg_catalog.pg_default_acl d, aclexplode(d.defaclacl) a
+    WHERE c.oid IN (SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('waljet'))
+        AND array_position(existing, c.oid) IS NULL AND c.relacl IS NOT NULL AND a.grantee <> c.relowner
+        AND pg_get_userbyid(d.defaclrole) = current_user AND d.defaclnamespace IN (0, c.relnamespace)
+        AND d.defaclobjtype IN ('r', 'S')
+LOOP
+    EXECUTE revocation;
+END LOOP;
+END;
+END $row$;
