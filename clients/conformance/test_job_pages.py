@@ -91,6 +91,35 @@ def test_a_job_has_a_state_is_unique_and_can_be_cancelled(service: Service, page
     assert sorted(page["calls"]) == [0, 0, 0, 0, 5, 7]
 
 
+def test_a_unique_job_can_be_requested_again_after_a_dead_letter(service: Service, page: Names) -> None:
+    def request_often(user_id: int) -> None:
+        for _ in range(5):
+            with service.connection.transaction():
+                page["request_export"](service.connection, user_id)
+
+    def reject(*_: object) -> None:
+        raise waljet.Rejected("as after a timeout, the row stays queued")
+
+    # The stream still has the jobs of other tests.
+    service.sql("ALTER SEQUENCE export_id_seq RESTART 100")
+    build_export, page["build_export"] = page["build_export"], reject
+    request_often(7)
+    work_until(
+        service, page["worker"], "count(*) = 1 FROM waljet.consumer_event WHERE dead AND reason ~ 'stays queued'"
+    )
+
+    page["build_export"] = build_export
+    # This job is only late.
+    request_often(8)
+    service.sql("UPDATE export SET queued_at = queued_at - interval '16 minutes'")
+    request_often(8)
+    request_often(7)
+    work_until(service, page["worker"], "bool_and(state = 'done') FROM export")
+
+    jobs = "SELECT count(*) FROM outbox JOIN export ON aggregate_id = export.id::text AND aggregate_type = 'export'"
+    assert (sorted(page["calls"]), service.sql(jobs)) == ([7, 8], [(4,)])
+
+
 def test_code_that_commits_takes_effect_once(service: Service) -> None:
     failures = [RuntimeError("after the commit")]
 
