@@ -11,10 +11,13 @@ export function warnOnce(message: string, name = "UnusualValueWarning"): void {
   process.emitWarning(`waljet: ${message}`, name);
 }
 
-/** People mean these numbers as seconds: as milliseconds, none is a round length of time. */
-const USUAL_SECONDS: unknown[] = [15, 30, 60, 120, 1800, 3600, 7200, 86_400, 3 * 86_400, 7 * 86_400];
+/** People mean these numbers as seconds: as milliseconds, they are very short, or no round length of time. */
+function looksLikeSeconds(value: number): boolean {
+  const step = value <= 10 ? 1 : value < 100 ? 5 : value < 3600 ? 60 : 3600;
+  return value > 0 && value % step === 0 && value % 500 !== 0;
+}
 
 export function warnOfSeconds(what: string, value: unknown): void {
-  if (!USUAL_SECONDS.includes(value)) return;
-  warnOnce(`${what} is ${value}, which means ${Number(value) / 1000} s, expected milliseconds, and not seconds`);
+  if (typeof value !== "number" || !looksLikeSeconds(value)) return;
+  warnOnce(`${what} is ${value}, which means ${value / 1000} s, expected milliseconds, and not seconds`);
 }

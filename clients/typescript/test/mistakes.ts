@@ -45,6 +45,26 @@ test("a type or a time that means something else gets a warning", async (t) => {
   assert.match(warning(), /not seconds/);
 });
 
+test("usual numbers of seconds get a warning in each option of time, and round milliseconds get none", (t) => {
+  const warning = watchWarnings(t);
+  const database = { transaction: () => assert.fail() };
+  const uses = [
+    (backoff: number) => new Worker("units", database, { backoff }),
+    (retryFor: number) => new Worker("units", database, { retryFor }),
+    (timeout: number) => new Worker("units", database).on("order.created", () => {}, { timeout }),
+    (after: number) => new RetryLater(after),
+  ];
+  for (const use of uses) {
+    // A warning comes once in a process, so no other test may use these numbers.
+    for (const seconds of [4, 5, 45, 90, 240, 900, 43_200]) {
+      use(seconds);
+      assert.match(warning(), /not seconds/, `${use} with ${seconds}`);
+    }
+    for (const milliseconds of [100, 250, 1500, 3000, 60_000, 3_600_000]) use(milliseconds);
+    assert.equal(warning(), "");
+  }
+});
+
 test("seconds as a timeout, and a handler after the declaration, get a warning", async (t) => {
   const warning = watchWarnings(t);
   const schema = readFileSync(join(PACKAGE, "../../schema/consumers.sql"), "utf8");
