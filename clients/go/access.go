@@ -34,6 +34,8 @@ func (db *Access[Tx]) Read(read func(tx Tx) error) error {
 		return err
 	}
 	defer db.countReading(-1)
+	db.attempt.transactions.Add(1)
+	defer db.attempt.transactions.Add(-1)
 
 	consumer := db.attempt.consumer
 	tx, err := consumer.database.Begin(db.ctx, adapter.Plan{First: "SET TRANSACTION READ ONLY", Log: consumer.log})

@@ -14,6 +14,9 @@ import (
 // least as long.
 const databasePatience = 10 * time.Second
 
+// After its ticket was revoked, a handler in a transaction has so long to end by itself.
+const revokedPatience = 2 * time.Second
+
 const (
 	allowCommit = "CLOSE waljet_guard"
 	firstTimes  = `SELECT json_agg(waljet.first_time_exact($1::text, id) ORDER BY n)::text
@@ -25,6 +28,7 @@ var (
 	errHandlerIsLate       = errors.New("the handler's time is over")
 	errClaimIsLate   error = &claimError{errors.New("no connection came in time, or the database did not answer the claim")}
 	errCommitIsLate  error = &adapter.LostError{Err: errors.New("the database did not answer the commit in time")}
+	errIsRevoked     error = &adapter.LostError{Err: errors.New("the transaction was lost in a takeover or a failover")}
 )
 
 // A claimError says that the events could not be claimed. That costs them no attempt.
@@ -46,6 +50,8 @@ type attempt[Tx any] struct {
 	// awaited has the cause for giving up while the attempt waits for the database.
 	awaited      atomic.Pointer[error]
 	hasCommitted atomic.Bool
+	// transactions counts those that are open, or are being opened.
+	transactions atomic.Int32
 	// current is the event of a group whose handler is running or has failed.
 	current atomic.Pointer[Envelope]
 }
@@ -150,6 +156,8 @@ func (a *attempt[Tx]) causeOfDelay() error {
 
 // transact commits the claim together with what work writes. It leaves work out if the inbox knows all events.
 func (a *attempt[Tx]) transact(ctx context.Context, work func([]Envelope, Tx) error) error {
+	a.transactions.Add(1)
+	defer a.transactions.Add(-1)
 	tx, events, err := a.claim(ctx)
 	if err != nil {
 		return err
@@ -237,6 +245,18 @@ func (a *attempt[Tx]) rollBack(tx adapter.Transaction[Tx], err error) error {
 		return adapter.ErrEnded
 	}
 	return err
+}
+
+// revoke follows the loss of the ticket. The server has ended the transaction, but a server that has vanished cannot
+// say so. Only the end of its context takes a statement of database/sql away.
+func (a *attempt[Tx]) revoke() {
+	if a.transactions.Load() > 0 {
+		time.AfterFunc(revokedPatience, func() {
+			if a.transactions.Load() > 0 {
+				a.giveUp(errIsRevoked)
+			}
+		})
+	}
 }
 
 // awaitDatabase gives the attempt up for this cause, unless stop is called in time.

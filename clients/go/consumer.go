@@ -28,6 +28,8 @@ type consumer[Tx any] struct {
 	// These tell whether the first declaration has created the consumer.
 	trialSubject atomic.Pointer[string]
 	wasDeclared  atomic.Bool
+	// running has the attempt for the id of each task.
+	running sync.Map
 }
 
 // identity returns the members that are the same in all requests.
@@ -84,6 +86,8 @@ func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, stopping
 		})
 	}
 	a.giveUp = func(cause error) { settle(cause, true) }
+	c.running.Store(task.ID, a)
+	defer c.running.Delete(task.ID)
 
 	result := errGoexit
 	defer func() {
@@ -95,12 +99,23 @@ func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, stopping
 	result = a.run(ctx)
 }
 
+func (c *consumer[Tx]) revoke(task string) {
+	if a, isRunning := c.running.Load(task); isRunning {
+		a.(*attempt[Tx]).revoke()
+	}
+}
+
+func (c *consumer[Tx]) isPoolFull() bool {
+	size, inUse := c.database.Pool()
+	return size > 0 && inUse >= size
+}
+
 // hintForFullPool explains why a claim or a handler may have waited in vain.
 func (c *consumer[Tx]) hintForFullPool() string {
-	size, inUse := c.database.Pool()
-	if size == 0 || inUse < size {
+	if !c.isPoolFull() {
 		return ""
 	}
+	size, _ := c.database.Pool()
 	return fmt.Sprintf("; the pool has %d connections, and all are in use. A handler that also uses the pool needs a "+
 		"second one, so use tx, or a pool that is larger than Concurrency", size)
 }

@@ -33,6 +33,8 @@ const (
 type performer interface {
 	declareInTime(ctx context.Context, result chan<- declaration)
 	perform(ctx context.Context, task protocol.Task, stopping <-chan struct{}, report func(protocol.Answer))
+	revoke(task string)
+	isPoolFull() bool
 	warnAboutSmallPool()
 }
 
@@ -56,6 +58,7 @@ type session struct {
 
 	subject                  string
 	mustDeclare, isDeclaring bool
+	isAskedToDeclare         bool
 	isRequestDue, isStopping bool
 	// refusal is the error with which the session ends.
 	refusal error
@@ -199,6 +202,7 @@ func (s *session) receive(body []byte) {
 	}
 	s.heardAt = time.Now()
 	s.mustDeclare = s.mustDeclare || reply.Declare
+	s.isAskedToDeclare = reply.Declare
 	// An older dispatcher also refuses a request with a value that it does not know, such as a rate for a day.
 	if refusal := s.revisions.checkReply(reply.Revision); refusal != nil {
 		if !s.isStopping {
@@ -215,6 +219,7 @@ func (s *session) receive(body []byte) {
 	}
 	for _, id := range reply.Revoked {
 		s.queue.announceStop(id)
+		s.consumer.revoke(id)
 	}
 	for _, task := range reply.Tasks {
 		offer := s.offers[task.Handler]

@@ -21,7 +21,7 @@ type declaration struct {
 }
 
 func (s *session) isUnanswered() bool {
-	return len(s.queue.running) < s.concurrency() && time.Since(s.heardAt) > longestSilence
+	return time.Since(s.heardAt) > longestSilence
 }
 
 // declareIfDue does not wait for the database, because the requests have to go on.
@@ -44,6 +44,12 @@ func (s *session) noteDeclaration(ctx context.Context, result declaration) {
 			s.stop(err)
 		} else {
 			s.change(slog.LevelWarn, oneLine(err)+"; trying again")
+		}
+		// Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection.
+		if s.isAskedToDeclare && s.consumer.isPoolFull() {
+			for id := range s.queue.running {
+				s.consumer.revoke(id)
+			}
 		}
 		return
 	}

@@ -48,6 +48,19 @@ class Fleet:
 
         self.wait_until(f"to handle {len(events)} events", has_all)
 
+    def wait_for_calls(self, *events: Event) -> None:
+        for member in self.members:
+            for event in events:
+                member.consumer.wait_for_call(event.copy_for(member.consumer))
+
+    def open_connections(self, count: int, kind: str = "plain") -> None:
+        """Lets each worker run so many handlers at once, whose connections are then idle."""
+        gate = self.members[0].consumer.gate()
+        self.publish(*(events := [Event(f"warm-{n}", {"hold": str(gate)}, kind) for n in range(count)]))
+        self.wait_for_calls(*events)
+        gate.touch()
+        self.wait_for_effects(*events)
+
     def failing(self, expectation: Callable[[Member], object]) -> list[str]:
         """Returns the names of the programs that do not meet it."""
         return [member.program.name for member in self.members if not expectation(member)]

@@ -56,12 +56,14 @@ class Postgres:
         durable: bool = False,
         primary: str | None = None,
         from_template: bool = False,
+        address: tuple[str, int] | None = None,
     ) -> None:
         """With the URL of a `primary`, it is a standby of that server.
 
         A copy of the template is much cheaper than initdb, but all copies have the same system identifier.
         """
-        self.port, self.binaries = free_port(), binaries
+        self.host, self.port = address or ("127.0.0.1", free_port())
+        self.binaries = binaries
         data = folder / ("standby" if primary else "postgres")
         if primary:
             if not (tool := binaries / "pg_basebackup").exists():
@@ -73,7 +75,7 @@ class Postgres:
             _initdb(data, binaries)
         settings = [
             f"--port={self.port}",
-            "--listen_addresses=127.0.0.1",
+            f"--listen_addresses={self.host}",
             "--unix_socket_directories=",
             "--wal_level=logical",
             "--max_connections=400",
@@ -84,7 +86,7 @@ class Postgres:
         self._process.wait_until("to accept connections", self._accepts)
 
     def url(self, role: str = "postgres", database: str = "postgres") -> str:
-        return f"postgresql://{role}@127.0.0.1:{self.port}/{database}"
+        return f"postgresql://{role}@{self.host}:{self.port}/{database}"
 
     def crash(self) -> None:
         """Ends all its processes without a checkpoint."""

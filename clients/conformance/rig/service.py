@@ -33,11 +33,20 @@ class Setup:
 
 
 class Service:
-    def __init__(self, folder: Path, setup: Setup, cleanup: contextlib.ExitStack) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        setup: Setup,
+        cleanup: contextlib.ExitStack,
+        postgres: Postgres | None = None,
+        **variables: str,
+    ) -> None:
         self.folder, self._setup, self._cleanup = folder, setup, cleanup
         age = "OLD_" if setup.oldest else ""
         binaries = program(f"WALJET_{age}PG_BIN")
-        self.postgres = Postgres(folder, binaries, *setup.settings, durable=setup.durable, from_template=True)
+        self.postgres = postgres or Postgres(
+            folder, binaries, *setup.settings, durable=setup.durable, from_template=True
+        )
         cleanup.callback(self.postgres.crash)
         self.nats = Nats(folder, program(f"WALJET_{age}NATS_SERVER"), setup.brokers)
         cleanup.callback(self.nats.kill)
@@ -50,7 +59,7 @@ class Service:
             "WALJET_NATS__URL": self.nats.url,
             "WALJET_NATS__REPLICAS": str(setup.brokers),
             "WALJET_HEADERS__SCHEMA_VERSION": "true",
-        }
+        } | variables
         self.sql(TABLES)
         self.waljet("init")
         self.waljet("init", "--consumer", "--grant-to", ROLE)

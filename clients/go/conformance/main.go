@@ -35,6 +35,9 @@ func openPool() *pgxpool.Pool {
 	config, err := pgxpool.ParseConfig(os.Getenv("DATABASE_URL") + withoutPreparedStatements)
 	worker.Check(err)
 	config.MaxConns, config.ConnConfig.ConnectTimeout = int32(worker.Concurrency()), 10*time.Second
+	if os.Args[1] == "sql" {
+		config.PingTimeout = time.Second
+	}
 	pool, err := pgxpool.NewWithConfig(context.Background(), config)
 	worker.Check(err)
 	return pool

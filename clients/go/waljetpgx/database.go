@@ -30,16 +30,27 @@ func (d database) Begin(ctx context.Context, plan adapter.Plan) (adapter.Transac
 	}
 	conn, err := d.pool.Acquire(ctx)
 	if err != nil {
+		d.discardIdleAfter(ctx, err)
 		return nil, err
 	}
 	inner, err := conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN;" + plan.First, CommitQuery: plan.Last + ";COMMIT"})
 	if err != nil {
 		discard(conn)
+		d.discardIdleAfter(ctx, err)
 		return nil, err
 	}
 	t := &transaction{ctx: ctx, conn: conn, inner: inner, loan: newLoan(inner, plan.Log)}
 	t.keepConn = context.AfterFunc(ctx, func() { discard(conn) })
 	return t, nil
+}
+
+// discardIdleAfter does so if a connection was dead. They lead to the same server, and each could hang for 10 s.
+func (d database) discardIdleAfter(ctx context.Context, err error) {
+	if adapter.EndsConnection(err) {
+		for _, idle := range d.pool.AcquireAllIdle(ctx) {
+			discard(idle)
+		}
+	}
 }
 
 func (database) Lend(tx pgx.Tx, log *slog.Logger) (pgx.Tx, func() error) {

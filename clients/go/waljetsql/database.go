@@ -83,6 +83,13 @@ func (d *database[Tx]) Begin(ctx context.Context, plan adapter.Plan) (adapter.Tr
 		d.hasCheckedDriver.Store(true)
 	}
 	d.watchIdleConnections(plan.Log)
+	// Some drivers go on waiting for a dead connection when ctx has ended.
+	keepIdle := context.AfterFunc(ctx, func() { discardIdle(d.db) })
+	defer func() {
+		if ctx.Err() == nil {
+			keepIdle()
+		}
+	}()
 	return begin(ctx, d.db, d.library, plan)
 }
 

@@ -13,6 +13,7 @@ import (
 	"os"
 	"reflect"
 	"slices"
+	"time"
 
 	"example.com/waljet/internal/adapter"
 	"example.com/waljet/internal/values"
@@ -59,6 +60,20 @@ func discard(ctx context.Context, conn *sql.Conn) {
 		_, _ = conn.ExecContext(ctx, "BEGIN")
 		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
 	})
+}
+
+// discardIdle follows a dead connection. The idle ones lead to the same server, and each could hang for 10 s.
+func discardIdle(db *sql.DB) {
+	for range db.Stats().Idle {
+		go func() {
+			// The driver may ping the server first. If that takes too long, db closes the connection itself.
+			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+			defer cancel()
+			if conn, err := db.Conn(ctx); err == nil {
+				_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+			}
+		}()
+	}
 }
 
 // A socketState says whether the driver has closed the socket of a connection, or has given it up by itself.

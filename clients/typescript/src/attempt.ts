@@ -2,12 +2,13 @@
 
 import { AsyncResource } from "node:async_hooks";
 import { callWrapped, type Wrapper } from "./around.js";
-import type { Database, PoolUsage, Work } from "./database.js";
+import type { Database, PoolUsage, TransactionPlan, Work } from "./database.js";
 import { explainAborted } from "./driver.js";
 import { ConnectionLost, findCause, isPoolTimeout, NotClaimed, SQLSTATE, sqlstate, TimedOut } from "./errors.js";
 import { type ActiveEvent, activate, type Event, type EventWithoutTransaction } from "./event.js";
 import { Guard } from "./guard.js";
 import type { Handler } from "./handlers.js";
+import { allowSlowReading } from "./keepalives.js";
 import { withBigints } from "./large-integers.js";
 import type { Claim } from "./protocol.js";
 import { checkPayloads } from "./schema.js";
@@ -20,6 +21,7 @@ export interface Surroundings<Tx> {
   wrapper: Wrapper<Tx> | undefined;
   /** Returns whether the worker of these events shuts down, or has lost their ticket. */
   isStopping(events: readonly Event[]): boolean;
+  connections?: TransactionPlan["connections"];
   /** Is told that a claim has succeeded. */
   onClaimed?(): void;
   /** Runs `work` in the span of these events. */
@@ -171,7 +173,12 @@ export class Attempt<Tx> {
     const limit = this.#limit;
     // Our own limits have to come first, because they know which part is late.
     const calls = this.#isGroup ? this.#events.length : 1;
-    const plan = { first, timeout: 2 * OPEN_LIMIT + (calls + 1) * this.#handler.timeout + 1000, signal: limit };
+    const plan = {
+      first: allowSlowReading(first, this.#handler.timeout),
+      timeout: 2 * OPEN_LIMIT + (calls + 1) * this.#handler.timeout + 1000,
+      signal: limit,
+      connections: this.#surroundings.connections,
+    };
     let isOpen = false;
     const limitedWork: Work<Tx, T> = async (tx, rows, beforeCommit) => {
       isOpen = true;

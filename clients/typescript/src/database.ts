@@ -22,6 +22,8 @@ export interface TransactionPlan {
   timeout: number;
   /** Aborts when the worker gives the transaction up. The adapter should then destroy the connection. */
   signal?: GiveUpSignal | undefined;
+  /** While the transaction is open, its connection is in this set, so that the worker can cut it. */
+  connections?: Set<{ cut?(): void }> | undefined;
 }
 
 /** The part of an `AbortSignal` that adapters need. A real one for each event would cost too much time. */

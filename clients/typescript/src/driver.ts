@@ -9,6 +9,8 @@ import type { Row } from "./sql.js";
 export interface Driver<Tx> extends Omit<Database<Tx>, "transaction"> {
   /** Takes a connection. If `signal` aborts meanwhile, it should destroy a connection that is still being opened. */
   connect(signal: GiveUpSignal): Promise<Connection<Tx>>;
+  /** Closes the idle connections after a dead one, without waiting for the server. Default: `closeIdle`. */
+  discardIdle?(): Promise<void>;
 }
 
 /** A connection that is lent for one transaction. Exactly one of `release` and `destroy` is called at the end. */
@@ -21,12 +23,15 @@ export interface Connection<Tx> {
   release(): void;
   /** Closes the socket without waiting for the server, fails the running statements, and frees the pool's place. */
   destroy(): void;
+  /** Breaks the connection, as the server could. The transaction then fails, and ends with `destroy`. */
+  cut?(): void;
   /** Returns the error with which the connection broke while no statement was running. */
   loss?(): unknown;
 }
 
 /** Returns an adapter that guards the transaction, and replaces connections that fail or hang. */
 export function fromDriver<Tx>(driver: Driver<Tx>): Database<Tx> {
+  const discardIdle = (driver.discardIdle ?? driver.closeIdle)?.bind(driver);
   return {
     check: driver.check?.bind(driver),
     poolUsage: driver.poolUsage?.bind(driver),
@@ -34,7 +39,14 @@ export function fromDriver<Tx>(driver: Driver<Tx>): Database<Tx> {
     closeIdle: driver.closeIdle?.bind(driver),
     async transaction(plan, work) {
       const signal = plan.signal ?? AbortSignal.timeout(plan.timeout);
-      return await new Lease(await driver.connect(signal), signal).transact(plan, work);
+      const lease = new Lease(await driver.connect(signal), signal);
+      try {
+        return await lease.transact(plan, work);
+      } catch (error) {
+        // The idle connections lead to the same server, and each could hang for 10 s.
+        if (lease.wasDead) await discardIdle?.().catch(() => {});
+        throw error;
+      }
     },
   };
 }
@@ -45,6 +57,8 @@ class Lease<Tx> {
   readonly #signal: GiveUpSignal;
   readonly #guard = new Guard();
   #hasEnded = false;
+  /** Whether the server has not answered the first statement. */
+  wasDead = false;
 
   constructor(connection: Connection<Tx>, signal: GiveUpSignal) {
     this.#connection = connection;
@@ -55,6 +69,7 @@ class Lease<Tx> {
     // A ROLLBACK would have to wait for the statement that the handler is stuck in.
     const destroy = () => this.#end("destroy");
     this.#signal.addEventListener("abort", destroy);
+    plan.connections?.add(this.#connection);
     try {
       this.#signal.throwIfAborted();
       return await this.#complete(await this.#begin(plan.first), work);
@@ -62,6 +77,7 @@ class Lease<Tx> {
       throw this.#signal.aborted ? this.#signal.reason : error;
     } finally {
       this.#signal.removeEventListener("abort", destroy);
+      plan.connections?.delete(this.#connection);
       this.#end("release");
     }
   }
@@ -70,6 +86,7 @@ class Lease<Tx> {
     try {
       return await this.#query(`BEGIN; ${first}`);
     } catch (error) {
+      this.wasDead = !sqlstate(error);
       // After any other error, the connection may be broken, or lead to a server that has become a standby.
       if (sqlstate(error) === SQLSTATE.claimedByAnother) await this.#rollBack();
       else this.#end("destroy");

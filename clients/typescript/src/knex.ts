@@ -20,6 +20,7 @@ interface KnexClient {
 interface KnexPool {
   max: number;
   numUsed(): number;
+  free?: { resource: PoolClient }[];
   acquire(): { promise: Promise<PoolClient>; abort(): void };
   release(connection: PoolClient): void;
 }
@@ -84,14 +85,25 @@ function knexDriver<Tx>(client: KnexClient, use: UseClient<Tx>): Driver<Tx> {
       signal.addEventListener("abort", giveUp);
       const connection = await request.promise.finally(() => signal.removeEventListener("abort", giveUp));
       const giveBack = (isBroken: boolean) => {
-        // Knex replaces a connection that has this mark, and logs the text.
-        if (isBroken) Object.assign(connection, { __knex__disposed: "a worker of waljet has discarded it" });
+        if (isBroken) discard(connection);
         pool.release(connection);
       };
       return pgConnection(connection, giveBack, use);
     },
+    async discardIdle() {
+      for (const { resource } of client.pool?.free ?? []) {
+        discard(resource);
+        // Knex would wait for the server's goodbye.
+        (resource as unknown as Client).connection.stream.destroy();
+      }
+    },
     poolUsage: () => client.pool && { size: client.pool.max, inUse: client.pool.numUsed(), pool: client.pool },
   };
+}
+
+/** Knex replaces a connection that has this mark, and logs the text. */
+function discard(connection: PoolClient): void {
+  Object.assign(connection, { __knex__disposed: "a worker of waljet has discarded it" });
 }
 
 /** Returns the connections that Knex is opening. Knex itself never closes one that hangs there. */

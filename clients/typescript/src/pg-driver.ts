@@ -16,16 +16,19 @@ export function pgDriver<Tx>(pool: Pool, use: UseClient<Tx>): Required<Omit<Driv
   }
   // Without a listener, an idle connection that the server closes would end the process. The pool replaces it.
   if (pool.listenerCount("error") === 0) pool.on("error", () => {});
+  const lend = (client: PoolClient) => pgConnection(client, (isBroken) => client.release(isBroken), use);
   return {
     async connect(signal) {
       // An idle client comes at once, so there is no connection to watch.
-      const client = await (pool.idleCount > pool.waitingCount ? pool.connect() : awaitClient(pool, signal));
-      return pgConnection(client, (isBroken) => client.release(isBroken), use);
+      return lend(await (pool.idleCount > pool.waitingCount ? pool.connect() : awaitClient(pool, signal)));
     },
     poolUsage: () => ({ size: pool.options.max, inUse: pool.totalCount - pool.idleCount, pool }),
     async closeIdle() {
       // Not pool.end(): the rest of the service may still use the pool.
       while (pool.idleCount > pool.waitingCount && !pool.ending) (await pool.connect()).release(true);
+    },
+    async discardIdle() {
+      while (pool.idleCount > pool.waitingCount && !pool.ending) lend(await pool.connect()).destroy();
     },
   };
 }
@@ -69,6 +72,7 @@ export function pgConnection<Tx>(
     loss ??= error;
   };
   client.on("error", onError);
+  const cut = () => (client as ClientInternals).connection?.stream.destroy();
   return {
     query: (sql) => client.query(sql).then(lastRows),
     use: (guard, work) => use(guardedClient(client, guard), work, guard),
@@ -78,8 +82,9 @@ export function pgConnection<Tx>(
     },
     destroy() {
       giveBack(true);
-      (client as ClientInternals).connection?.stream.destroy();
+      cut();
     },
+    cut,
     loss: () => loss,
   };
 }

@@ -3,12 +3,17 @@
 import postgres, { type ReservedSql, type Sql, type TransactionSql } from "postgres";
 import type { GiveUpSignal } from "./database.js";
 import type { Connection } from "./driver.js";
+import { sqlstate } from "./errors.js";
 import type { Guard } from "./guard.js";
+import { askForKeepalives } from "./keepalives.js";
 import { guardedSql, intercept, type Query, type Route, settled } from "./postgres-transaction.js";
 import type { Row } from "./sql.js";
 
 /** The OID of the type `boolean[]`. */
 const BOOLEAN_ARRAY = 1000;
+
+/** The seconds that Postgres.js takes unless the service has set others. */
+const DEFAULTS = { keep_alive: 60, connect_timeout: 30 };
 
 const IF_READ_ONLY = "SELECT 1 WHERE current_setting('transaction_read_only') = 'on'";
 
@@ -32,6 +37,9 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
       max: 1,
       min: 0,
       no_subscribe: true,
+      keep_alive: options.keep_alive === DEFAULTS.keep_alive ? 10 : options.keep_alive,
+      // After a silent host, the next has to be reached within the time for a claim.
+      ...(options.host.length > 1 && options.connect_timeout === DEFAULTS.connect_timeout && { connect_timeout: 3 }),
       transform: { ...options.transform, column: { ...column, from } },
       onclose: (_id: number, error?: Error) => this.#end(error),
     };
@@ -53,7 +61,13 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
       const rotated = <T>(all: T[]) => [...all.slice(first), ...all.slice(0, first)];
       const connection = new PostgresJsConnection({ ...options, host: rotated(host), port: rotated(port) }, idle);
       const hasChoice = first + 1 < host.length && !options.target_session_attrs;
-      await connection.reserve(signal);
+      try {
+        await connection.reserve(signal);
+      } catch (error) {
+        // Version 3 tries no further host after a silent one.
+        if ((error as { code?: string }).code === "CONNECT_TIMEOUT" && first + 1 < host.length) continue;
+        throw error;
+      }
       if (!hasChoice || !connection.#wasReadOnly) return connection;
       connection.destroy();
     }
@@ -66,8 +80,7 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
     signal.addEventListener("abort", destroy);
     try {
       // In version 3 and without `fetch_types`, `reserve` never returns if it has to open the connection.
-      if (!this.#reserved)
-        this.#wasReadOnly = (await intercept(this.#sql.unsafe(IF_READ_ONLY).values(), this.#route)).length > 0;
+      if (!this.#reserved) await this.#prepare();
       this.#reserved = await this.#sql.reserve();
     } catch (error) {
       destroy();
@@ -75,6 +88,15 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
     } finally {
       signal.removeEventListener("abort", destroy);
     }
+  }
+
+  async #prepare(): Promise<void> {
+    const rows = await intercept(this.#sql.unsafe(IF_READ_ONLY).values(), this.#route);
+    this.#wasReadOnly = rows.length > 0;
+    await intercept(this.#sql.unsafe(askForKeepalives(rows.state.pid)).values(), this.#route).catch((error) => {
+      // The server may refuse.
+      if (!sqlstate(error)) throw error;
+    });
   }
 
   async query(sql: string): Promise<Row[]> {
@@ -99,6 +121,10 @@ export class PostgresJsConnection<Types extends Record<string, unknown>> impleme
   }
 
   destroy(): void {
+    this.#end();
+  }
+
+  cut(): void {
     this.#end();
   }
 

@@ -105,6 +105,8 @@ export interface Task<E = Event> {
   events: E[];
   /** The worker sets it when a later reply revokes the ticket. */
   isRevoked?: boolean;
+  /** The connections of its open transactions. */
+  connections?: Set<{ cut?(): void }>;
 }
 
 interface EventHead {

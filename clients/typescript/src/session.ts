@@ -2,13 +2,14 @@
 
 import { hostname } from "node:os";
 import { createInbox, type NatsConnection } from "@nats-io/transport-node";
+import type { PoolUsage } from "./database.js";
 import { reason } from "./errors.js";
 import type { Handler } from "./handlers.js";
 import { DEFAULT_MAX_SILENCE } from "./limits.js";
 import type { Log } from "./log.js";
 import { type Answer, decodeReply, encoderOf, type Reply, type State, type Task, type Terms } from "./protocol.js";
 import { Revisions } from "./revisions.js";
-import type { Result } from "./task.js";
+import { type Result, revoke } from "./task.js";
 
 // Times are in milliseconds.
 /** Half of what the protocol allows between two requests, since timers are late in a busy process. */
@@ -36,6 +37,7 @@ export interface SessionOptions {
   log: Log;
   /** Declares the consumer again, and returns its subject. */
   declare(): Promise<string>;
+  poolUsage(): PoolUsage | undefined;
   run(handler: Handler, task: Task): Promise<Result>;
 }
 
@@ -58,6 +60,7 @@ export class Session {
   /** How many handlers have timed out and still run. */
   #hangingCount = 0;
   #isStopping = false;
+  #isAskedToDeclare = false;
   #fail: (error: Error) => void = () => {};
   #requestedAt = performance.now();
   #repliedAt = performance.now();
@@ -127,9 +130,10 @@ export class Session {
       this.#fail(refusal);
     }
     if (reply.error) this.#options.log.warnRarely("the dispatcher refuses this worker", reply.error);
+    this.#isAskedToDeclare = Boolean(reply.declare);
     if (reply.declare) void this.#declareAgain();
     if (reply.recall) this.#returnTasks(() => true);
-    if (reply.revoked) for (const task of this.#running.keys()) task.isRevoked ||= reply.revoked.includes(task.id);
+    if (reply.revoked) for (const task of this.#running.keys()) if (reply.revoked.includes(task.id)) revoke(task);
     for (const task of reply.tasks) {
       const handler = this.#options.handlers[task.handler];
       if (handler && this.#concurrency > 0) this.#queue.push({ task, handler, receivedAt: this.#repliedAt });
@@ -271,6 +275,9 @@ export class Session {
       this.#subject = await this.#options.declare();
     } catch (error) {
       this.#options.log.warnRarely("could not declare the consumer again", reason(error));
+      // Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection.
+      const pool = this.#isAskedToDeclare && this.#options.poolUsage();
+      if (pool && pool.inUse >= pool.size) for (const task of this.#running.keys()) revoke(task);
     }
     this.#nextDeclaration = performance.now() + DECLARE_INTERVAL;
   }

@@ -30,9 +30,11 @@ export interface Result {
 /** Never throws. It returns at the time limit, even if the handler or the database does not. */
 export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task: Task): Promise<Result> {
   const { name, database, wrapper, isStopping, log, claims } = consumer;
+  task.connections = new Set();
   const surroundings: Surroundings<Tx> = {
     database,
     wrapper,
+    connections: task.connections,
     isStopping: (events) => task.isRevoked || isStopping(events),
     onClaimed: () => claims.succeeded(),
     traced: (events, work) => traced(name, events, work),
@@ -55,6 +57,13 @@ export async function runTask<Tx>(consumer: Consumer<Tx>, handler: Handler, task
     }
   }
   return { answer, unfinished: attempt.unfinished };
+}
+
+/** Its ticket is invalid. The server has ended its transaction, but a server that has vanished cannot say so. */
+export function revoke(task: Task): void {
+  if (task.isRevoked) return;
+  task.isRevoked = true;
+  for (const connection of task.connections ?? []) connection.cut?.();
 }
 
 function warnOfRounding(log: Log, { types }: Handler, { events }: Task): void {

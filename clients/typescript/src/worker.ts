@@ -281,6 +281,7 @@ export class Worker<Tx> {
       },
       handlers: handlers.list(),
       log,
+      poolUsage: () => this.database.poolUsage?.(),
       declare: () => start.declare(),
       // The end of one task starts the next, which must not inherit the values of its AsyncLocalStorage.
       run: (handler, task) => context.runInAsyncScope(() => runTask(consumer, handler, task)),

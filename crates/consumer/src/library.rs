@@ -22,6 +22,7 @@ mod hints;
 mod local;
 pub(crate) mod nats;
 mod process;
+mod revocation;
 mod task;
 mod tls;
 mod worker;

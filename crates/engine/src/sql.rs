@@ -42,7 +42,11 @@ pub trait Pool: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether so many are in use.
+    /// Follows a connection that hangs. The idle ones lead to the same server, and each would hang for as long.
+    #[doc(hidden)]
+    fn close_idle(&self) {}
+
+    /// Returns whether all that it may open are in use.
     #[doc(hidden)]
     fn is_exhausted(&self) -> bool {
         false

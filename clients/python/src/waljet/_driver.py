@@ -9,8 +9,10 @@ from typing import Any
 # The states of a transaction in libpq.
 IDLE, ACTIVE, IN_TRANSACTION, FAILED = 0, 1, 2, 3
 
-# Without them, a server that has vanished holds a thread for hours.
-LIBPQ_DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 30, "tcp_user_timeout": 60_000}
+
+def has_several_hosts(options: Mapping[str, Any]) -> bool:
+    hosts = options.get("host") or options.get("hostaddr") or os.environ.get("PGHOST", "")
+    return len(hosts) > 1 if isinstance(hosts, list | tuple) else "," in str(hosts)
 
 
 def for_primary(options: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -18,9 +20,7 @@ def for_primary(options: Mapping[str, Any]) -> dict[str, Any] | None:
 
     If that fails, use the given ones: the role may be read-only until the service has prepared its connection.
     """
-    hosts = options.get("host") or options.get("hostaddr") or os.environ.get("PGHOST", "")
-    has_several = len(hosts) > 1 if isinstance(hosts, list | tuple) else "," in str(hosts)
-    if not has_several or options.get("target_session_attrs") or "PGTARGETSESSIONATTRS" in os.environ:
+    if not has_several_hosts(options) or options.get("target_session_attrs") or "PGTARGETSESSIONATTRS" in os.environ:
         return None
     return {**options, "target_session_attrs": "read-write"}
 

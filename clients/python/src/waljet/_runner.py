@@ -97,11 +97,12 @@ class Runner:
             for task in self._running:
                 task.announce_stop()
 
-    def announce_stop_to(self, ids: list[str]) -> None:
+    def revoke(self, ids: list[str] | None = None) -> None:
+        """Without ids, it means all running tasks."""
         with self._lock:
             for task in self._running:
-                if task.id in ids:
-                    task.announce_stop()
+                if ids is None or task.id in ids:
+                    task.revoke()
 
     def return_waiting_tasks(self) -> None:
         self._give_back(float("inf"))

@@ -54,6 +54,7 @@ class Session:
         self._revisions = Revisions(settings, handlers)
         self._subject = ""
         self._must_declare = True
+        self._is_asked_to_declare = False
         self._stopping = False
         self._refusal: WorkerError | None = None
         self._ticked_at = self._sent_at = self._heard_at = time.monotonic()
@@ -156,6 +157,7 @@ class Session:
         reply = _protocol.read_reply(message.data, self._consumer, self._handlers)
         self._heard_at = time.monotonic()
         self._must_declare |= reply.declare
+        self._is_asked_to_declare = reply.declare
         # An older dispatcher also refuses a request with a value that it does not know, such as a rate for a day.
         if refusal := self._revisions.check_reply(reply.revision):
             self._refusal = refusal
@@ -168,13 +170,13 @@ class Session:
         if reply.recall:
             self._runner.return_waiting_tasks()
         if reply.revoked:
-            self._runner.announce_stop_to(reply.revoked)
+            self._runner.revoke(reply.revoked)
         self._runner.add(reply.tasks)
 
     async def _stay_declared(self) -> None:
         """The database may be dropped or restored while the worker runs, and then the subject changes."""
         while True:
-            silent = self._runner.has_room and time.monotonic() - self._heard_at > SILENCE
+            silent = time.monotonic() - self._heard_at > SILENCE
             if self._must_declare or silent:
                 try:
                     self._subject = await self._declaration.send(self._threads)
@@ -183,6 +185,7 @@ class Session:
                 except Exception as error:
                     line = self._declaration.explain(error, is_first=not self._subject)
                     self._change(line, logging.WARNING, line)
+                    self._free_full_pool()
                 else:
                     self._must_declare = False
                     self.is_declared.set()
@@ -190,6 +193,12 @@ class Session:
                     if silent and self._broker.connected and time.monotonic() - self._heard_at > SILENCE:
                         self._change("alone", logging.WARNING, _nobody_answers(self._settings.stream))
             await asyncio.sleep(DECLARE_EVERY)
+
+    def _free_full_pool(self) -> None:
+        """Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection."""
+        pool = self._is_asked_to_declare and self._settings.database.pool_usage()
+        if pool and pool.in_use >= pool.size:
+            self._runner.revoke()
 
     def _change(self, state: str, level: int, message: str) -> None:
         """Logs a state once, however long it lasts."""

@@ -29,6 +29,7 @@ from ._errors import (
 )
 from ._event import Event
 from ._handler import Handler
+from ._keepalives import allow_slow_reading
 from ._log import log
 from ._retry_later import RetryLater
 from ._stack_trace import stack_trace
@@ -90,9 +91,9 @@ class Task:
         self._watch = _watch.Watch(consumer.loop)
         self._consumer, self._events = consumer, events
         self._access = Access(consumer.database, handler.asynchronous)
-        self._claim_sql = f"SELECT waljet.claim({literal(ticket)}, true)"
+        self._claim_sql = allow_slow_reading(f"SELECT waljet.claim({literal(ticket)}, true)", handler.timeout)
         self._time_left = handler.timeout
-        self._has_claim = False
+        self._has_claim = self._is_revoked = False
         self._open_readings = 0
         self._claim_error: BaseException | None = None
         self._pool_hint = ""
@@ -123,6 +124,13 @@ class Task:
     def announce_stop(self) -> None:
         for event in self._events:
             event.is_stopping = True
+
+    def revoke(self) -> None:
+        """Its ticket is invalid. The server has ended its transaction, but a server that has vanished cannot say so."""
+        self.announce_stop()
+        if not self._is_revoked and not self._watch.has_committed:
+            self._is_revoked = True
+            self._watch.cut_connections()
 
     def abandon_if_late(self, now: float, *, only_in_handler: bool) -> Answer | None:
         """Returns the answer for a task that has missed its deadline. If it goes on, it does not commit."""
@@ -278,7 +286,7 @@ class Task:
         if self.abandoned:
             raise _Leave
         async with self._access.transaction() as tx:
-            await self._access.execute(tx, READ_ONLY)
+            await self._access.execute(tx, allow_slow_reading(READ_ONLY, self.handler.timeout))
             self._open_readings += 1
             try:
                 yield tx
@@ -295,6 +303,7 @@ class Task:
                 self._time_left = self._deadline - now
             if phase is Phase.HANDLER:
                 self._deadline = now + self._time_left
+                self._watch.has_reached_handler = True
             elif phase is Phase.COMMIT and self.handler.timeout > DATABASE_PATIENCE:
                 self._deadline = now + self.handler.timeout
             else:

@@ -25,6 +25,7 @@ class Watch:
         """The worker's event loop. A unit test has none."""
         self.has_committed = False
         """Whether the claim is committed. An adapter sets it early if more of the user's code runs after COMMIT."""
+        self.has_reached_handler = self.is_interrupted = False
         # With it, `interrupt` cannot meet a connection that has gone back to its pool.
         self._lock = threading.Lock()
         self._held: list[Holding] = []
@@ -41,6 +42,7 @@ class Watch:
 
     def interrupt(self) -> None:
         """Any thread may call it."""
+        self.is_interrupted = True
         with self._lock:
             while self._held:
                 held = self._held.pop()
@@ -48,6 +50,12 @@ class Watch:
                 if held.on_interrupt:
                     with suppress(Exception):
                         held.on_interrupt()
+
+    def cut_connections(self) -> None:
+        """The handler goes on, and sees the same as if the server had closed them."""
+        with self._lock:
+            for held in self._held:
+                _driver.cut(held.driver())
 
     def follow(self, tx: object) -> None:
         """From now on, the statements of this transaction are noted."""

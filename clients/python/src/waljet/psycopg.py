@@ -19,9 +19,9 @@ from psycopg import AsyncConnection, Connection
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 
-from . import _watch
+from . import _keepalives, _watch
 from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter
-from ._driver import IDLE, LIBPQ_DEFAULTS, for_primary
+from ._driver import IDLE, for_primary
 from ._errors import sqlstate
 from ._psycopg_connection import AnyConnection, Loan, beginning, noting_statements, raise_if_lost, send, send_async
 from ._statement import connection_of
@@ -43,8 +43,8 @@ class Database(Adapter):
         if not isinstance(conninfo, str):
             raise TypeError(f"Database got a {type(conninfo).__name__}; expected a URL, since it has its own pool")
         # Projects with SQLAlchemy name a driver in their URL.
-        given = conninfo_to_dict(re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", conninfo))
-        self._options: dict[str, Any] = {**LIBPQ_DEFAULTS, **given, **options, "autocommit": False}
+        given = conninfo_to_dict(re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", conninfo)) | options
+        self._options: dict[str, Any] = {**_keepalives.libpq_defaults(given), **given, "autocommit": False}
         self._idle: list[Connection[Any]] = []
         self._idle_async: list[AsyncConnection[Any]] = []
         self._pid = os.getpid()
@@ -202,6 +202,7 @@ class Database(Adapter):
         with self._preparing(connection):
             avoid_prepared_statements_behind_pooler(connection, self.execute(connection, BACKEND_PID))
             connection.commit()
+            _keepalives.ask_server(connection, connection)
         # This only affects transactions that psycopg begins: it does so if a handler goes on after its own rollback.
         connection.set_read_only(True)
         return connection
@@ -210,6 +211,10 @@ class Database(Adapter):
         connection = await self.connect_async()
         with self._preparing(connection):
             avoid_prepared_statements_behind_pooler(connection, await self.execute_async(connection, BACKEND_PID))
+            await connection.commit()
+            # The server may refuse. If the connection is lost, the commit says so.
+            with suppress(psycopg.Error):
+                await self.execute_async(connection, _keepalives.OF_SERVER.format(connection.info.backend_pid))
             await connection.commit()
         await connection.set_read_only(True)
         return connection

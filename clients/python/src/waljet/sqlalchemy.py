@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from . import _driver, _other_sessions, _watch
+from . import _driver, _keepalives, _other_sessions, _watch
 from ._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
 from ._errors import ENDED, ConnectionLost, WorkerError, describe, sqlstate
 from ._handler import is_asynchronous
@@ -35,6 +35,7 @@ CLAIMED, LOST = "waljet_claimed", "waljet_lost"
 SEVERAL_HOSTS = re.compile(r"(?P<before>[\w+]+://(?:[^@]*@)?)(?P<hosts>[^@/?]*,[^@/?]*)(?P<after>[^@]*)")
 
 POSTGRESQL = ("postgresql", "postgres")
+WITH_LIBPQ = ("psycopg", "psycopg2")
 
 # The methods of AsyncSession at which a missing `await` loses a write.
 WRITING_METHODS = ("execute", "merge", "delete", "flush")
@@ -231,6 +232,7 @@ class Database(Adapter):
         _listen_to(core)
         if self._url:
             sa.event.listen(core, "do_connect", _connect_to_primary)
+            sa.event.listen(core, "connect", _keep_alive)
         if sessions is None and asynchronous:
             from sqlalchemy.ext.asyncio import async_sessionmaker
 
@@ -314,17 +316,28 @@ def _listen_to(engine: sa.Engine) -> None:
 
 def _limit_connecting(dialect: sa.Dialect, record: object, arguments: object, options: dict[str, Any]) -> None:
     """A connection that hangs while it is being opened would keep its place in the pool for minutes."""
-    if _watch.is_in_task() and dialect.driver in ("psycopg", "psycopg2"):
-        options.setdefault("connect_timeout", _driver.LIBPQ_DEFAULTS["connect_timeout"])
+    if _watch.is_in_task() and dialect.driver in WITH_LIBPQ:
+        options.setdefault("connect_timeout", _keepalives.connect_timeout(options))
 
 
 def _connect_to_primary(dialect: sa.Dialect, record: object, arguments: list[Any], options: dict[str, Any]) -> object:
     """After None, SQLAlchemy connects as usual, and reports the error."""
+    if dialect.driver in WITH_LIBPQ:
+        options.update(_keepalives.libpq_defaults(options) | options)
     if preferred := _driver.for_primary(options):
         # Each driver has its own errors.
         with suppress(Exception):
             return dialect.connect(*arguments, **preferred)
     return None
+
+
+def _keep_alive(connection: Any, record: Any) -> None:
+    driver = record.driver_connection
+    if _driver.is_asyncpg(driver):
+        _keepalives.set_on_socket(driver)
+    # Other drivers, such as pg8000, do not tell the server's process id.
+    if _driver.is_asyncpg(driver) or hasattr(driver, "info"):
+        _keepalives.ask_server(connection, driver)
 
 
 def _prepare(connection: sa.Connection) -> None:
@@ -356,6 +369,9 @@ def _watched(connection: sa.Connection) -> Iterator[None]:
 def _note_loss(context: sa.engine.ExceptionContext) -> None:
     """SQLAlchemy closes a lost connection next. After that, it looks like one that the handler has closed."""
     connection = context.connection
+    # SQLAlchemy replaces the idle connections after a lost one, but not after a coroutine has waited for one in vain.
+    if _watch.current().is_interrupted and (connection is None or CLAIMED not in connection.get_execution_options()):
+        context.invalidate_pool_on_disconnect = True
     if not context.is_disconnect or connection is None or connection.invalidated or connection.closed:
         return
     if not _driver.was_closed_on_purpose(connection.connection.driver_connection):

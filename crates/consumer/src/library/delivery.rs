@@ -33,6 +33,7 @@ use waljet_stream::Event;
 use super::claim::{ALREADY_DONE, TICKET_IS_OUTDATED};
 use super::failure::Failed;
 use super::guard::{Guard, REFUSE_COMMIT};
+use super::revocation::Revocation;
 use super::task::Task;
 use crate::error::{DATABASE, Error, TAKEN_OVER};
 
@@ -217,6 +218,13 @@ impl Delivery {
     /// Returns the events for the only call of a handler of `run_batches`.
     pub(crate) fn all_events(&self, call: usize) -> Option<&[Event]> {
         (call == 0).then(|| self.batch())
+    }
+
+    pub(crate) fn revocation(&self) -> Revocation {
+        match &self.source {
+            Source::Owner { .. } => Revocation::default(),
+            Source::Dispatcher { task, .. } => task.revocation.clone(),
+        }
     }
 
     /// Lets the answer say at which call of its handler a group has failed.

@@ -46,7 +46,7 @@ pub(super) enum End {
 pub(crate) struct Handlers<P> {
     pub(super) pool: P,
     /// How long one of them may take.
-    limit: Duration,
+    pub(super) limit: Duration,
     /// Whether several of them can share a transaction.
     has_groups: bool,
     /// The first connection decides it for all.
@@ -252,6 +252,9 @@ impl<P: Pool> Handlers<P> {
     /// Reports the result of an attempt.
     pub(super) fn report(&self, mut delivery: Delivery, ended: Result<End, Failed>) {
         let Err(failed) = ended else { return delivery.done() };
+        if failed.has_hung && failed.failure != Failure::TimedOut {
+            self.pool.close_idle();
+        }
         let call = failed.call.filter(|_| self.has_groups);
         if let Some(call) = call {
             delivery.blame(call);

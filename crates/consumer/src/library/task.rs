@@ -9,6 +9,8 @@ use waljet_engine::sql::{SqlError, Transaction};
 use waljet_event::{headers, replayed_id};
 use waljet_stream::{Event, PackedHeaders};
 
+use super::revocation::Revocation;
+
 /// One event, a batch or a group, for one transaction.
 pub(crate) struct Task {
     pub(crate) id: String,
@@ -25,6 +27,7 @@ pub(crate) struct Task {
     inbox_name: Option<Arc<str>>,
     /// Whether its transaction has come as far as the handler.
     pub(crate) has_reached_handler: bool,
+    pub(crate) revocation: Revocation,
 }
 
 impl Task {
@@ -37,7 +40,17 @@ impl Task {
         let events: Vec<_> = task.events.into_iter().map(with_payload).collect();
         let protocol::Task { id, handler, ticket, .. } = task;
         let new = (0..events.len()).collect();
-        Self { id, handler, ticket, new, failed_event: None, events, inbox_name, has_reached_handler: false }
+        Self {
+            id,
+            handler,
+            ticket,
+            new,
+            failed_event: None,
+            events,
+            inbox_name,
+            has_reached_handler: false,
+            revocation: Revocation::of_task(),
+        }
     }
 
     pub(crate) fn first_event(&self) -> &Event {

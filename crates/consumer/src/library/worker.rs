@@ -31,6 +31,7 @@ use waljet_fault::{Fault, process_name};
 use self::declaration::{Declared, Declarer};
 use self::team::Member;
 use super::delivery::Delivery;
+use super::revocation::Revocation;
 use super::task::Task;
 use crate::error::{BROKER, SETTINGS};
 
@@ -128,11 +129,17 @@ struct Running {
     handler: usize,
     /// What [`Event::is_stopping`](crate::Event::is_stopping) returns for its events.
     stopping: Arc<AtomicBool>,
+    revocation: Revocation,
 }
 
 impl Running {
     fn ask_to_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    fn revoke(&self) {
+        self.ask_to_stop();
+        self.revocation.announce();
     }
 
     /// Returns the index of its handler. A thread of a cancelled handler may still run, and no shutdown reaches it later.
@@ -205,7 +212,10 @@ impl Worker {
                             self.subject = subject;
                             has_warned = false;
                         }
-                        Err(error) => self.declarer.warn_once(&error, &mut has_warned),
+                        Err(error) => {
+                            self.declarer.warn_once(&error, &mut has_warned);
+                            self.free_full_pool();
+                        }
                     }
                 }
                 () = &mut stop, if concurrency > 0 => self.options.concurrency = 0,
@@ -217,6 +227,13 @@ impl Worker {
         }
         let _ = timeout(HEARTBEAT, self.client.flush()).await;
         self.fault.map_or(Ok(()), Err)
+    }
+
+    /// Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection.
+    fn free_full_pool(&self) {
+        if self.heard.is_none() && self.declarer.pool.is_exhausted() {
+            self.running.values().for_each(Running::revoke);
+        }
     }
 
     /// Logs once that no dispatcher answers, until one has answered again.
@@ -255,7 +272,7 @@ impl Worker {
             let hint = "waljet 0.3.0 tries it for 3 days, once `waljet init` has upgraded the database";
             tracing::info!(hint, "with this dispatcher, an event is a dead letter after 15 attempts");
         }
-        reply.revoked.iter().filter_map(|id| self.running.get(id)).for_each(Running::ask_to_stop);
+        reply.revoked.iter().filter_map(|id| self.running.get(id)).for_each(Running::revoke);
         if reply.recall {
             self.return_older_than(Duration::ZERO);
         }
@@ -295,7 +312,10 @@ impl Worker {
         {
             let stopping = Arc::default();
             task.new_events().iter().for_each(|event| event.follow(&stopping));
-            self.running.insert(task.id.clone(), Running { handler: task.handler, stopping });
+            self.running.insert(
+                task.id.clone(),
+                Running { handler: task.handler, stopping, revocation: task.revocation.clone() },
+            );
             let member = self.options.members.get(task.handler);
             // There is room. If no handler takes the delivery, dropping it answers.
             let delivery = Delivery::of_worker(task, answering.clone());
@@ -351,7 +371,7 @@ mod tests {
     fn a_task_that_is_cut_off_is_asked_to_stop() {
         for (outcome, stops) in [(Outcome::TimedOut, true), (Outcome::Interrupted, true), (Outcome::Rejected, false)] {
             let stopping = Arc::new(AtomicBool::new(false));
-            let task = Running { handler: 3, stopping: Arc::clone(&stopping) };
+            let task = Running { handler: 3, stopping: Arc::clone(&stopping), revocation: Revocation::default() };
             assert_eq!(task.end(outcome), 3);
             assert_eq!(stopping.load(Ordering::Relaxed), stops);
         }

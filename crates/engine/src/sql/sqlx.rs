@@ -20,6 +20,12 @@ impl Pool for PgPool {
         Some(self.options().get_max_connections() as usize)
     }
 
+    fn close_idle(&self) {
+        for idle in std::iter::from_fn(|| self.try_acquire()).take(self.num_idle()) {
+            drop(idle.detach());
+        }
+    }
+
     fn is_exhausted(&self) -> bool {
         self.num_idle() == 0 && self.size() >= self.options().get_max_connections()
     }

@@ -6,17 +6,18 @@ A handler uses the ORM as usual. It runs inside `transaction.atomic`, and `tx` i
 import copy
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from .. import _driver, _watch
+from .. import _driver, _keepalives, _watch
 from .._adapter import ALLOW_COMMIT, ALREADY_CLAIMED, Adapter, PoolUsage
 from .._errors import ENDED, ConnectionLost, WorkerError, describe, sqlstate
 from .._handler import is_asynchronous
@@ -37,6 +38,9 @@ class Database(Adapter):
         self._pid = os.getpid()
         # Each thread has its own, and only that thread may close it through Django.
         self._drivers: WeakSet[Any] = WeakSet()
+        # When each connection, also of a pool, was first taken, and when the latest one was lost.
+        self._taken_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+        self._lost_at = 0.0
 
     def adapt(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         asynchronous = is_asynchronous(handler)
@@ -56,12 +60,9 @@ class Database(Adapter):
     @contextmanager
     def transaction(self) -> Iterator[BaseDatabaseWrapper]:
         connection = connections[self._alias]
-        connection.ensure_connection()
-        driver = connection.connection
-        if not getattr(connection, "pool", None):
-            self._drivers.add(driver)
         is_lost = False
         try:
+            driver = self._connect(connection)
             with _watched(connection), marking_tasks(), transaction.atomic(self._alias):
                 try:
                     yield connection
@@ -70,6 +71,7 @@ class Database(Adapter):
                     is_lost = driver.closed and not _driver.was_closed_on_purpose(driver)
         except Exception as error:
             if is_lost:
+                self._lost_at = time.monotonic()
                 raise ConnectionLost(describe(error)) from error
             raise
         finally:
@@ -82,6 +84,7 @@ class Database(Adapter):
                 self.execute(connection, sql)
             except Exception as error:
                 if sqlstate(error) != ALREADY_CLAIMED:
+                    self._lost_at = time.monotonic()
                     # Django's own `close` would give the connection back to its pool.
                     connection.connection.close()
                 raise
@@ -128,8 +131,8 @@ class Database(Adapter):
                 'hint: name the alias of the service\'s database, as in Database("default")'
             )
         connection: Any = connections[self._alias]
-        # Without it, a connection that hangs while it is being opened holds its thread for minutes.
-        connection.settings_dict["OPTIONS"].setdefault("connect_timeout", _driver.LIBPQ_DEFAULTS["connect_timeout"])
+        options = connection.settings_dict["OPTIONS"]
+        options.update(_keepalives.libpq_defaults({"host": connection.settings_dict["HOST"]} | options) | options)
         # A forked process shares the connections of its parent's pools, and lacks their threads.
         if self._pid != os.getpid():
             self._pid = os.getpid()
@@ -150,6 +153,27 @@ class Database(Adapter):
             yield apart
         finally:
             await Database.close(apart)
+
+    def _connect(self, connection: BaseDatabaseWrapper) -> Any:
+        """Returns the driver's connection.
+
+        One from before a loss is replaced, since it could hang for 10 s. But a running handler may have a cursor on it.
+        """
+        connection.ensure_connection()
+        driver = connection.connection
+        if not getattr(connection, "pool", None):
+            self._drivers.add(driver)
+        if connection.in_atomic_block or not connection.autocommit:
+            return driver
+        if driver not in self._taken_at:
+            self._taken_at[driver] = time.monotonic()
+            with _watched(connection), connection.wrap_database_errors:
+                _keepalives.ask_server(driver, driver)
+        elif self._taken_at[driver] < self._lost_at and not _watch.current().has_reached_handler:
+            driver.close()
+            connection.close()
+            return self._connect(connection)
+        return driver
 
     def _check_other_connections_when_used(self) -> None:
         """The server may have closed one while it was idle. The claim finds that out only for its own connection."""

@@ -118,8 +118,8 @@ where
     F: AsyncFn(&mut Transaction<'_, Postgres>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let ended = transact(handlers, &mut delivery, Apply { handler, input }).await;
-    handlers.report(delivery, ended);
+    let ended = delivery.revocation().limit(transact(handlers, &mut delivery, Apply { handler, input })).await;
+    handlers.report(delivery, ended.unwrap_or_else(Err));
 }
 
 /// Tries the claim, calls the provider, and stores its answer.
@@ -136,11 +136,11 @@ where
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
     // The trial commits only if the event was processed before.
-    if transact(handlers, delivery, Trial).await? == End::Commit {
+    if delivery.revocation().limit(transact(handlers, delivery, Trial)).await?? == End::Commit {
         return Ok(End::Commit);
     }
     let answer = handlers.call(effect, delivery).await?;
-    transact(handlers, delivery, Store { store, answer }).await
+    delivery.revocation().limit(transact(handlers, delivery, Store { store, answer })).await?
 }
 
 /// Claims the events, runs `body` unless all were processed before, and ends the transaction.

@@ -9,7 +9,7 @@ use tokio_postgres::Transaction;
 use waljet_engine::sql::{Connection, Pool, Row, SqlError};
 use waljet_stream::Event;
 
-use self::pool::{Database, Pooled};
+use self::pool::{ALLOW_SLOW_READING, Database, Pooled, SERVER_PATIENCE};
 use crate::error::Error;
 use crate::library::body::{Apply, Body, Input, Store, Trial};
 use crate::library::claim::Tries;
@@ -153,11 +153,16 @@ where
     };
     let mut begin = "";
     let (failed, is_reusable) = loop {
-        let handled = match claim(handlers, &mut tx, begin, &mut delivery, tries).await {
-            Ok(true) => Apply { handler, input }.run(handlers, &mut tx, &delivery).await,
-            claimed => claimed.map(|_| End::Commit),
+        let revocation = delivery.revocation();
+        let transaction = async {
+            let handled = match claim(handlers, &mut tx, begin, &mut delivery, tries).await {
+                Ok(true) => Apply { handler, input }.run(handlers, &mut tx, &delivery).await,
+                claimed => claimed.map(|_| End::Commit),
+            };
+            end(handlers, &mut tx, handled).await
         };
-        match end(handlers, &mut tx, handled).await {
+        let ended = revocation.limit(transaction).await;
+        match ended.unwrap_or_else(|failed| (Err(failed), false)) {
             (Ok(_), _) => delivery.done(),
             (Err(failed), is_reusable) => break (Some((delivery, failed)), is_reusable),
         }
@@ -185,11 +190,11 @@ where
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
     // The trial commits only if the event was processed before.
-    if transact(handlers, delivery, Trial).await? == End::Commit {
+    if delivery.revocation().limit(transact(handlers, delivery, Trial)).await?? == End::Commit {
         return Ok(End::Commit);
     }
     let answer = handlers.call(effect, delivery).await?;
-    transact(handlers, delivery, Store { store, answer }).await
+    delivery.revocation().limit(transact(handlers, delivery, Store { store, answer })).await?
 }
 
 /// Claims the events, runs `body` unless all were processed before, and ends the transaction.
@@ -242,7 +247,11 @@ async fn claim(
         if !statements.is_empty() {
             tries.within(tx.batch_execute(&statements)).await?;
         }
-        handlers.admit(tx, delivery, tries).await
+        let is_new = handlers.admit(tx, delivery, tries).await?;
+        if handlers.limit > SERVER_PATIENCE {
+            tries.within(tx.batch_execute(ALLOW_SLOW_READING)).await?;
+        }
+        Ok(is_new)
     };
     claimed.await.inspect_err(|failed| distrust_idle(handlers, failed))
 }
@@ -277,6 +286,10 @@ fn forget(tx: Transaction<'_>) {
 impl Pool for Database {
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>> {
         Box::pin(async { Ok(Box::new(self.connection().await.map_err(SqlError::of)?) as _) })
+    }
+
+    fn close_idle(&self) {
+        self.idle().clear();
     }
 
     fn own_name(&self) -> Option<String> {

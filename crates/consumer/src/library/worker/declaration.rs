@@ -80,7 +80,8 @@ impl Declarer {
         let statement = &format!(
             "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{more})"
         );
-        timeout(LIMIT, self.transact(statement, &parameters, end)).await.map_err(|_| SqlError::no_answer())??.get(0)
+        let answer = timeout(LIMIT, self.transact(statement, &parameters, end)).await;
+        answer.inspect_err(|_| self.pool.close_idle()).map_err(|_| SqlError::no_answer())??.get(0)
     }
 
     /// Runs a statement in a transaction that ends with `end`, and returns its first row.

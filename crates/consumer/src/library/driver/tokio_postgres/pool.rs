@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio::task::AbortHandle;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, Socket};
 use waljet_fault::Fault;
 
@@ -16,8 +17,22 @@ use crate::error::{self, Error};
 
 /// How long a new connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same with several hosts. After a silent one, the next has to be reached within the time for a claim.
+const CONNECT_TIMEOUT_WITH_CHOICE: Duration = Duration::from_secs(3);
 /// A server that answers nothing for about this long is given up.
 const SILENCE: Duration = Duration::from_secs(15);
+
+/// Lets the server notice that this machine has vanished. A pooler's shared sessions get nothing, since they were not
+/// opened with our application name.
+const ASK_FOR_KEEPALIVES: &str = "SELECT set_config(name, wanted, false) FROM pg_catalog.pg_settings JOIN (VALUES \
+    ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '4'), \
+    ('tcp_user_timeout', '30000')) AS ours (name, wanted) USING (name) WHERE source = 'default' AND EXISTS ( \
+    SELECT FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1)";
+/// That `tcp_user_timeout` would also end a handler that pauses for so long in a large result.
+pub(super) const SERVER_PATIENCE: Duration = Duration::from_secs(30);
+/// Lifts it for the transaction of a handler that may take longer.
+pub(super) const ALLOW_SLOW_READING: &str =
+    "SELECT set_config('tcp_user_timeout', '0', true) WHERE current_setting('tcp_user_timeout') = '30000'";
 
 type Connecting = BoxFuture<'static, Result<Pooled, tokio_postgres::Error>>;
 
@@ -82,8 +97,9 @@ impl Database {
         T::TlsConnect: Send,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
+        let hosts = config.get_hosts().len().max(config.get_hostaddrs().len());
         if config.get_connect_timeout().is_none() {
-            config.connect_timeout(CONNECT_TIMEOUT);
+            config.connect_timeout(if hosts > 1 { CONNECT_TIMEOUT_WITH_CHOICE } else { CONNECT_TIMEOUT });
         }
         if config.get_tcp_user_timeout().is_none() {
             config.tcp_user_timeout(SILENCE);
@@ -93,7 +109,6 @@ impl Database {
         config.application_name(&application_name);
         config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
         // The driver would take the first host, even if it is a standby.
-        let hosts = config.get_hosts().len().max(config.get_hostaddrs().len());
         let prefers_primary = hosts > 1 && config.get_target_session_attrs() == TargetSessionAttrs::Any;
         let connect = move || -> Connecting {
             let config = config.clone();
@@ -111,7 +126,11 @@ impl Database {
                 let socket = tokio::spawn(async move {
                     connection.await.map_err(|error| tracing::debug!(%error, "connection ended"))
                 });
-                Ok(Pooled { client, socket: socket.abort_handle() })
+                let pooled = Pooled { client, socket: socket.abort_handle() };
+                let name = config.get_application_name();
+                // The server may refuse. If the connection is lost, its next request says so.
+                let _ = pooled.client.query_typed(ASK_FOR_KEEPALIVES, &[(&name, Type::TEXT)]).await;
+                Ok(pooled)
             })
         };
         Self(Arc::new(Shared { connect: Box::new(connect), idle: Mutex::default(), application_name }))
@@ -138,11 +157,7 @@ impl Database {
         self.idle().extend(connection);
     }
 
-    pub(crate) fn close_idle(&self) {
-        self.idle().clear();
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Pooled>> {
+    pub(super) fn idle(&self) -> MutexGuard<'_, Vec<Pooled>> {
         self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

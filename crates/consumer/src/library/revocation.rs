@@ -1,0 +1,50 @@
+//! Ends the transaction of a task that has lost its ticket.
+//!
+//! The server has ended that transaction, but a server that has vanished cannot say so. The handler would wait for it
+//! until its time limit.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::Notify;
+use waljet_engine::rules::Failure;
+
+use super::failure::Failed;
+
+/// For so long, the handler can still end by itself.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The signal from a worker to one of its tasks. The default never comes, as for a consumer without a dispatcher.
+#[derive(Clone, Default)]
+pub(crate) struct Revocation(Option<Arc<Notify>>);
+
+impl Revocation {
+    pub(super) fn of_task() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// Reaches only a transaction that is open now. A call of a provider goes on.
+    pub(super) fn announce(&self) {
+        if let Some(signal) = &self.0 {
+            signal.notify_waiters();
+        }
+    }
+
+    /// Returns the result of a transaction, or drops it after the signal. Its connection then has to be closed.
+    pub(super) async fn limit<T>(self, transaction: impl Future<Output = T>) -> Result<T, Failed> {
+        let Some(signal) = self.0 else { return Ok(transaction.await) };
+        let limited = async {
+            tokio::select! {
+                biased;
+                ended = transaction => Ok(ended),
+                () = signal.notified().then(|()| tokio::time::sleep(PATIENCE)) => {
+                    Err(Failed::hung(Failure::Server, "the transaction was lost in a takeover or a failover"))
+                }
+            }
+        };
+        // A value of the handler can panic when it is dropped.
+        AssertUnwindSafe(limited).catch_unwind().await.map_err(Failed::panicked)?
+    }
+}
