@@ -37,11 +37,11 @@ impl Targets {
     /// limit for copies. A role that may read only the views gets none.
     pub async fn overflowing(&self, count: usize) -> Result<Vec<(String, u64)>, Fault> {
         let sql = format!(
-            "SELECT json_build_array(name, events) FROM waljet.target t JOIN waljet.target_state s ON s.target = t.id,
-                LATERAL (SELECT count(*) + coalesce((s.behind ->> 'events')::bigint, 0) AS events
+            "SELECT json_build_array(name, beyond) FROM waljet.target t JOIN waljet.target_state s ON s.target = t.id,
+                LATERAL (SELECT count(*) + coalesce((s.behind ->> 'events')::bigint, 0) AS beyond
                     FROM waljet.target_event WHERE target = t.id AND state <> 'discarded' AND payload IS NULL) e
-            WHERE s.pause_cause IS NOT NULL AND (s.blocked OR s.target IN ({FULL_TARGETS})) AND t.paused AND events > 0
-            ORDER BY events DESC, name LIMIT {count}"
+            WHERE s.pause_cause IS NOT NULL AND (s.blocked OR s.target IN ({FULL_TARGETS})) AND t.paused AND beyond > 0
+            ORDER BY beyond DESC, name LIMIT {count}"
         );
         match self.0.cached("read which targets have no room for copies", &sql).await {
             Err(fault) if fault.code == PRIVILEGE => Ok(Vec::new()),
