@@ -285,7 +285,9 @@ groups:
           runbook: docs/reference/alerts.md#waljetconsumerlate
 
       - alert: WaljetConsumerDeadLetters
-        expr: max without (instance, pod) (waljet_consumer_dead_letters) > 0
+        expr: >-
+          max without (instance, pod) (waljet_consumer_dead_letters) > 0
+          and on (consumer, database) waljet_consumer_wait_cause{cause="dead letters"}
         for: 1m
         labels:
           severity: warning

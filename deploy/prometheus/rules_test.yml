@@ -234,6 +234,10 @@ tests:
         values: 2x4 400 2x24 400x30
       - series: 'waljet_consumer_dead_letters{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing"}'
         values: 0x30 2x30
+      - series: 'waljet_consumer_wait_cause{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing", cause="dead letters"}'
+        values: _x31 1x30
+      - series: 'waljet_consumer_dead_letters{job="waljet", instance="a:9464", database="db:5432/shop", consumer="passed long ago"}'
+        values: 2x61
       - series: 'waljet_consumer_gap{job="waljet", instance="a:9464", database="db:5432/shop", consumer="billing"}'
         values: 0x4 1 0x24 1x30
       - series: 'waljet_consumers_readable{job="waljet", instance="a:9464", database="db:5432/shop"}'
