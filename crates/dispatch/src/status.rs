@@ -116,7 +116,10 @@ impl Monitor {
         let observations = self.lock();
         let nats = match &observations.nats {
             Some(Ok(client)) if client.connection_state() == State::Connected => None,
-            Some(Ok(_)) => Some(Problem::from(&Fault::new(STALLED, "the connection to the NATS server is lost"))),
+            Some(Ok(_)) => {
+                let fault = Fault::new(STALLED, "the connection to the NATS server is lost");
+                Some(Problem::from(&fault.hint("stop this dispatcher if a standby reaches NATS")))
+            }
             Some(Err(problem)) => Some(problem.clone()),
             None => None,
         };

@@ -253,7 +253,8 @@ impl Session {
                 State::Waiting { code: waljet_postgres::error::SILENT, reason: "PostgreSQL does not answer".to_owned() }
             }
             None if !deliverer.source.is_connected() => {
-                State::Waiting { code: STREAM, reason: "the connection to NATS is lost".to_owned() }
+                let reason = "the connection to NATS is lost; stop this deliverer if a standby reaches NATS";
+                State::Waiting { code: STREAM, reason: reason.to_owned() }
             }
             None => match self.sender.stream.obstacle() {
                 Some(reason) => State::Waiting { code: STREAM, reason: reason.to_string() },

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, sleep_until};
 use waljet_event::Position;
-use waljet_fault::{Action, Fault};
+use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark};
 
 use crate::connect::client::Violation;
 use crate::connect::link::ServerEvent;
+use crate::options::Matching;
 use crate::publish::atomic::Units;
 use crate::publish::explain::Silence;
 use crate::publish::fast::Batches;
@@ -31,7 +32,14 @@ impl Sink for JetStreamSink {
         if let Err(fault) = &opened {
             self.end(fault);
         }
-        opened
+        opened.map_err(|fault| match &fault.advice {
+            Some(advice) if fault.code == error::UNREACHABLE && self.lane.matching == Matching::Position => {
+                let hint =
+                    hint!("{}; a relay without NATS is not replaced, so stop it if a standby reaches NATS", advice);
+                fault.hint(hint)
+            }
+            _ => fault,
+        })
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
