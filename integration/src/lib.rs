@@ -149,6 +149,13 @@ pub async fn save_no_slot(rig: &Rig) -> Result<()> {
     rig.postgres.freeze_backend(pid.try_into()?).await
 }
 
+/// Runs a command that waits for a new slot, and ends that wait as its time limit would after two minutes.
+pub async fn without_patience<T>(rig: &Rig, command: impl Future<Output = Result<T>>) -> Result<T> {
+    let cancel = "SELECT bool_or(pg_cancel_backend(pid)) FROM pg_replication_slots JOIN pg_locks ON pid = active_pid
+                  WHERE NOT granted";
+    Ok(tokio::try_join!(command, until_true(rig, cancel))?.0)
+}
+
 /// Commits this many events, each in a transaction of its own, on 50 keys of their own.
 pub async fn commit_singly(client: &Client, events: u32) -> Result<()> {
     // Versions continue from call to call, so that the comparison can check the order of each key.

@@ -2,6 +2,8 @@
 //!
 //! The broker forgets ids after a second, so that no test here depends on its deduplication.
 
+mod locks;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};

@@ -13,6 +13,7 @@ mod timers;
 mod warnings;
 
 use std::fmt;
+use std::time::Duration;
 
 use waljet_config::error::CONFIG_CONFLICT;
 use waljet_config::{Config, has_pghost_beside_url};
@@ -23,6 +24,7 @@ use waljet_postgres::error::{PUBLICATION_MISSING, TABLE_MISSING};
 use waljet_postgres::installation::{copied_at, is_complete, remove_mark};
 use waljet_postgres::presence::{self, Variable};
 use waljet_postgres::provision::TableForm;
+use waljet_postgres::slot::{DEFAULT_CREATE_WAIT, LONG_CREATE_WAIT};
 use waljet_postgres::{
     Done, ExistingRows, Failover, Grant, Outcome, ProvisionOptions, ProvisionTable, TableName, relay_grants, standby,
     subscribers,
@@ -58,6 +60,8 @@ pub struct InitRequest {
     pub without_index: bool,
     /// `waljet serve` has the stream in its built-in server, so only the database is set up.
     pub without_stream: bool,
+    /// It comes from `waljet init`, which does not wait as long for its slot as a process does.
+    pub is_command: bool,
     /// The parts that are set up besides the relay.
     pub with: Parts,
     /// Who gets privileges.
@@ -347,10 +351,15 @@ impl InitRequest {
             polled: source.polled.clone(),
             index: !self.without_index,
             failover: self.failover(),
+            create_wait: self.create_wait(),
             checkpoint: relay.checkpoint.store == CheckpointStore::Postgres,
             dead_letters: relay.dead_letter_store == DeadLetterStore::Postgres,
             ..options
         })
+    }
+
+    fn create_wait(&self) -> Duration {
+        if self.is_command { DEFAULT_CREATE_WAIT } else { LONG_CREATE_WAIT }
     }
 
     /// Like [`options`](Self::options), but leaves the slot out if a backfill or the relay creates it.

@@ -7,11 +7,11 @@ use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init, StartRelay};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
-use waljet_job::halt;
 use waljet_job::units::human_bytes;
+use waljet_job::{Reporter, halt};
 use waljet_pipeline::Confirmed;
 use waljet_postgres::error::{SLOT_DATABASE, SLOT_MISSING};
-use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
+use waljet_postgres::slot::{self, waits};
 use waljet_postgres::{Failover, SlotState, SourceOptions, WalHolder, identify};
 use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, checkpoint, takeover};
@@ -71,15 +71,25 @@ pub fn show(relay: &RelayOptions, all: bool, sample: Duration) -> Operation<'_, 
 }
 
 /// Creates the slot. It sends the events that are committed afterwards.
-pub fn create(relay: &RelayOptions, failover: Failover) -> Operation<'_, SlotState> {
+pub fn create(relay: &RelayOptions, failover: Failover, wait: Duration) -> Operation<'_, SlotState> {
     Box::pin(async move {
         let before = Box::pin(BeforeNewSlot::read(relay)).await;
-        let state = slot::create(&relay.source.connect, &relay.source.slot, failover, DEFAULT_CREATE_WAIT).await?;
+        let state = slot::create(&relay.source.connect, &relay.source.slot, failover, wait).await?;
         let warning = Box::pin(before.compare(relay)).await;
         let unreadable = why_unreadable(relay).await;
         Ok(Outcome::of(state)
             .remarks(warning.into_iter().chain(unreadable).map(|warning| hint!("warning: {}", warning))))
     })
+}
+
+/// Runs a command that may create a slot, and warns of each session for which it waits.
+pub async fn reporting_waits<T>(reporter: &dyn Reporter, work: impl Future<Output = T>) -> T {
+    let show = |cause: Option<&Fault>| {
+        let Some(Fault { message, advice, .. }) = cause else { return };
+        let advice = advice.as_ref().map(|advice| hint!("; {}", advice)).unwrap_or_default();
+        reporter.warn(&hint!("{message}{}", advice));
+    };
+    waits::observe(work, show).await
 }
 
 /// Drops the slot, and reports how it was.

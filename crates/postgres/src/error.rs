@@ -277,9 +277,9 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         SLOT_BLOCKED,
-        "No slot was created, because an open transaction did not end in time. PostgreSQL can create a slot only after \
-         all older transactions have ended. End that transaction. If a command has ended with this error, run the \
-         command again.",
+        "PostgreSQL creates a slot only after all older transactions have ended, also those of other databases. Wait \
+         for the one that is named, or end it. `waljet init` and `waljet slot create` give up after two minutes, and \
+         all others after an hour. Then run the command again.",
     ),
     (
         SLOT_ADVANCE,

@@ -17,13 +17,14 @@ use waljet_fault::{Fault, hint};
 use waljet_job::{Job, Progress, Shutdown, halt};
 pub use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::recovery::{Compare, Recovered, Recovery, Terms};
+use waljet_postgres::SharedControl;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
-use waljet_postgres::{Failover, SharedControl};
 
 pub use self::forecast::{StreamFound, check_order, check_record, forecast};
 use self::owner::Owner;
 use self::passes::Publisher;
+pub use self::site::NewSlot;
 use self::site::Servers;
 use crate::assemble::{CatchingUp, Relay, Run, Views, assemble_finite};
 use crate::checkpoint::Store;
@@ -49,7 +50,7 @@ pub struct Prepared {
 /// that it received. [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
 pub fn prepare<'a>(
     config: &'a RelayOptions,
-    failover: Failover,
+    new_slot: NewSlot,
     terms: Terms,
     process: &'a ProcessState,
 ) -> Job<'a, Option<Prepared>, Fault> {
@@ -73,11 +74,10 @@ pub fn prepare<'a>(
         // Everything is checked again: another relay may have published what was missing.
         let owner = Arc::new(Box::pin(Owner::take(&servers.config)).await?);
         let terms = Terms { compare: owner.compare(terms.compare).await?, ..terms };
-        let polls = config.polls();
-        let mut servers = servers.owned_by(Arc::clone(&owner), failover);
+        let mut servers = servers.owned_by(Arc::clone(&owner), new_slot);
         let recovery = tokio::select! {
             biased;
-            fault = owner.lost(), if polls => return Err(fault),
+            fault = owner.lost() => return Err(fault),
             recovery = Box::pin(Recovery::prepare(&mut servers, terms)) => recovery,
         };
         let Ok(Some(mut recovery)) = recovery else {

@@ -15,7 +15,9 @@ use waljet_config::{Config, Inputs};
 use waljet_dispatch::Monitor;
 use waljet_fault::{Action, Fault};
 use waljet_job::Failure;
+use waljet_pipeline::error::CONNECTING;
 use waljet_pipeline::log_fault;
+use waljet_postgres::slot::waits;
 use waljet_relay::assemble::RelayStatus;
 use waljet_relay::service::{OnGap, RelayHandle, Service};
 
@@ -114,7 +116,8 @@ impl<'a> Probes<'a> {
         self.shown.borrow().as_ref().map(|relay| relay.views().snapshot())
     }
 
-    /// Repeats a step for as long as it has a fault that the process `waits_for`, and shows that as the relay's.
+    /// Repeats a step for as long as it has a fault that the process `waits_for`, and shows that as the relay's. It
+    /// also shows for whom a running step waits.
     pub(crate) async fn repeat_as_relay<T>(
         &self,
         planned @ (config, _): (&Arc<Config>, AtFailure),
@@ -122,17 +125,25 @@ impl<'a> Probes<'a> {
         waits_for: impl Fn(&Fault) -> bool,
     ) -> Result<T, Failure> {
         self.shown.replace(None);
-        let (relay, mut admin) = (Service::new(&config.relay, OnGap::AsConfigured)?, None);
-        let start = || self.start_as_planned(planned, MainPart::Relay(relay.handle()), CompanionHandles::default());
+        let (relay, admin) = (Service::new(&config.relay, OnGap::AsConfigured)?, RefCell::new(None));
+        let start = || -> Result<(), Fault> {
+            if admin.borrow().is_none() {
+                let main = MainPart::Relay(relay.handle());
+                admin.replace(Some(self.start_as_planned(planned, main, CompanionHandles::default())?));
+            }
+            Ok(())
+        };
         let repeated = relay.idle(async |views| {
-            let show = |fault: &Fault| -> Result<(), Fault> {
+            let show = |fault: &Fault| {
                 views.show_obstacle(fault);
-                if admin.is_none() {
-                    admin = Some(start()?);
-                }
-                Ok(())
+                start()
             };
-            Box::pin(repeat(step, waits_for, show)).await
+            let show_wait = |cause: Option<&Fault>| {
+                views.show_idle(cause.unwrap_or(&Fault::new(CONNECTING, "setting up the database")).into());
+                // The start of the parts reports an address that is taken.
+                start().ok();
+            };
+            waits::observe(Box::pin(repeat(step, waits_for, show)), show_wait).await
         });
         repeated.await?
     }

@@ -1,8 +1,10 @@
 //! Databases that speak another language, take no writes by default, hide rows, or limit what a session may do.
 
+mod keepalives;
 mod kept;
 mod languages;
 mod standby;
+mod waits;
 
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::Client;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{
     LIMIT, broker, fails, found_warning, insert, newest, options, rig, run_ends, settings, sql_on, stored, walsender,
+    without_patience,
 };
 use waljet_testbed::{Pair, Rig, STREAM, connect};
 
@@ -47,7 +48,7 @@ async fn a_transaction_that_holds_up_a_new_slot_is_named_and_no_slot_stays_behin
     let other = connect(&rig.postgres.url()).await?;
     other.batch_execute("CREATE TABLE elsewhere (id int); BEGIN; INSERT INTO elsewhere VALUES (1)").await?;
     let pid: i32 = other.query_one("SELECT pg_backend_pid()", &[]).await?.try_get(0)?;
-    let reported = fails(&rig, &["init"], 1, "slot-blocked").await?;
+    let reported = without_patience(&rig, fails(&rig, &["init"], 1, "slot-blocked")).await?;
     reported.says(&["slot \"waljet\"", &format!("pid {pid}")]).hints(&[&format!("pg_terminate_backend({pid})")]);
     let client = connect(&rig.postgres.url()).await?;
     let slots: i64 = client.query_one("SELECT count(*) FROM pg_replication_slots", &[]).await?.try_get(0)?;

@@ -1,7 +1,7 @@
 //! The first hour: from fresh servers to the first event by what the messages say, and commands that do not surprise.
 
 use anyhow::{Context, Result, ensure};
-use waljet_integration::{LIMIT, broker, fails, good, insert, newest, oldest, run_cli, sql_on};
+use waljet_integration::{LIMIT, broker, fails, good, insert, newest, oldest, run_cli, sql_on, without_patience};
 use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 /// What `--grant-to` gives is enough for the relay and its commands, and no more.
@@ -80,12 +80,12 @@ async fn init_reports_what_it_created_before_a_step_that_fails() -> Result<()> {
     let rig = newest().await?;
     let other = connect(&rig.postgres.url()).await?;
     other.batch_execute("CREATE TABLE elsewhere (id int); BEGIN; INSERT INTO elsewhere VALUES (1)").await?;
-    let stopped = run_cli(&rig, &["init"]).await?;
+    let stopped = without_patience(&rig, run_cli(&rig, &["init"])).await?;
     ensure!(stopped.code == 1 && stopped.err.contains("[slot-blocked]"), "{}", stopped.err);
     for step in ["created  stream \"OUTBOX\"", "created  table public.outbox", "created  publication waljet"] {
         ensure!(stopped.out.contains(step), "{step:?} is missing in\n{}", stopped.out);
     }
-    ensure!(stopped.err.starts_with("stopped: the steps above are done"), "{}", stopped.err);
+    ensure!(stopped.err.contains("stopped: the steps above are done"), "{}", stopped.err);
     other.batch_execute("COMMIT").await?;
     let done = run_cli(&rig, &["init"]).await?;
     ensure!(done.code == 0 && done.out.contains("exists   table public.outbox\n"), "{}{}", done.out, done.err);

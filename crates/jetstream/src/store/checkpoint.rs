@@ -98,12 +98,30 @@ impl CheckpointBucket {
         Ok((sequence, Some(record.ok_or_else(unreadable)?)))
     }
 
-    async fn replace(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
+    /// Saves for the holder of a lock. It is checked after the key's revision was read, so a holder that loses the lock
+    /// cannot overwrite what its successor has stored.
+    pub async fn save_checked<F: Future<Output = Result<(), Fault>>>(
+        &self,
+        checkpoint: &Checkpoint,
+        replace: Replace,
+        check_lock: impl Fn() -> F,
+    ) -> Result<(), Fault> {
+        let result = self.replace(checkpoint, replace, check_lock).await;
+        self.bucket.settle(result).await
+    }
+
+    async fn replace<F: Future<Output = Result<(), Fault>>>(
+        &self,
+        checkpoint: &Checkpoint,
+        replace: Replace,
+        check_lock: impl Fn() -> F,
+    ) -> Result<(), Fault> {
         for _ in 0..ATTEMPTS {
             let (sequence, stored) = self.read().await?;
             if !stored.map_or(Ok(true), |stored| replace.permits(&stored, checkpoint))? {
                 return Ok(());
             }
+            check_lock().await?;
             let body = serde_json::to_vec(&Record::of(checkpoint)).unwrap_or_default();
             if self.bucket.put(&self.key, Some(sequence), body.into()).await? {
                 return Ok(());
@@ -124,8 +142,7 @@ impl Checkpoints for CheckpointBucket {
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        let result = self.replace(checkpoint, replace).await;
-        self.bucket.settle(result).await
+        self.save_checked(checkpoint, replace, || std::future::ready(Ok(()))).await
     }
 }
 

@@ -13,7 +13,7 @@ use waljet_postgres::installation::backfill::{backfill_command, unmark};
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::remove_mark;
 use waljet_postgres::{owner_below_superuser, slot};
-use waljet_relay::catch_up::{self, Policy};
+use waljet_relay::catch_up::{self, NewSlot, Policy};
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
 use waljet_relay::{RelayOptions, checkpoint, takeover};
@@ -96,7 +96,17 @@ async fn publish(
 ) -> Result<Exit, Failure> {
     let (process, in_doubt) = (ProcessState::default(), relay.in_doubt);
     let terms = Terms { compare, in_doubt, accepts_move: relay.polls(), is_attended: true, ..Policy::Any.into() };
-    let Some(prepared) = catch_up::prepare(relay, request.failover(), terms, &process).await? else {
+    let stopped = || {
+        let again = backfill_command(request.condition.as_deref());
+        reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", again));
+        Exit::Failed
+    };
+    let new_slot = NewSlot { failover: request.failover(), wait: request.create_wait() };
+    let prepared = tokio::select! {
+        prepared = catch_up::prepare(relay, new_slot, terms, &process) => prepared?,
+        () = shutdown.draining() => return Ok(stopped()),
+    };
+    let Some(prepared) = prepared else {
         reporter.remark("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
@@ -113,9 +123,7 @@ async fn publish(
         warn_of_unread_slot(relay, reporter).await;
     }
     if ended? == Ended::Stopped {
-        let again = backfill_command(request.condition.as_deref());
-        reporter.advise(&hint!("stopped; {} continues, and publishes nothing twice", again));
-        return Ok(Exit::Failed);
+        return Ok(stopped());
     }
     let letters = views.snapshot().pipeline.dead_letters;
     if letters.dead > 0 {

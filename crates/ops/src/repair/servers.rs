@@ -93,5 +93,5 @@ pub async fn replace_lost_slot(relay: &RelayOptions) -> Result<(), Failure> {
         slot::drop(connect, name).await?;
     }
     let failover = if old.is_some_and(|old| old.failover == Some(true)) { Failover::On } else { Failover::Off };
-    crate::slot::create(relay, failover).await.map(drop)
+    crate::slot::create(relay, failover, slot::LONG_CREATE_WAIT).await.map(drop)
 }

@@ -18,6 +18,7 @@ use waljet_tls::FailureExplainer;
 
 use crate::connect::channel_binding::server_end_point;
 use crate::connect::frames::send;
+use crate::connect::keepalives::Reading;
 use crate::connect::options::{ConnectOptions, Endpoint, SslMode, SslNegotiation};
 use crate::connect::server_error::ServerError;
 use crate::connect::steps::Steps;
@@ -105,7 +106,9 @@ impl Wire<Stream> {
     pub(crate) async fn connect(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Self, Fault> {
         open_session(options, endpoint, |stream| async move {
             let end_point = stream.server_end_point();
-            Wire::start(stream, options, endpoint, end_point, HANDSHAKE_TIMEOUT).await
+            let mut wire = Wire::start(stream, options, endpoint, end_point, HANDSHAKE_TIMEOUT).await?;
+            wire.ask_for_keepalives(Reading::Paused);
+            Ok(wire)
         })
         .await
     }

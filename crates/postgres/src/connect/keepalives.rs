@@ -7,6 +7,10 @@
 pub(super) const NO_USER_TIMEOUT: &str = "SELECT WHERE CASE pg_catalog.current_setting('tcp_user_timeout') \
     WHEN '30000' THEN pg_catalog.set_config('tcp_user_timeout', NULL, false) IS NULL END;";
 
+/// Lets the server cancel a request that waits, as soon as its connection has ended: by a signal, a crash or the
+/// keepalives. A command of replication does not start that timer, but keeps the one of the statement just before it.
+pub(crate) const CANCEL_WITHOUT_CLIENT: &str = "SET client_connection_check_interval = 500; SELECT";
+
 /// How a client reads what the server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {

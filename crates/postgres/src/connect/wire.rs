@@ -126,8 +126,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             send(&mut self.stream, |to| query(&settings_query, to)).await.map_err(unwritten)?;
             self.has_pending_answer = true;
         }
-        self.wishes.push(keepalives::request(self.pid, Reading::Paused));
         Ok(())
+    }
+
+    /// Asks for [`keepalives`], with the next query.
+    pub(crate) fn ask_for_keepalives(&mut self, reading: Reading) {
+        self.wishes.push(keepalives::request(self.pid, reading));
+    }
+
+    /// Asks the server to cancel the next query if the connection ends.
+    pub(crate) fn cancel_when_closed(&mut self) {
+        self.wishes.push(keepalives::CANCEL_WITHOUT_CLIENT.to_owned());
     }
 
     /// Sends a query. The next message is the start of its answer.

@@ -18,6 +18,7 @@ use crate::connect::options::ConnectOptions;
 use crate::error::{CATCH_UP, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
+use crate::setup::slot::waits::{NOTICEABLE, Wait, session_name};
 use crate::sql::{quote_ident, quote_literal};
 
 /// How often to check whether transactions have ended.
@@ -131,15 +132,16 @@ pub fn wait_for_writers<'a>(
 /// Like [`wait_for_writers`], in a session that exists.
 pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limit: Duration) -> Result<(), Fault> {
     let name = quote_literal(&table.quoted());
+    let who = session_name("held.pid");
     // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
     let writers = format!(
-        "SELECT DISTINCT virtualtransaction AS id, coalesce('pid ' || pid, 'a prepared transaction') AS who \
-             FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
+        "SELECT DISTINCT virtualtransaction AS id, coalesce({who}, 'a prepared transaction') AS who \
+             FROM pg_locks held WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' AND granted \
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
              AND relation IN (SELECT {name}::regclass::oid \
                UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
     );
-    let deadline = Instant::now() + limit;
+    let (began, mut wait) = (Instant::now(), Wait::default());
     let mut left: Option<HashMap<String, String>> = None;
     loop {
         let mut now = HashMap::new();
@@ -149,10 +151,14 @@ pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limi
         if let Some(before) = &left {
             now.retain(|id, _| before.contains_key(id));
         }
-        let Some(who) = now.values().next().cloned() else { return Ok(()) };
-        if Instant::now() >= deadline {
+        let Some(who) = now.values().min().cloned() else { return Ok(()) };
+        if began.elapsed() >= limit {
             let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
             return Err(Fault::new(CATCH_UP, what).hint("end that transaction"));
+        }
+        if began.elapsed() >= NOTICEABLE {
+            let what = format!("waiting for {who}, which has written to {table}");
+            wait.report(Fault::new(CATCH_UP, what).hint("wait for that transaction, or end it"));
         }
         left = Some(now);
         sleep(WRITERS_AGAIN).await;

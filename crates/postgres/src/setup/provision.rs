@@ -14,6 +14,7 @@ use crate::connect::control::{Control, flag, text};
 use crate::connect::options::ConnectOptions;
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE, hint_for};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
+pub use crate::setup::init_lock::set_up_alone;
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::install::{Done, Outcome};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
@@ -32,9 +33,6 @@ const CHECKPOINT: &str = include_str!("../../../../migrations/0003_checkpoint.up
 const CHECKPOINT_EVENT: &str = include_str!("../../../../migrations/0006_checkpoint_event.up.sql");
 const EMIT: &str = include_str!("../../../../migrations/0005_emit.up.sql");
 const DEAD_LETTER: &str = include_str!("../../../../migrations/0004_dead_letter.up.sql");
-
-/// A slot on a standby needs up to two reports of the primary's open transactions. A busy primary writes one every 15 s.
-const STANDBY_CREATE_WAIT: Duration = Duration::from_secs(35);
 
 /// The table name in the migrations. The names of their other relations start with it.
 const MIGRATION_TABLE: &str = "public.outbox";
@@ -402,11 +400,10 @@ async fn create_publication(control: &Control, options: &ProvisionOptions, step:
 }
 
 async fn create_slot(control: &Control, options: &ProvisionOptions) -> Result<Outcome, Fault> {
-    if let Some(state) = slot::read(control, &options.slot).await? {
+    if let Some(state) = slot::read_created(control, &options.slot, options.create_wait).await? {
         return state.unusable(options.connect.dbname()).map_or(Ok(Outcome::Existed), Err);
     }
-    let wait = if control.standby { STANDBY_CREATE_WAIT } else { options.create_wait };
-    slot::create_with(control, &options.connect, &options.slot, options.failover, wait).await?;
+    slot::create_with(control, &options.connect, &options.slot, options.failover, options.create_wait).await?;
     Ok(Outcome::Created)
 }
 

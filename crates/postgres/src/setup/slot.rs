@@ -1,6 +1,8 @@
 //! Replication slots: read, create, advance, drop.
 
+pub(crate) mod creation;
 mod state;
+pub mod waits;
 
 use std::time::{Duration, Instant};
 
@@ -10,21 +12,23 @@ use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::{Action, Fault, hint};
 
+use self::creation::Creation;
+pub use self::creation::{DEFAULT_CREATE_WAIT, LONG_CREATE_WAIT};
 pub use self::state::SlotState;
 pub(crate) use self::state::{named, packed, select};
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::{Control, flag, optional, parsed, text};
+use crate::connect::keepalives::CANCEL_WITHOUT_CLIENT;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
-use crate::connect::server_error::ServerError;
 use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error;
-use crate::error::{SILENT, SLOT_ACTIVE, SLOT_ADVANCE, SLOT_BLOCKED, SLOT_MISSING, SLOT_NAME, STANDBY, UNSUPPORTED};
+use crate::error::{SLOT_ACTIVE, SLOT_ADVANCE, SLOT_MISSING, SLOT_NAME, UNSUPPORTED};
 use crate::setup::held_back;
 use crate::setup::held_back::WalHolder;
 use crate::sql::{quote_ident, quote_literal};
 
-/// The default time to wait for older transactions when a slot is created.
-pub const DEFAULT_CREATE_WAIT: Duration = Duration::from_secs(10);
+/// A slot on a standby needs up to two reports of the primary's open transactions. A busy primary writes one every 15 s.
+const STANDBY_CREATE_WAIT: Duration = Duration::from_secs(35);
 
 /// The result of moving a slot forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +90,28 @@ pub(crate) async fn read(control: &Control, name: &str) -> Result<Option<SlotSta
     Ok(rows.first().map(SlotState::from_row))
 }
 
+/// Like [`read`], but waits while another session creates the slot: it disappears again if that attempt is cancelled.
+pub(crate) async fn read_created(control: &Control, name: &str, limit: Duration) -> Result<Option<SlotState>, Fault> {
+    let (began, mut wait) = (Instant::now(), waits::Wait::default());
+    loop {
+        let state = read(control, name).await?;
+        let Some(fault) = unfinished(control, state.as_ref()).await else { return Ok(state) };
+        if began.elapsed() >= limit {
+            return Err(fault);
+        }
+        wait.report(fault);
+        sleep(TAKE_OVER).await;
+    }
+}
+
+/// Says for whom a slot waits, if a session is creating it.
+pub(crate) async fn unfinished(control: &Control, state: Option<&SlotState>) -> Option<Fault> {
+    let state = state.filter(|state| state.plugin.is_some() && state.confirmed_flush.is_none())?;
+    let pid = state.active_pid?;
+    let what = format!("pid {pid} is creating slot {:?}", state.name);
+    Some(creation::blocked(control, &what, creation::find_blocker(control, pid).await.as_ref()))
+}
+
 /// Creates a `pgoutput` slot. Waits for older transactions, at most for `wait`.
 ///
 /// # Errors
@@ -131,54 +157,20 @@ pub(crate) async fn create_with(
         return Err(Fault::new(UNSUPPORTED, message));
     }
     let context = format!("create slot {name:?}");
-    let pid = text(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid").to_owned();
+    let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
+    let wait = if control.standby { STANDBY_CREATE_WAIT } else { wait };
     let millis = wait.as_millis().max(1).to_string();
+    // A server on Windows refuses this.
+    control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
     // A time limit applies from the next message on, so this is a separate message.
     control.set(&[("statement_timeout", &millis), ("lock_timeout", &millis)]).await?;
     let sql = create_statement(name, failover);
-    let creating = control.rows_within(&context, &sql, wait + Duration::from_secs(5));
-    tokio::pin!(creating);
-    // The server shows the blocking transaction only during the wait.
-    let (blocker, created) = tokio::select! {
-        created = &mut creating => (None, created),
-        () = sleep(wait / 2) => tokio::join!(find_blocker(options, &pid), &mut creating),
-    };
+    let request = control.rows_within(&context, &sql, wait + Duration::from_secs(5));
+    let created = Creation { options, control, pid, context: &context }.run(request).await;
     let usual = STATEMENT_TIMEOUT.as_millis().to_string();
     control.set_back(&[("statement_timeout", &usual), ("lock_timeout", &usual)]).await?;
-    if let Err(fault) = created {
-        return Err(match blocker {
-            Some((who, end)) => Fault::acting(
-                SLOT_BLOCKED,
-                Action::Halt,
-                format!("could not {context} within {} s: {who} was already open", wait.as_secs_f32()),
-            )
-            .hint(end)
-            .cause(fault),
-            None => Fault { action: Action::Halt, ..blocked(control, &context, wait, fault).await },
-        });
-    }
+    created.map_err(|fault| Fault { action: Action::Halt, ..fault })?;
     read(control, name).await?.ok_or_else(|| missing(name))
-}
-
-/// Returns the fault for a slot that could not be created. After a time-out, it names the transaction that must end
-/// first.
-pub(crate) async fn blocked(control: &Control, context: &str, limit: Duration, fault: Fault) -> Fault {
-    if fault.code != SILENT && !ServerError::is_time_limit(&fault) {
-        return fault;
-    }
-    let what = format!("could not {context} within {} s", limit.as_secs_f32());
-    if control.standby {
-        let what = format!("{what}: the server is a standby and waits until the primary reports its open transactions");
-        return Fault::new(STANDBY, what)
-            .hint("repeat the command; while it waits, connect to the primary, and run: SELECT pg_log_standby_snapshot();")
-            .cause(fault);
-    }
-    match held_back::oldest_transaction(control).await {
-        Some(WalHolder { what: holder, remedy }) => {
-            Fault::new(SLOT_BLOCKED, format!("{what}: this must end first: {holder}")).hint(remedy).cause(fault)
-        }
-        None => Fault::new(SLOT_BLOCKED, format!("{what}: an older transaction was open")).cause(fault),
-    }
 }
 
 /// How long a slot exists.
@@ -220,44 +212,22 @@ pub(crate) fn create_statement(name: &str, failover: Failover) -> String {
     format!("SELECT pg_create_logical_replication_slot({}, 'pgoutput', false, false{more})", quote_literal(name))
 }
 
-async fn find_blocker(options: &ConnectOptions, pid: &str) -> Option<(String, String)> {
-    let sql = format!(
-        "SELECT b.pid, a.application_name, a.xact_start, \
-         (SELECT p.gid FROM pg_prepared_xacts p ORDER BY p.prepared LIMIT 1) AS gid \
-         FROM unnest(pg_blocking_pids({pid})) AS b(pid) LEFT JOIN pg_stat_activity a ON a.pid = b.pid LIMIT 1"
-    );
-    let control = Control::connect(options).await.ok()?;
-    let row = control.rows("find the transaction that blocks the slot", &sql).await.ok()?.into_iter().next()?;
-    let pid = text(&row, "pid");
-    // A prepared transaction has no session.
-    if pid == "0" {
-        let gid = text(&row, "gid");
-        return Some((
-            format!("the prepared transaction {gid:?}"),
-            format!("COMMIT PREPARED or ROLLBACK PREPARED {}", quote_literal(gid)),
-        ));
-    }
-    let of = optional(&row, "application_name").filter(|name| !name.is_empty());
-    let who =
-        of.map_or_else(|| format!("a transaction of pid {pid}"), |name| format!("a transaction of pid {pid} ({name})"));
-    Some((who, format!("wait for it, or SELECT pg_terminate_backend({pid});")))
-}
-
 /// Drops a slot.
 ///
 /// # Errors
 ///
 /// The slot does not exist, or a session reads it. The fault names this session.
 pub fn drop<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<(), Fault>> {
-    Box::pin(async move {
-        let control = Control::connect(options).await?;
-        let state = read(&control, name).await?.ok_or_else(|| missing(name))?;
-        if let Some(pid) = state.active_pid {
-            return Err(active(&control, name, pid, Action::Halt).await);
-        }
-        let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(name));
-        control.rows(&format!("drop slot {name:?}"), &sql).await.map(|_| ())
-    })
+    Box::pin(async move { drop_with(&Control::connect(options).await?, name).await })
+}
+
+pub(crate) async fn drop_with(control: &Control, name: &str) -> Result<(), Fault> {
+    let state = read(control, name).await?.ok_or_else(|| missing(name))?;
+    if let Some(pid) = state.active_pid {
+        return Err(active(control, name, pid, Action::Halt).await);
+    }
+    let sql = format!("SELECT pg_drop_replication_slot({})", quote_literal(name));
+    control.rows(&format!("drop slot {name:?}"), &sql).await.map(|_| ())
 }
 
 /// Moves a slot's confirmed position forward. The server does not send earlier transactions any more.
@@ -303,17 +273,18 @@ pub(crate) async fn active(control: &Control, name: &str, pid: i32, action: Acti
 /// Like [`active`], and also returns whether that session has the name of a relay.
 pub(crate) async fn read_by(control: &Control, name: &str, pid: i32, action: Action) -> (Fault, bool) {
     let sql = format!(
-        "SELECT application_name, application_name = current_setting('application_name') AS is_relay \
-         FROM pg_stat_replication WHERE pid = {pid}"
+        "SELECT {} AS name, application_name = current_setting('application_name') AS is_relay \
+         FROM pg_stat_replication reader WHERE pid = {pid}",
+        waits::session_name("reader.pid")
     );
     let row = control.rows("read who uses the slot", &sql).await.ok().and_then(|rows| rows.into_iter().next());
-    let of = row.as_ref().and_then(|row| optional(row, "application_name")).filter(|name| !name.is_empty());
-    let who = of.map_or_else(|| format!("pid {pid}"), |name| format!("pid {pid} ({name})"));
+    let who = row.as_ref().and_then(|row| optional(row, "name")).unwrap_or_else(|| format!("pid {pid}"));
     let is_relay = row.is_some_and(|row| flag(&row, "is_relay"));
     let hint = if action == Action::Retry && is_relay {
         "nothing has to be done: this relay stands by, and takes over when the other one ends".to_owned()
     } else {
-        format!("stop that reader, or SELECT pg_terminate_backend({pid});")
+        // A walsender whose socket is full survives the first call, and then ignores `wal_sender_timeout`.
+        format!("stop that reader, or repeat this until the slot is free: SELECT pg_terminate_backend({pid});")
     };
     let fault = Fault::acting(SLOT_ACTIVE, action, format!("slot {name:?} is read by {who}"));
     (fault.hint(hint).retry_within(TAKE_OVER), is_relay)

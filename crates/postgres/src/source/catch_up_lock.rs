@@ -1,25 +1,35 @@
 //! The lock of a catch-up: only one relay at a time replaces a lost slot.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
+use tokio::sync::Mutex;
 use tokio::time::sleep;
+use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::Identity;
 
 use crate::connect::commands;
-use crate::connect::control::{Control, flag};
+use crate::connect::control::{Control, flag, text};
 use crate::connect::wire::Wire;
 use crate::error::{CATCH_UP, SLOT_ACTIVE};
 use crate::options::SourceOptions;
 use crate::setup::publication::Published;
-use crate::setup::slot::catch_up_key;
+use crate::setup::slot::waits::{Wait, end_of_lock, holder_query};
+use crate::setup::slot::{self, catch_up_key};
 use crate::source::polling::check_not_polled;
 use crate::source::replication::watch::LOOK_AGAIN;
+use crate::store::checkpoint::CheckpointTable;
 
-/// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session, so it ends
-/// with the process. It does not expire: a frozen relay that wakes up could drop the slot that its successor has made.
+/// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session.
+///
+/// The server ends that session if the machine is cut off, and the relay may return after its successor has begun. So it
+/// stores the checkpoint, and drops or moves the slot, only in this session.
 #[derive(Debug)]
 pub struct CatchUpLock {
-    control: Control,
+    control: Arc<Control>,
+    /// A check must not time out behind a long request.
+    long_request: Mutex<()>,
     server: Identity,
     filters: Vec<Option<String>>,
 }
@@ -42,8 +52,8 @@ impl CatchUpLock {
             control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
             let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
             if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {
-                let what = format!("another relay runs a catch-up for slot {slot:?}; if that process hangs, kill it");
-                return Err(Fault::new(SLOT_ACTIVE, what));
+                let ended = || Fault::new(SLOT_ACTIVE, format!("another relay has just locked slot {slot:?}"));
+                return Err(holder(&control, slot).await?.unwrap_or_else(ended));
             }
             check_not_polled(&control, slot).await?;
             let published = Published::read(&control, options).await?;
@@ -55,7 +65,49 @@ impl CatchUpLock {
             let system = commands::identity(&mut wire).await?;
             let server = Identity { publication: Some(published.fingerprint()), ..system };
             let filters = published.of(options).map(|(membership, _)| membership.filters.clone()).collect();
-            Ok(Self { control, server, filters })
+            Ok(Self { control: Arc::new(control), long_request: Mutex::default(), server, filters })
+        })
+    }
+
+    /// Waits until nobody has the lock, and [says](slot::waits) who has it meanwhile.
+    pub fn released(options: &SourceOptions) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async move {
+            let (control, mut wait) = (Control::log_in(&options.connect).await?, Wait::default());
+            while let Some(fault) = holder(&control, &options.slot).await? {
+                wait.report(fault);
+                sleep(LOOK_AGAIN).await;
+            }
+            Ok(())
+        })
+    }
+
+    /// Says for whom all relays wait, if the slot is being created or somebody has the lock. It needs no privilege.
+    pub fn obstacle(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
+        Box::pin(async move {
+            let control = options.connect.turn().await?;
+            let state = slot::read(&control, &options.slot).await?;
+            let found = slot::unfinished(&control, state.as_ref()).await.or(holder(&control, &options.slot).await?);
+            control.keep();
+            Ok(found)
+        })
+    }
+
+    /// Returns the store in the database. It fails when the lock is lost.
+    #[must_use]
+    pub fn checkpoints(&self, options: &SourceOptions) -> CheckpointTable {
+        CheckpointTable::in_session(options.connect.clone(), &options.slot, Arc::clone(&self.control))
+    }
+
+    /// Like [`slot::drop`], unless the lock is lost.
+    pub fn drop_slot<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(slot::drop_with(&self.control, name))
+    }
+
+    /// Like [`slot::advance`], unless the lock is lost.
+    pub fn advance_slot<'a>(&'a self, name: &'a str, to: Lsn) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let _running = self.long_request.lock().await;
+            slot::advance_with(&self.control, name, to).await.map(drop)
         })
     }
 
@@ -75,6 +127,7 @@ impl CatchUpLock {
     ///
     /// May be cancelled.
     pub async fn check(&self) -> Result<(), Fault> {
+        drop(self.long_request.lock().await);
         self.control.rows("check the lock of the catch-up", "SELECT 1 AS one").await.map(drop).map_err(|cause| {
             Fault::new(CATCH_UP, "the lock of the catch-up was lost; another relay may have started one").cause(cause)
         })
@@ -101,4 +154,13 @@ impl CatchUpLock {
     pub fn server(&self) -> &Identity {
         &self.server
     }
+}
+
+/// Names the session that has the lock.
+async fn holder(control: &Control, slot: &str) -> Result<Option<Fault>, Fault> {
+    let rows = control.rows("look for a catch-up", &holder_query(&catch_up_key(slot))).await?;
+    Ok(rows.first().map(|row| {
+        let what = format!("another relay runs a catch-up or a refill for slot {slot:?}: {}", text(row, "name"));
+        Fault::new(SLOT_ACTIVE, what).hint(end_of_lock(text(row, "pid")))
+    }))
 }

@@ -1,9 +1,9 @@
 //! The lock with which `waljet repair` keeps other relays out, and the names of those who are in each other's way.
 //!
-//! No guarantee rests on this lock: a refill and a catch-up have their own.
+//! A refill and a catch-up have a lock of their own. The other steps only [check](RepairLock::check) this one.
 
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::{Fault, process_name};
+use waljet_fault::{Action, Fault, process_name};
 
 use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, text};
 use crate::options::SourceOptions;
@@ -16,7 +16,7 @@ const CLASS: i32 = 0x5752_4550;
 /// While this exists, a relay of this slot that starts, or finds a gap, stands by.
 #[derive(Debug)]
 pub struct RepairLock {
-    _transaction: Control,
+    transaction: Control,
 }
 
 /// Each method fails with any fault of the connection.
@@ -29,7 +29,15 @@ impl RepairLock {
         control.begin(CONTEXT, READ_COMMITTED).await?;
         let slot = quote_literal(&options.slot);
         let sql = format!("SELECT pg_try_advisory_xact_lock({CLASS}, hashtext({slot})) AS is_taken");
-        Ok(flag(&control.row(CONTEXT, &sql).await?, "is_taken").then_some(Self { _transaction: control }))
+        Ok(flag(&control.row(CONTEXT, &sql).await?, "is_taken").then_some(Self { transaction: control }))
+    }
+
+    /// Fails if the lock is lost. Relays or another repair may have worked since, so the plan is outdated.
+    pub async fn check(&self) -> Result<(), Fault> {
+        self.transaction.rows("check the lock of the repair", "SELECT").await.map(drop).map_err(|cause| {
+            let what = "the repair has lost its lock, so it leaves out the remaining steps";
+            Fault::acting(cause.code, Action::Gap, what).hint("repeat the command").cause(cause)
+        })
     }
 
     /// Names the process that has the lock. It asks over the `shared` connection, if that is open.

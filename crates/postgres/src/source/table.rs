@@ -30,11 +30,13 @@ use waljet_pipeline::{
     ColumnLayout, Confirmed, EventIds, Frame, Identity, Resume, Source, SourceChange, TableLayout, Visible, constant,
 };
 
+use super::catch_up_lock::CatchUpLock;
 use super::replay::read_clock;
 use crate::connect::commands;
 use crate::connect::control::{Control, REPEATABLE_READ, optional, text};
 use crate::connect::dial::Stream;
 use crate::connect::identify::identify_with_end;
+use crate::connect::keepalives::Reading;
 use crate::connect::options::ConnectOptions;
 use crate::connect::server_error::ServerError;
 use crate::connect::server_error::from_client;
@@ -48,6 +50,7 @@ use crate::outbox::row::order::order_by;
 use crate::outbox::search::{is_aggregate, is_id};
 use crate::setup::slot;
 use crate::setup::slot::SlotLifetime;
+use crate::setup::slot::creation::Creation;
 use crate::sql::{quote_ident, quote_literal};
 
 /// The options of a catch-up from the tables.
@@ -280,7 +283,7 @@ impl TableSource {
     ///
     /// The slot already exists, a column is missing, the role may not read a table, or an older transaction did not end
     /// in time.
-    pub fn create(options: TableOptions) -> BoxFuture<'static, Result<(Self, Snapshot), Fault>> {
+    pub fn create(options: TableOptions, lock: &CatchUpLock) -> BoxFuture<'_, Result<(Self, Snapshot), Fault>> {
         Box::pin(async move {
             if let SlotLifetime::Kept(name, _) = &options.slot {
                 slot::validate_name(name)?;
@@ -289,6 +292,7 @@ impl TableSource {
             let parts = parts(&control, &options.tables).await?;
             let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
             let system = commands::identity(&mut wire).await?;
+            lock.check().await?;
             let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
             let identity = Identity { wal_end: at, slot_confirmed: stored_before(&options.tables, at), ..system };
             let role = options.connect.user().to_owned();
@@ -299,7 +303,7 @@ impl TableSource {
                     // Drop the slot, because a slot that nobody reads keeps all WAL.
                     drop(wire);
                     if let SlotLifetime::Kept(name, _) = &options.slot {
-                        slot::drop(&options.connect, name).await.ok();
+                        lock.drop_slot(name).await.ok();
                     }
                     return Err(fault);
                 }
@@ -534,13 +538,13 @@ async fn create_slot(
         SlotLifetime::Temporary => "create a temporary slot".to_owned(),
     };
     let limit = options.wait.as_millis().max(1);
+    wire.ask_for_keepalives(Reading::Prompt);
     // The limit for locks also applies to the wait for older transactions.
     wire.query(&context, &format!("SET lock_timeout = {limit}")).await?;
     let sql = slot::export_command(&options.slot, control.version);
-    let rows = match wire.query_within(&context, &sql, options.wait + Duration::from_secs(5)).await {
-        Ok(rows) => rows,
-        Err(fault) => return Err(slot::blocked(control, &context, options.wait, fault).await),
-    };
+    wire.cancel_when_closed();
+    let creation = Creation { options: &options.connect, control, pid: wire.pid, context: &context };
+    let rows = creation.run(wire.query_within(&context, &sql, options.wait + Duration::from_secs(5))).await?;
     let parse = || {
         let row = rows.first()?;
         Some((row.get(1)?.as_deref()?.parse().ok()?, row.get(2)?.as_deref()?.to_owned()))

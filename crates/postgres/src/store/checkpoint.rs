@@ -40,6 +40,8 @@ pub struct CheckpointTable {
     connect: ConnectOptions,
     slot: String,
     control: SharedControl,
+    /// The session of a lock. If there is one, no other session loads or saves.
+    only_session: Option<Arc<Control>>,
     /// Whether the table has the column `stream_event`. If not, checkpoints are stored without the stream's last event,
     /// until `waljet init` adds the column.
     has_event: Arc<AtomicBool>,
@@ -75,7 +77,19 @@ impl CheckpointTable {
     /// one.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: impl Into<String>, control: SharedControl) -> Self {
-        Self { connect, slot: slot.into(), control, has_event: Arc::default(), seen: Arc::default() }
+        Self {
+            connect,
+            slot: slot.into(),
+            control,
+            only_session: None,
+            has_event: Arc::default(),
+            seen: Arc::default(),
+        }
+    }
+
+    /// Makes a store that fails when this session has ended.
+    pub(crate) fn in_session(connect: ConnectOptions, slot: &str, session: Arc<Control>) -> Self {
+        Self { only_session: Some(session), ..Self::new(connect, slot, SharedControl::default()) }
     }
 
     async fn read(&self, control: &Control) -> Result<Option<Checkpoint>, Fault> {
@@ -263,6 +277,9 @@ impl Checkpoints for CheckpointTable {
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
+        if let Some(session) = &self.only_session {
+            return self.read(session).await;
+        }
         if self.connect.only_reads {
             return self.read_in_turn().await;
         }
@@ -273,7 +290,7 @@ impl Checkpoints for CheckpointTable {
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        let control = match self.control.current() {
+        let control = match self.only_session.clone().or_else(|| self.control.current()) {
             Some(control) => control,
             // A running relay only writes over the connection whose database was verified.
             None if replace == Replace::Earlier => {

@@ -30,7 +30,11 @@ impl Owner {
     pub(crate) async fn take(config: &RelayOptions) -> Result<Self, Fault> {
         if !config.polls() {
             let lock = CatchUpLock::take(&config.source).await?;
-            return Ok(Self::Slot(Box::new(lock), Box::new(Store::new(config, SharedControl::default()))));
+            let store = match Store::new(config, SharedControl::default()) {
+                Store::Postgres(_) => Store::Postgres(Box::new(lock.checkpoints(&config.source))),
+                elsewhere => elsewhere,
+            };
+            return Ok(Self::Slot(Box::new(lock), Box::new(store)));
         }
         let database = PolledDatabase::new(config.source.clone());
         database.open().await?;
@@ -118,7 +122,10 @@ impl Checkpoints for Owner {
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
         match self {
-            Self::Slot(_, store) => store.save(checkpoint, replace).await,
+            Self::Slot(lock, store) => match &**store {
+                Store::Nats(bucket) => Box::pin(bucket.save_under(lock, checkpoint, replace)).await,
+                store => store.save(checkpoint, replace).await,
+            },
             // The catch-up reads the rows of all recorded rounds.
             Self::Poll(leased) => leased.database.replace(checkpoint, &[]).await,
         }

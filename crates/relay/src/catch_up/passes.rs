@@ -7,9 +7,10 @@ use waljet_fault::Fault;
 use waljet_job::{Failure, Progress, Shutdown};
 use waljet_pipeline::error::PUBLICATION_MISSING;
 use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
+use waljet_postgres::ReplaySource;
 use waljet_postgres::error::CATCH_UP;
-use waljet_postgres::{ReplaySource, slot};
 
+use super::owner::Owner;
 use super::site::Servers;
 use crate::assemble::{Relay, Run, Views, assemble_finite};
 use crate::checkpoint::Store;
@@ -79,7 +80,7 @@ impl Passes for Publisher<'_> {
     }
 
     async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
-        let source = &self.servers.config.source;
-        slot::advance(&source.connect, &source.slot, to).await.map(drop)
+        let Owner::Slot(lock, _) = &*self.servers.owner else { return Ok(()) };
+        lock.advance_slot(&self.servers.config.source.slot, to).await
     }
 }

@@ -22,12 +22,13 @@ use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::journal::{Head, Limits};
 use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, Remains, RowAge, RowId, Rows};
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
+use waljet_postgres::slot::LONG_CREATE_WAIT;
 use waljet_postgres::{
     RowOptions, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
     reusable_ids, wait_for_writers,
 };
 
-use super::site::{OLDER_TRANSACTIONS, Servers};
+use super::site::Servers;
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
 use crate::takeover::{has_all_since, stream_state};
@@ -222,7 +223,7 @@ impl<O> Rows for Servers<O> {
         for Table { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
             // A transaction that is still open may have written a row while the publication lacked the table. The slot
             // will never send that row, so it has to be committed before the table is read.
-            wait_for_writers(&rows.connect, &rows.table, OLDER_TRANSACTIONS).await?;
+            wait_for_writers(&rows.connect, &rows.table, LONG_CREATE_WAIT).await?;
             ids.extend(ids_not_stored(&rows, &event_ids, filter).await?);
         }
         Ok(ids)

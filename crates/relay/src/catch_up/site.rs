@@ -15,7 +15,7 @@ use waljet_pipeline::{OutboxTable, Visible};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
 use waljet_postgres::installation::{Installation, copied_at};
-use waljet_postgres::slot::{self, DEFAULT_CREATE_WAIT};
+use waljet_postgres::slot::{self, LONG_CREATE_WAIT};
 use waljet_postgres::sql::quote_ident;
 use waljet_postgres::timers::TimerOptions;
 use waljet_postgres::{
@@ -26,13 +26,25 @@ use waljet_postgres::{
 use super::owner::Owner;
 use crate::{RelayOptions, journal};
 
-/// How long transactions that are older than the snapshot are waited for.
-pub(super) const OLDER_TRANSACTIONS: Duration = Duration::from_secs(3600);
+/// How a catch-up creates its slot.
+#[derive(Clone, Copy, Debug)]
+pub struct NewSlot {
+    /// Whether standbys copy it. They also do if they have copied the slot that it replaces.
+    pub failover: Failover,
+    /// How long it waits for older transactions.
+    pub wait: Duration,
+}
+
+impl Default for NewSlot {
+    fn default() -> Self {
+        Self { failover: Failover::Off, wait: LONG_CREATE_WAIT }
+    }
+}
 
 /// PostgreSQL and the stream. With an [`Owner`], this relay is the only one that catches up; without one, it only reads.
 pub(super) struct Servers<O = Arc<Owner>> {
     pub(super) config: RelayOptions,
-    failover: Failover,
+    new_slot: NewSlot,
     pub(super) owner: O,
     /// What a polling relay found when it became the owner.
     pub(super) claim: Option<Claim>,
@@ -73,10 +85,10 @@ impl Servers<()> {
             is_new.into_iter().chain(is_own).reduce(|one, other| format!("{one} AND {other}"))
         };
         let filters = tables.into_iter().zip(conditions).map(filter).collect();
-        let (failover, claim, has_stream) = (Failover::Off, None, true);
+        let (new_slot, claim, has_stream) = (NewSlot::default(), None, true);
         Ok(Self {
             config,
-            failover,
+            new_slot,
             owner: (),
             claim,
             has_stream,
@@ -89,11 +101,11 @@ impl Servers<()> {
     }
 
     /// Adds the right to run a catch-up.
-    pub(super) fn owned_by(mut self, owner: Arc<Owner>, failover: Failover) -> Servers {
+    pub(super) fn owned_by(mut self, owner: Arc<Owner>, new_slot: NewSlot) -> Servers {
         self.narrow(owner.filters().cloned());
         let Self { config, has_stream, stream_before, filters, ages, slot, source, .. } = self;
         let claim = owner.claim().cloned();
-        Servers { config, failover, owner, claim, has_stream, stream_before, filters, ages, slot, source }
+        Servers { config, new_slot, owner, claim, has_stream, stream_before, filters, ages, slot, source }
     }
 }
 
@@ -172,12 +184,12 @@ impl Site for Servers {
         if let Some(prefix) = &self.config.outbox.message_prefix {
             warn!(prefix, "logical messages that the lost slot had not sent cannot be recovered: they are in no table");
         }
-        let Some(old) = &self.slot else { return Ok(()) };
+        let (Some(old), Owner::Slot(lock, _)) = (&self.slot, &*self.owner) else { return Ok(()) };
         if old.failover == Some(true) {
-            self.failover = Failover::On;
+            self.new_slot.failover = Failover::On;
         }
         let name = &self.config.source.slot;
-        slot::drop(&self.config.source.connect, name).await?;
+        lock.drop_slot(name).await?;
         info!(slot = name, "dropped the slot that has lost its position");
         Ok(())
     }
@@ -189,15 +201,12 @@ impl Site for Servers {
             TableRows { table: Clone::clone(name), sequence, created_at, stored: known, filter: filter.clone() }
         };
         let tables = self.config.tables().zip(&self.filters).map(rows).collect();
-        let (slot, wait) = if kept {
-            // Nothing can continue without the snapshot, so wait for older transactions even if they take long.
-            (SlotLifetime::Temporary, OLDER_TRANSACTIONS)
-        } else {
-            (SlotLifetime::Kept(self.config.source.slot.clone(), self.failover), DEFAULT_CREATE_WAIT)
-        };
+        let NewSlot { failover, wait } = self.new_slot;
+        let slot =
+            if kept { SlotLifetime::Temporary } else { SlotLifetime::Kept(self.config.source.slot.clone(), failover) };
         let options = TableOptions { connect: self.config.source.connect.clone(), slot, tables, wait };
         let (source, snapshot) = match &*self.owner {
-            Owner::Slot(..) => TableSource::create(options).await?,
+            Owner::Slot(lock, _) => TableSource::create(options, lock).await?,
             Owner::Poll(leased) => {
                 TableSource::without_slot(&options.connect, &options.tables, &leased.database, self.owner.server())
                     .await?

@@ -6,7 +6,7 @@ use waljet_jetstream::{CheckpointBucket, Done, StreamOptions};
 use waljet_job::now;
 use waljet_pipeline::recovery::after_lost_checkpoint;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
-use waljet_postgres::{identify, slot};
+use waljet_postgres::{CatchUpLock, identify, slot};
 
 use crate::RelayOptions;
 
@@ -33,6 +33,16 @@ impl NatsStore {
     /// Deletes the key's value.
     pub async fn forget(&self) -> Result<(), Fault> {
         self.bucket.forget().await
+    }
+
+    /// Saves a checkpoint, unless the lock is lost.
+    pub(crate) async fn save_under(
+        &self,
+        lock: &CatchUpLock,
+        checkpoint: &Checkpoint,
+        replace: Replace,
+    ) -> Result<(), Fault> {
+        self.bucket.save_checked(checkpoint, replace, || lock.check()).await
     }
 
     /// Checks that the bucket can be used.

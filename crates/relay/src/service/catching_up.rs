@@ -7,19 +7,23 @@ use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Terms};
 use waljet_pipeline::{Part, log_fault};
-use waljet_postgres::{Failover, SharedControl};
+use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::slot::waits;
+use waljet_postgres::{CatchUpLock, SharedControl};
 
 use super::refilling::Refilled;
 use super::{Service, staying_alive};
-use crate::assemble::{CatchingUp, Gap, assemble};
-use crate::catch_up;
+use crate::assemble::{CatchingUp, Gap, Views, assemble};
+use crate::catch_up::{self, NewSlot};
 use crate::drive::Ended;
 
 /// The reason that is shown while missing events are looked for.
-const PREPARING: &str = "finding out which events are missing, and waiting for older transactions to end";
+const PREPARING: &str = "finding out which events are missing";
 
 /// The pause between a failed catch-up and the next one.
 const CATCH_UP_AGAIN: Duration = Duration::from_secs(2);
+/// The shortest pause of a relay that has found another one at work.
+const STAND_BY: Duration = Duration::from_secs(1);
 
 impl Service<'_> {
     /// Publishes the events that the slot lost from the table, and retries as often as necessary.
@@ -45,8 +49,12 @@ impl Service<'_> {
             match catch_ups.failed(&failure.faults) {
                 NextStep::Repeat if !self.gives_up(attempts) => {}
                 NextStep::StandBy => {
-                    tokio::time::sleep(CATCH_UP_AGAIN).await;
-                    return Ok(Ended::Done);
+                    let views = self.handle.views();
+                    let wait = self.stand_by(&views, failure.faults.first());
+                    return tokio::select! {
+                        () = shutdown.draining() => Ok(Ended::Stopped),
+                        () = staying_alive(&views, wait) => Ok(Ended::Done),
+                    };
                 }
                 NextStep::Repeat | NextStep::GiveUp => {
                     // Report both the gap and why the catch-up could not close it.
@@ -77,6 +85,20 @@ impl Service<'_> {
         }
     }
 
+    /// Says who is in the way of a catch-up or a refill, and waits for as long as another relay has their lock.
+    pub(super) async fn stand_by(&self, views: &Views, cause: Option<&Fault>) {
+        let show = |cause: Option<&Fault>| match cause {
+            // A repair would give up at a fault of its source.
+            Some(fault) if self.goal.is_some() => views.show_idle(fault.into()),
+            Some(fault) => views.show_obstacle(fault),
+            None => {}
+        };
+        show(cause);
+        tokio::time::sleep(STAND_BY).await;
+        // The next start reports a database that does not answer.
+        waits::observe(CatchUpLock::released(&self.config.source), show).await.ok();
+    }
+
     async fn catch_up_once(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<Ended, Failure> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
         views.catches_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
@@ -88,7 +110,9 @@ impl Service<'_> {
             is_attended: self.goal.is_some(),
             ..self.policy().into()
         };
-        let prepare = catch_up::prepare(self.config, Failover::Off, terms, &self.process);
+        let prepare = catch_up::prepare(self.config, NewSlot::default(), terms, &self.process);
+        let preparing = Fault::new(CATCH_UP, PREPARING);
+        let prepare = waits::observe(prepare, |cause| views.show_idle(cause.unwrap_or(&preparing).into()));
         let prepared = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Ended::Stopped),

@@ -53,7 +53,7 @@ impl Service<'_> {
                 Ok(Err(obstacle)) => return Ok(Refilled::Not(Some(self.refused(obstacle)))),
                 Err(fault) if fault.code == SLOT_ACTIVE => {
                     info!(code = %fault.code, error = fault.summary(), "the repair waits for another relay");
-                    tokio::time::sleep(REFILL_AGAIN).await;
+                    self.stand_by(views, Some(&fault)).await;
                     return Ok(Refilled::ByAnother);
                 }
                 Err(fault) if fault.action == Action::Retry => fault,

@@ -14,7 +14,7 @@ use waljet_job::Job;
 use waljet_ops::check::StandbyChecks;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::create_stream;
-use waljet_pipeline::error::JOURNAL;
+use waljet_pipeline::error::{JOURNAL, SLOT_ACTIVE};
 use waljet_pipeline::journal::Progress;
 use waljet_pipeline::log_fault;
 use waljet_postgres::installation::served::STORE_LEASE;
@@ -246,8 +246,11 @@ impl<'a> ServeTurn<'a> {
     async fn take_lease(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
         // A repair needs the lease for a store of its own. With a shared server, only the relay stands by for it.
         let source = &self.prepared.config.relay.source;
-        if waiting.spare.is_some() && RepairLock::holder(source, &SharedControl::default()).await?.is_some() {
-            return Ok(None);
+        if waiting.spare.is_some()
+            && let Some(holder) = RepairLock::holder(source, &SharedControl::default()).await?
+        {
+            let fault = Fault::new(SLOT_ACTIVE, format!("a repair is running: {holder}"));
+            return Err(fault.hint("nothing has to be done: this process starts when the repair has ended"));
         }
         if !self.context.database.take_lease(self.context.base.store(), &self.place).await? {
             return Ok(None);

@@ -7,6 +7,7 @@ use waljet_event::Lsn;
 use waljet_job::units::{format_duration, human_bytes};
 use waljet_job::{Exit, Failure};
 use waljet_ops::slot::{self, Growth, Slots};
+use waljet_postgres::slot::DEFAULT_CREATE_WAIT;
 use waljet_postgres::{Failover, SlotState, WalHolder};
 
 use super::{Global, duration, effect, wait};
@@ -68,8 +69,8 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
             return global.print(wait(slot::show(relay, all, sample))?, json, slots);
         }
         Command::Create { failover, json } => {
-            let created = slot::create(relay, if failover { Failover::On } else { Failover::Off });
-            return global.print(wait(created)?, json, one_slot);
+            let created = slot::create(relay, if failover { Failover::On } else { Failover::Off }, DEFAULT_CREATE_WAIT);
+            return global.print(wait(slot::reporting_waits(&global.terminal(), created))?, json, one_slot);
         }
         Command::Drop { yes, json } => (slot::drop(relay, effect(yes)), json),
         Command::Advance { to, yes, json } => (slot::advance(relay, to, effect(yes)), json),

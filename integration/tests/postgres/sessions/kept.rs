@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{
-    LIMIT, commit_singly, fails, newest, oldest, run_cli, slot_free, status, stored, unrelated_wal,
+    LIMIT, commit_singly, fails, newest, oldest, run_cli, slot_free, status, stored, unrelated_wal, without_patience,
 };
 use waljet_testbed::{Rig, connect, wait_for};
 
@@ -34,7 +34,7 @@ async fn forgotten(mut rig: Rig) -> Result<()> {
     rig.relay()?.terminate(LIMIT)?;
     slot_free(&rig).await?;
     ensure!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code == 0, "the slot cannot be dropped");
-    let reported = fails(&rig, &["slot", "create"], 1, "slot-blocked").await?;
+    let reported = without_patience(&rig, fails(&rig, &["slot", "create"], 1, "slot-blocked")).await?;
     reported.says(&["the prepared transaction \"forgotten\""]).hints(&["ROLLBACK PREPARED"]);
     client.batch_execute("ROLLBACK PREPARED 'forgotten'").await.context("end the transaction")?;
     ensure!(run_cli(&rig, &["slot", "create"]).await?.code == 0, "the slot cannot be created");

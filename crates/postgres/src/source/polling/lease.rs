@@ -20,6 +20,7 @@ use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
 use crate::setup::polling::explain_own_tables;
 use crate::setup::polling::objects::{is_migrated, table_array};
 use crate::setup::slot::catch_up_key;
+use crate::setup::slot::waits::session_name;
 use crate::sql::{quote_literal, timestamptz};
 use crate::store::checkpoint::checkpoint;
 
@@ -143,11 +144,12 @@ impl Lease for PolledDatabase {
              SELECT {CHECKPOINT}, {SYSTEM_ID} AS system_now, {timeline} AS timeline_now, \
              pg_current_snapshot() AS snapshot_now, {position} AS wal_end, EXISTS (SELECT FROM waljet.checkpoint other \
                WHERE other.slot <> c.slot AND (other.stream = c.stream) IS NOT FALSE) \
-             AS shares FROM waljet.checkpoint c WHERE slot = {name}; \
+             AS shares, {holder} AS holder FROM waljet.checkpoint c WHERE slot = {name}; \
              SELECT {ROUND} FROM waljet.round WHERE slot = {name} \
              AND lsn > (SELECT confirmed_lsn FROM waljet.checkpoint WHERE {mine}) ORDER BY lsn",
             copied = note_if_copied(name, position),
             owned = is_owned(),
+            holder = session_name("c.owner_pid"),
             catch_up = catch_up_key(&self.options.slot),
             lock = self.lock_rounds(),
         );
@@ -155,7 +157,11 @@ impl Lease for PolledDatabase {
         let (row, rounds) = match rows.as_slice() {
             [] => return Err(never_started(&self.options.slot)),
             [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),
-            _ => return Err(self.taken()),
+            [row, ..] => {
+                let mut fault = self.taken();
+                fault.message.extend(if_present(row, "holder").map(|holder| format!(": {holder}")));
+                return Err(fault);
+            }
         };
         // Behind a pooler, this may already run in another server process. Then the end of the first one must not end
         // the lease.
