@@ -18,6 +18,7 @@ use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
 use crate::consumers::failed_events::{Kind, Lister};
+use crate::consumers::problems::remark as remark_on_consumer;
 use crate::consumers::{Consumers, FailedEvents, GivenUp, database_name, given_up};
 use crate::init::first_start;
 use crate::overview::{self, Condition, Overview, Part, Problem};
@@ -172,6 +173,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.failures = Box::pin(failures(config, &relay.report.problems)).await;
         relay.report.given_up = given_up;
         relay.report.remarks.extend(unread_notes);
+        relay.report.remarks.extend(consumers.iter().filter_map(remark_on_consumer));
         relay.report.answer = match relay.report.answer {
             Answer::Relay(said) => {
                 relay.report.remarks.extend(ways_out_of_serial(&config.relay, &said));
