@@ -62,6 +62,8 @@ class Broker:
             self._inbox = inbox
             while not self._client.is_closed:
                 await asyncio.sleep(1)
+                if self._client.is_reconnecting:
+                    _abort_former_connection(self._client)
             self._client, self._inbox = Client(), ""
 
     async def send(self, subject: str, body: bytes) -> None:
@@ -105,6 +107,15 @@ class Broker:
                 self._name,
                 "NATS: the connection is not encrypted, although TLS is configured; let the server require TLS",
             )
+
+
+def _abort_former_connection(client: Client) -> None:
+    """The client connects again only when that is closed. With TLS, it would wait 30 s for a server that is gone."""
+    # No public method does this, and a WebSocket has other attributes.
+    transport: Any = getattr(client, "_transport", None)
+    with contextlib.suppress(AttributeError):
+        if transport._io_writer.is_closing():
+            transport._bare_io_writer.transport.abort()
 
 
 def _is_plain_text(client: Client) -> bool:
