@@ -25,7 +25,6 @@ CATCH_UP_LOCK = NAMED_LOCK.format("catch-up of slot waljet")
 CLEANUP_LOCK = NAMED_LOCK.format("clean-up of stream OUTBOX")
 INIT_LOCK = NAMED_LOCK.format("waljet init")
 REPAIR_LOCK = f"{ADVISORY_LOCKS} AND classid = {int.from_bytes(b'WREP')}"
-REPLAY_LOCK = f"{ADVISORY_LOCKS} AND classid = {int.from_bytes(b'WRPR')}"
 SLOW_DELETES = """
     CREATE OR REPLACE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN
@@ -171,8 +170,9 @@ def laptop_in_an_init(scene: Scene) -> None:
 
 
 def laptop_in_a_replay(scene: Scene) -> None:
+    """It holds a lock only with older NATS servers, where the relay has to leave the mode `chain` for it."""
     site = scene.site
-    ids = [site.publish() for _ in range(6)]
+    ids = [site.publish() for _ in range(12)]
     site.wait_for_effect(ids[-1])
     name = ids[0][:8]
     command = ["replay", "--yes", f"--run={name}", *(f"--id={id}" for id in ids)]
@@ -182,7 +182,7 @@ def laptop_in_a_replay(scene: Scene) -> None:
         return [id.partition(":")[0] for id in site.read_ids.values() if id and id.endswith(f":replay:{name}")]
 
     first = site.start_command(*command, "--rate=1")
-    first.wait_until("to publish", lambda: copies() and site.host_of(REPLAY_LOCK))
+    first.wait_until("to publish", copies)
     scene.lose(site.laptop)
     scene.wait_for_flow()
     scene.wait_for_end_of_sessions(site.laptop)
