@@ -40,6 +40,12 @@ impl Address {
         Self { servers, name: options.get("dbname").map(str::to_owned) }
     }
 
+    /// Returns whether a connection may have to try more than one server.
+    #[must_use]
+    pub fn has_several_servers(&self) -> bool {
+        self.servers.as_ref().is_some_and(|servers| servers.contains(','))
+    }
+
     /// Returns whether `other` has each part that this address has.
     pub(crate) fn fits(&self, other: &Self) -> bool {
         (self.servers.is_none() || self.servers == other.servers) && (self.name.is_none() || self.name == other.name)

@@ -13,7 +13,7 @@ use waljet_jetstream::ModeChoice;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
-use waljet_postgres::{PolledDatabase, SlotState, risks, slot};
+use waljet_postgres::{CatchUpLock, PolledDatabase, SlotState, risks, slot};
 use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
@@ -132,6 +132,11 @@ pub struct StreamState {
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
 pub fn status(config: &Config) -> Operation<'_, Status> {
     Box::pin(async move {
+        let source = &config.relay.source;
+        // Passing over a vanished host takes longer than a reading may. So this opens their connection first.
+        if config.servers.database.has_several_servers() {
+            let _ = slot::show(&source.connect, &source.slot).await;
+        }
         let (relay, others, (given_up, unread_notes), objection) = tokio::join!(
             relay_status(config),
             overview::apart_from_the_relay(config),
@@ -272,8 +277,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let (FromServers { answer, without_relay, faults }, gap, loss, stored, holes) = tokio::join!(
+        let (FromServers { answer, without_relay, faults }, obstacle, gap, loss, stored, holes) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
+            obstacle(&config.relay),
             gap::pending(&config.relay),
             gap::stream_loss(&config.relay),
             checkpoint::load(&config.relay),
@@ -282,9 +288,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
-        let ready = without_relay.is_some().then_some(false);
+        let ready = (obstacle.is_some() || without_relay.is_some()).then_some(false);
         // A relay would only stop at the gap again, so its start is no advice yet.
-        problems.extend(without_relay.filter(|_| !has_gap));
+        problems.extend(obstacle.or(without_relay.filter(|_| !has_gap)));
         let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
         let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
         let unread = stored.err().into_iter().chain(holes.err());
@@ -302,10 +308,11 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
 async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
     let FromServers { answer, mut faults, .. } = ask_servers(&config.relay, kept_state(config)).await;
     let stopped = served::without_state(why);
-    let problems = vec![Problem {
+    let mut problems = vec![Problem {
         hint: stopped.advice.clone(),
         ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
     }];
+    problems.extend(obstacle(&config.relay).await);
     faults.push(stopped);
     let status = Status { ready: Some(false), ..Status::of_relay("the database".to_owned(), answer, problems) };
     Outcome::of(status).missing(faults)
@@ -346,6 +353,12 @@ async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<S
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
         FromServers { answer: Answer::Replicated { slot, stream }, without_relay, faults }
     }
+}
+
+/// Names the session for which each relay has to wait. Other faults say if the database is away.
+async fn obstacle(relay: &RelayOptions) -> Option<Problem> {
+    let Fault { message, advice: hint, .. } = CatchUpLock::obstacle(&relay.source).await.ok()??;
+    Some(Problem { hint, ..Problem::new(Part::Relay, "", Condition::Attention, "waiting", message) })
 }
 
 fn unread_slot(relay: &RelayOptions, slot: Option<&SlotState>) -> Option<Problem> {

@@ -7,6 +7,7 @@ use waljet_ops::init::{self, Changes, InitRequest, StepReporter};
 use waljet_ops::repair::{self, Losses, Repair, Request, StepKind};
 use waljet_ops::{Effect, Outcome};
 use waljet_pipeline::error::{NOT_DRAINED, OTHER_CLUSTER};
+use waljet_postgres::RepairLock;
 use waljet_postgres::installation::Installation;
 use waljet_relay::service::{self, OnGap};
 use waljet_relay::{RelayOptions, journal};
@@ -41,15 +42,18 @@ impl Run<'_> {
 
     async fn plan_and_repair(&self) -> Result<Outcome<Repair>, Failure> {
         let Self { config, mut request, .. } = *self;
-        let _lock = if request.effect.is_confirmed() { Some(repair::lock(&config.relay).await?) } else { None };
+        let lock = if request.effect.is_confirmed() { Some(repair::lock(&config.relay).await?) } else { None };
         let mut plan = repair::diagnose(config, request).await?;
         if !plan.is_allowed_by(request) {
             request.effect = Effect::DryRun;
         }
         let steps = async {
-            if request.effect.is_confirmed() && !plan.steps.is_empty() {
-                let repaired = Box::pin(self.repair_relay(&mut plan)).await;
-                repaired.and(Box::pin(self.admit_service(&plan)).await)?;
+            if let Some(lock) = lock.as_ref().filter(|_| request.effect.is_confirmed()) {
+                if !plan.steps.is_empty() {
+                    let repaired = Box::pin(self.repair_relay(&mut plan, lock)).await;
+                    repaired.and(Box::pin(self.admit_service(&plan)).await)?;
+                }
+                lock.check().await?;
             }
             Ok::<_, Failure>(repair::repair_readers(config, request, &mut plan).await?)
         };
@@ -60,7 +64,7 @@ impl Run<'_> {
         })
     }
 
-    async fn repair_relay(&self, plan: &mut Repair) -> Result<(), Failure> {
+    async fn repair_relay(&self, plan: &mut Repair, lock: &RepairLock) -> Result<(), Failure> {
         let (config, relay) = (self.config, &self.config.relay);
         repair::require_no_relay(config).await?;
         plan.in_the_way = None;
@@ -69,6 +73,8 @@ impl Run<'_> {
         }
         let (count, losses) = (plan.steps.len(), &mut plan.losses);
         for (index, step) in plan.steps.iter_mut().enumerate() {
+            // While this process was cut off, another one may have made the plan obsolete.
+            lock.check().await?;
             self.reporter.remark(&format!("step {} of {count}: {}", index + 1, step.what));
             match step.kind {
                 StepKind::ConfirmOriginal => drop(self.serve().await?.confirm_original().await?),
@@ -81,10 +87,10 @@ impl Run<'_> {
                     init::init(config, &request, &Changes(self.reporter)).await?;
                 }
                 StepKind::CatchUp if relay.has_own_broker => {
-                    let catch_up = async |relay: &RelayOptions| self.catch_up(relay, &mut *losses).await;
+                    let catch_up = async |relay: &RelayOptions| self.catch_up(relay, lock, &mut *losses).await;
                     Box::pin(self.serve().await?.with_own_store(relay, self.reporter, catch_up)).await?;
                 }
-                StepKind::CatchUp => self.catch_up(relay, losses).await?,
+                StepKind::CatchUp => self.catch_up(relay, lock, losses).await?,
                 // The setup of the built-in store creates the publication, and the readers come later.
                 StepKind::CreatePublication | StepKind::ContinueConsumer | StepKind::ContinueWebhooks => {}
             }
@@ -103,7 +109,7 @@ impl Run<'_> {
     }
 
     /// Accepts the relay's gap only if the catch-up itself says that it cannot close it.
-    async fn catch_up(&self, relay: &RelayOptions, losses: &mut Losses) -> Result<(), Failure> {
+    async fn catch_up(&self, relay: &RelayOptions, lock: &RepairLock, losses: &mut Losses) -> Result<(), Failure> {
         let Err(mut failure) = service::repair(relay, OnGap::CatchUp, self.reporter).await else { return Ok(()) };
         let Some(refusal) = failure.faults.last_mut() else { return Err(failure) };
         if refusal.code == OTHER_CLUSTER && self.request.is_original {
@@ -116,6 +122,7 @@ impl Run<'_> {
         if refusal.remedy != Remedy::AcceptGap || !self.request.accepts_gap {
             return Err(failure);
         }
+        lock.check().await?;
         losses.push_certain(hint!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
         repair::replace_lost_slot(relay).await?;
         service::repair(relay, OnGap::Accept, self.reporter).await

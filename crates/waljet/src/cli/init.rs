@@ -6,6 +6,7 @@ use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure};
 use waljet_ops::admission;
 use waljet_ops::init::{self, InitRequest, Roles, first_start};
+use waljet_ops::slot::reporting_waits;
 
 use super::run::Part;
 use super::{Global, read_quietly, until_stopped, wait};
@@ -94,23 +95,25 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         condition: args.condition.clone(),
         without_stream,
         keeps_position: without_stream,
+        is_command: true,
         with,
         roles,
         ..InitRequest::default()
     };
+    let terminal = &global.terminal();
     match (args.deliver, args.print) {
         (true, true) => verbatim(&init::webhooks_sql(&config, &request.roles))?,
         (false, true) => verbatim(&init::sql(&config, &request)?)?,
         (true, false) => {
-            wait(init::warn_of_subscribers(&config.relay.source.connect, None, &global.terminal()))?;
-            wait(init::webhooks(&config, &request.roles, &global.terminal()))
+            wait(init::warn_of_subscribers(&config.relay.source.connect, None, terminal))?;
+            wait(init::webhooks(&config, &request.roles, terminal))
                 .map(|()| note(&format!("next: {}", global.invocation().remedy(StartDeliverer))))?;
         }
-        (false, false) => wait(init::init(&config, &request, &global.terminal()))?,
+        (false, false) => wait(reporting_waits(terminal, init::init(&config, &request, terminal)))?,
     }
     if backfill {
         return until_stopped(async |shutdown| {
-            init::backfill(&config.relay, &request, shutdown, &global.terminal()).await
+            reporting_waits(terminal, init::backfill(&config.relay, &request, shutdown, terminal)).await
         });
     }
     Ok(Exit::Done)
