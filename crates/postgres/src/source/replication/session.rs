@@ -336,13 +336,15 @@ pub(crate) struct Limits {
 impl Limits {
     /// Reads the server's settings.
     pub(crate) async fn read(control: &Control, options: &SourceOptions) -> Result<Self, Fault> {
-        let sql = "SELECT setting, source IN ('client', 'user', 'database user') AS is_for_relay
+        let sql = "SELECT setting, setting = boot_val AS is_default,
+            source IN ('client', 'user', 'database user') AS is_for_relay
             FROM pg_settings WHERE name = 'wal_sender_timeout'";
         let row = control.row("read wal_sender_timeout", sql).await?;
         let millis = text(&row, "setting").parse().map_err(error::protocol)?;
         let of_server = Duration::from_millis(millis);
         let is_needed = |own: &Duration| !flag(&row, "is_for_relay") && (of_server.is_zero() || *own < of_server);
-        let own_sender_timeout = options.longest_sender_timeout.filter(is_needed);
+        let for_default = options.default_sender_timeout.filter(|_| flag(&row, "is_default"));
+        let own_sender_timeout = options.longest_sender_timeout.or(for_default).filter(is_needed);
         // A server that is busy with decoding may be silent for as long as before.
         let dead_after = Self::new(of_server, options).dead_after;
         Ok(Self { dead_after, own_sender_timeout, ..Self::new(own_sender_timeout.unwrap_or(of_server), options) })
