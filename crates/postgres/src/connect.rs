@@ -27,6 +27,7 @@ mod repeated_tests;
 pub(crate) mod server_error;
 mod session_cache;
 pub(crate) mod settings;
+mod silent_hosts;
 pub(crate) mod steps;
 #[cfg(test)]
 mod steps_tests;

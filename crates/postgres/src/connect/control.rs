@@ -28,6 +28,7 @@ use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::session_cache::SessionCache;
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
+use crate::connect::silent_hosts::silent_last;
 use crate::connect::steps::Steps;
 use crate::connect::wal_functions::{PROBE, WalFunctions};
 use crate::error;
@@ -177,7 +178,10 @@ impl Control {
         Box::pin(async move {
             let wanted = options.target;
             let (mut last, mut read_only) = (None, None);
-            for endpoint in options.endpoints() {
+            // If any server will do, only the order of the URL leads back from a standby to the primary.
+            let hosts = options.endpoints();
+            let hosts = if wanted == TargetSessionAttrs::Any { hosts.to_vec() } else { silent_last(hosts) };
+            for endpoint in &hosts {
                 let addresses = match resolve(options, endpoint).await {
                     Ok(addresses) => addresses,
                     Err(fault) => {
@@ -185,7 +189,7 @@ impl Control {
                         continue;
                     }
                 };
-                for endpoint in &addresses {
+                for endpoint in &silent_last(&addresses) {
                     let (found, required) = match Self::connect_to(options, endpoint).await {
                         Ok(control) if wanted == TargetSessionAttrs::ReadWrite && control.standby => {
                             ("standby", "primary")

@@ -21,6 +21,7 @@ use crate::connect::frames::send;
 use crate::connect::keepalives::Reading;
 use crate::connect::options::{ConnectOptions, Endpoint, SslMode, SslNegotiation};
 use crate::connect::server_error::ServerError;
+use crate::connect::silent_hosts::note_attempt;
 use crate::connect::steps::Steps;
 use crate::connect::tls;
 use crate::connect::wire::Wire;
@@ -168,6 +169,9 @@ async fn dial(
     let limit = options.connect_timeout;
     let unreachable = || unreachable(endpoint);
     let opened = timeout(limit, open(endpoint)).await;
+    // Within one subnet, the kernel reports a vanished host, but only after some seconds.
+    let is_gone = matches!(&opened, Ok(Err(error)) if error.kind() == io::ErrorKind::HostUnreachable);
+    note_attempt(endpoint, is_gone || opened.is_err());
     let stream = match opened {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(unreachable().cause(error)),
