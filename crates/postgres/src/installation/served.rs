@@ -14,7 +14,7 @@ use waljet_pipeline::poll::POLLED;
 
 use super::places::{CONFIRMED, OBJECT_IDS, RUN};
 use super::{LACKS_KEYS, earlier_rows};
-use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, optional, parsed, text};
+use crate::connect::control::{Control, SharedControl, flag, optional, parsed, text};
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::options::ConnectOptions;
@@ -86,12 +86,6 @@ pub struct Served {
     /// The name of this process, as SQL.
     process: String,
     session: Reopening,
-}
-
-/// While it exists, no other process of `waljet serve` sets up the database.
-#[derive(Debug)]
-pub struct SetUpLock {
-    _transaction: Control,
 }
 
 impl Served {
@@ -166,22 +160,11 @@ impl Served {
         Self { connect: parts.clone(), slot, process, session: Reopening::common(parts) }
     }
 
-    /// Takes the lock for setting up, unless another process has it.
+    /// Reads the record. `None` if `waljet serve` has never run with this database.
     ///
     /// # Errors
     ///
     /// Any fault of the connection. The same holds for all other methods.
-    pub async fn lock_set_up(&self) -> Result<Option<SetUpLock>, Fault> {
-        const CONTEXT: &str = "take the lock for setting up";
-        // The lock of a transaction also works through a pooler. This one has no id, so a new slot does not wait for it.
-        let control = Control::connect(&self.connect).await?;
-        control.begin(CONTEXT, READ_COMMITTED).await?;
-        let sql = "SET LOCAL idle_in_transaction_session_timeout = '10min';
-            SELECT pg_try_advisory_xact_lock(hashtextextended('set-up of waljet serve', 0)) AS is_taken";
-        Ok(flag(&control.row(CONTEXT, sql).await?, "is_taken").then_some(SetUpLock { _transaction: control }))
-    }
-
-    /// Reads the record. `None` if `waljet serve` has never run with this database.
     pub async fn record(&self) -> Result<Option<Record>, Fault> {
         if !self.has("installation").await? {
             return Ok(None);

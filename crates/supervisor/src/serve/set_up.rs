@@ -1,8 +1,5 @@
 //! Makes sure that the database is this installation's, and creates or upgrades what it lacks.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
 use tracing::info;
 use waljet_config::Config;
 use waljet_fault::Remedy::{Grant, Init, StartRelay};
@@ -17,14 +14,12 @@ use waljet_ops::repair::AFTER_RESTORE;
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{LastStart, Served, Source};
+use waljet_postgres::provision::set_up_alone;
 use waljet_relay::{RelayOptions, journal};
 
 use super::settings::{Base, Installed};
 use super::{Context, after_dev};
 use crate::plan::Prepared;
-
-/// The pause while another process sets up.
-const LOOK: Duration = Duration::from_millis(100);
 
 pub(super) struct SetUp<'a> {
     pub(super) context: &'a Context<'a>,
@@ -81,13 +76,12 @@ impl SetUp<'_> {
     }
 
     async fn install(&self) -> Result<Prepared, Failure> {
+        let Context { base, database, .. } = self.context;
+        set_up_alone(&database.options(None), &base.config.relay.source.slot, Box::pin(self.install_alone())).await
+    }
+
+    async fn install_alone(&self) -> Result<Prepared, Failure> {
         let Context { base, database, host, .. } = self.context;
-        let _lock = loop {
-            match database.lock_set_up().await? {
-                Some(lock) => break lock,
-                None => sleep(LOOK).await,
-            }
-        };
         if let Err(refusal) = Box::pin(admit(&base.config, Applicant::Serve)).await {
             if refusal.code == MAY_BE_COPY {
                 database.inherit_record().await?;
