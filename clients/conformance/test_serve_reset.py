@@ -32,6 +32,7 @@ RESETS = {
     "all that the role owns": "DROP OWNED BY shop;" + MIGRATE,
     "both schemas and the slot": "SELECT pg_drop_replication_slot('waljet');" + DROP_BOTH + MIGRATE,
     "both schemas, and a migration publishes": DROP_BOTH + MIGRATE + PUBLISH,
+    "schema public, and a migration publishes": DROP_PUBLIC + MIGRATE + PUBLISH,
 }
 QUICK = {"both schemas", "schema public"}
 
@@ -60,6 +61,7 @@ def work(shop: Installation, **variables: str) -> Instance:
     """Checks that the earlier events and ten new ones take effect, and no others."""
     serve = shop.serve(WITH_WORKER, **variables)
     serve.wait_until("to lead", serve.leads)
+    shop.wait_for_rows("waljet.consumer", 1)
     shop.place(10)
     shop.check_effects("billing")
     return serve
@@ -97,7 +99,7 @@ def test_resets_follow_each_other_also_after_events_have_expired(shop: Installat
 
 @pytest.mark.long
 @pytest.mark.parametrize("way", sorted(QUICK))
-def test_a_reset_under_a_running_process_needs_at_most_a_restart(shop: Installation, way: str) -> None:
+def test_a_reset_under_a_running_process_needs_at_most_a_deployment(shop: Installation, way: str) -> None:
     old = work(shop)
 
     def reset() -> bool:
@@ -109,9 +111,11 @@ def test_a_reset_under_a_running_process_needs_at_most_a_restart(shop: Installat
 
     wait_for("the reset", reset)
     shop.place(10)
-    wait_for("its end or the effects", lambda: old.exit_code is not None or shop.count("effect") == 20)
+    new = shop.serve(WITH_WORKER)
+    new.wait_until("to set up", lambda: "was dropped" in old.log.read_text() + new.log.read_text())
     old.kill()
-    work(shop)
+    shop.place(10)
+    shop.check_effects("billing")
 
 
 @pytest.mark.long
