@@ -73,7 +73,7 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
 /// Prints a row for each relay, and returns the longest wait with this build, in seconds.
 async fn measure(case: &str, rows: u32, event: Option<&str>) -> Result<f64> {
     let mut options = Contestant::DEFAULT.rig_options(&Pair::newest()?)?;
-    // This is PostgreSQL's default. With the short limit of the tests, a slow spill could end a connection.
+    // This is PostgreSQL's default, so each relay gets the limit that it has in production.
     settings(&mut options, &[("wal_sender_timeout", "60s")]);
     let rig = Rig::start(options).await?;
     let client = connect(&rig.postgres.url()).await?;
