@@ -7,20 +7,26 @@ import os
 
 import pytest
 from rig.hosts import incidents, schedule
-from rig.hosts.scene import VANISHES
+from rig.hosts.scene import VANISHES, Scene
 from rig.hosts.site import hosted_site
 from rig.real import checks
 from rig.real.site import SEED
+from rig.year.checks import check_events
 
 pytestmark = pytest.mark.independent
 
 ROUNDS = int(os.environ.get("WALJET_ROUNDS", 25))
 
 
-def test_a_machine_vanishes_with_its_lock_and_postgres_ends_its_sessions() -> None:
+def test_a_machine_vanishes_with_the_lock_of_a_catch_up_and_its_standby_takes_over() -> None:
     with hosted_site("serve", "slot") as site:
         site.open()
-        schedule.play(site, [(incidents.relay_in_a_catch_up, VANISHES)])
+        site.wait_for_effect(site.publish())
+        lost = incidents.replace_in_a_catch_up(Scene(site, VANISHES))
+        site.processes.remove(site.services[lost])
+        site.writers.close()
+        with site.connect() as connection:
+            check_events(site, connection, None)
 
 
 @pytest.mark.long

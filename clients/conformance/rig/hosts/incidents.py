@@ -108,11 +108,15 @@ def customer_for_a_while(scene: Scene) -> None:
 
 
 def relay_in_a_catch_up(scene: Scene) -> None:
+    scene.bring_back(replace_in_a_catch_up(scene))
+
+
+def replace_in_a_catch_up(scene: Scene) -> Host:
     with _lost_slot(scene.site):
         host = _creator_of_slot(scene.site)
         scene.lose(host)
     scene.wait_for_flow()
-    scene.bring_back(host)
+    return host
 
 
 def relay_until_the_next_catch_up(scene: Scene) -> None:

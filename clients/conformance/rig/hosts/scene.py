@@ -9,7 +9,7 @@ from .site import HostedSite
 
 VANISHES, IS_CUT_OFF = "vanishes", "is cut off"
 PENDING = "SELECT FROM pending WHERE number BETWEEN %(last)s - 500 AND %(last)s AND NOT is_disputed LIMIT 1"
-SESSIONS = "SELECT FROM pg_stat_activity WHERE client_addr = %s"
+SESSIONS = "SELECT pid, application_name, state, query FROM pg_stat_activity WHERE client_addr = %s"
 
 
 @dataclass
@@ -54,7 +54,11 @@ class Scene:
     def wait_for_end_of_sessions(self, host: Host) -> None:
         with self.site.connect() as connection:
             what = f"PostgreSQL to end the sessions of {host.name}"
-            wait_for(what, lambda: not connection.execute(SESSIONS, [host.address]).rowcount)
+            try:
+                wait_for(what, lambda: not connection.execute(SESSIONS, [host.address]).rowcount)
+            finally:
+                for session in connection.execute(SESSIONS, [host.address]):
+                    self.site.note(f"    this session stays: {session}")
         self.until_sessions_end = self._passed(f"{host.name} has no sessions")
 
     def bring_back(self, host: Host) -> None:
