@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from . import _driver
+from ._cancel import replace_cancel
 from ._errors import CAUGHT, ENDED
 
 Statement = TypeVar("Statement", bound=Coroutine[Any, Any, Any])
@@ -47,6 +48,8 @@ class Watch:
             while self._held:
                 held = self._held.pop()
                 _driver.cut(held.driver())
+                replace_cancel(held.driver())
+                replace_cancel(self._tx)
                 if held.on_interrupt:
                     with suppress(Exception):
                         held.on_interrupt()
