@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 import shlex
 import time
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 from rig.consumer import Event
-from rig.fleet import Fleet, working
+from rig.fleet import Fleet, Member, working
 from rig.hosts.network import SUBNET, new_network, why_unavailable
 from rig.process import wait_for
 from rig.programs import Program
@@ -47,9 +48,8 @@ class Site:
         waljet.chmod(0o755)
         cleanup.enter_context(pytest.MonkeyPatch.context()).setenv("WALJET_PROGRAM", str(waljet))
         url = f"postgresql://postgres@database:{PORT}/postgres"
-        # With polling, the figures include no catch-up of the relay.
         self.service = Service(
-            folder, Setup(), cleanup, primary, WALJET_POSTGRES__URL=url, WALJET_POSTGRES__SOURCE="poll"
+            folder, Setup(), cleanup, primary, WALJET_POSTGRES__URL=url, WALJET_POSTGRES__ON_GAP="catch-up"
         )
 
     def with_our_names(self, worker: Program) -> Program:
@@ -102,21 +102,25 @@ def test_workers_continue(site: Site, programs: list[Program], busy: int, has_se
 
         site.fail_over()
         gate.touch()
-        fleet.publish(*(Event(f"order-{n}") for n in range(busy + 1)))
+        fleet.publish(*(new := [Event(f"order-{n}") for n in range(busy + 1)]))
         print(f"\nseconds from the promotion to the last effect, with {busy} running handlers and {address}:")
-        print_waits(site.service, fleet)
+        print_waits(site.service, fleet, running, new)
 
         assert fleet.failing(lambda member: not member.consumer.faults(member.consumer.published)) == []
 
 
-def print_waits(service: Service, fleet: Fleet) -> None:
-    since, waiting = time.monotonic(), list(fleet.members)
+def print_waits(service: Service, fleet: Fleet, interrupted: list[Event], new: list[Event]) -> None:
+    """The new events also wait for the relay."""
+    since, waits = time.monotonic(), dict[tuple[str, str], float]()
+    kinds = {"interrupted": interrupted, "new": new} if interrupted else {"new": new}
 
-    def have_finished() -> bool:
-        counts = dict(service.sql("SELECT consumer, count(DISTINCT event_id) FROM effect GROUP BY 1"))
-        for member in [one for one in waiting if counts[one.consumer.name] == len(one.consumer.published)]:
-            print(f"{time.monotonic() - since:5.0f} {member.program.name}")
-            waiting.remove(member)
-        return not waiting
+    def has_finished(awaited: Member) -> bool:
+        done = {id for (id,) in service.sql("SELECT event_id FROM effect")}
+        for member, kind in itertools.product(fleet.members, kinds):
+            if all(event.copy_for(member.consumer).id in done for event in kinds[kind]):
+                waits.setdefault((member.program.name, kind), time.monotonic() - since)
+        return all((awaited.program.name, kind) in waits for kind in kinds)
 
-    fleet.wait_until("to continue", lambda member: have_finished() or member not in waiting)
+    fleet.wait_until("to continue", has_finished)
+    for name in (member.program.name for member in fleet.members):
+        print(f"{name:20}", *(f"{kind} events {waits[name, kind]:3.0f}" for kind in kinds), sep="   ")

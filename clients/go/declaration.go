@@ -38,7 +38,7 @@ func (c *consumer[Tx]) declareUntilDone(ctx context.Context) error {
 	var logged string
 	for {
 		result := make(chan declaration, 1)
-		go c.declareInTime(ctx, result)
+		go c.declareInTime(ctx, databasePatience, result)
 		err := (<-result).err
 		if err == nil {
 			return nil
@@ -62,8 +62,8 @@ func (c *consumer[Tx]) declareUntilDone(ctx context.Context) error {
 }
 
 // declareInTime sends one result. It does so at its time limit even if the driver goes on waiting for a connection.
-func (c *consumer[Tx]) declareInTime(ctx context.Context, result chan<- declaration) {
-	ctx, cancel := context.WithTimeout(ctx, databasePatience)
+func (c *consumer[Tx]) declareInTime(ctx context.Context, patience time.Duration, result chan<- declaration) {
+	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	isInTime := context.AfterFunc(ctx, func() { result <- declaration{err: ctx.Err()} })
 	subject, err := c.declare(ctx)

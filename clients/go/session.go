@@ -31,7 +31,7 @@ const (
 
 // A performer is a consumer with any type of transaction.
 type performer interface {
-	declareInTime(ctx context.Context, result chan<- declaration)
+	declareInTime(ctx context.Context, patience time.Duration, result chan<- declaration)
 	perform(ctx context.Context, task protocol.Task, stopping <-chan struct{}, report func(protocol.Answer))
 	revoke(task string)
 	isPoolFull() bool
@@ -56,10 +56,10 @@ type session struct {
 	goroutines sync.WaitGroup
 	isStuck    atomic.Bool
 
-	subject                  string
-	mustDeclare, isDeclaring bool
-	isAskedToDeclare         bool
-	isRequestDue, isStopping bool
+	subject                              string
+	mustDeclare, isDeclaring             bool
+	isAskedToDeclare, hasFailedToDeclare bool
+	isRequestDue, isStopping             bool
 	// refusal is the error with which the session ends.
 	refusal error
 	// state is what was logged last. It is empty while the dispatcher answers.

@@ -4,6 +4,7 @@ package waljet
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"time"
@@ -13,6 +14,9 @@ const (
 	declareEvery = 2 * time.Second
 	// After so long without a reply, the subject may be outdated.
 	longestSilence = 5 * time.Second
+	// The dispatcher asks for a declaration after a failover, when an idle connection is probably dead.
+	// So the first try has only this time.
+	firstPatience = 3 * time.Second
 )
 
 type declaration struct {
@@ -31,11 +35,16 @@ func (s *session) declareIfDue(ctx context.Context) {
 		return
 	}
 	s.isDeclaring = true
-	s.goroutines.Go(func() { s.consumer.declareInTime(ctx, s.declared) })
+	patience := databasePatience
+	if s.isAskedToDeclare && !s.hasFailedToDeclare {
+		patience = firstPatience
+	}
+	s.goroutines.Go(func() { s.consumer.declareInTime(ctx, patience, s.declared) })
 }
 
 func (s *session) noteDeclaration(ctx context.Context, result declaration) {
-	s.isDeclaring, s.declaredAt = false, time.Now()
+	isLateAgain := s.hasFailedToDeclare && errors.Is(result.err, context.DeadlineExceeded)
+	s.isDeclaring, s.declaredAt, s.hasFailedToDeclare = false, time.Now(), result.err != nil
 	if ctx.Err() != nil {
 		return
 	}
@@ -46,7 +55,8 @@ func (s *session) noteDeclaration(ctx context.Context, result declaration) {
 			s.change(slog.LevelWarn, oneLine(err)+"; trying again")
 		}
 		// Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection.
-		if s.isAskedToDeclare && s.consumer.isPoolFull() {
+		// database/sql does not show that a pool below it is full.
+		if s.isAskedToDeclare && (s.consumer.isPoolFull() || isLateAgain) {
 			for id := range s.queue.running {
 				s.consumer.revoke(id)
 			}

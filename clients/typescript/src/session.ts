@@ -23,6 +23,11 @@ const COLLECTION_LIMIT = 20;
 /** After so long without a reply, the subject may be out of date. */
 const SILENCE_LIMIT = 5000;
 const DECLARE_INTERVAL = 2000;
+/**
+ * The dispatcher asks for a declaration after a failover, when an idle connection is probably dead.
+ * So the first try has only this time.
+ */
+const FIRST_PATIENCE = 3000;
 /** How long a stopping worker waits for the dispatcher and for NATS, which may be down. */
 const STOP_LIMIT = 1000;
 
@@ -36,7 +41,7 @@ export interface SessionOptions {
   handlers: Handler[];
   log: Log;
   /** Declares the consumer again, and returns its subject. */
-  declare(): Promise<string>;
+  declare(patience: number | undefined): Promise<string>;
   poolUsage(): PoolUsage | undefined;
   run(handler: Handler, task: Task): Promise<Result>;
 }
@@ -61,6 +66,7 @@ export class Session {
   #hangingCount = 0;
   #isStopping = false;
   #isAskedToDeclare = false;
+  #hasFailedToDeclare = false;
   #fail: (error: Error) => void = () => {};
   #requestedAt = performance.now();
   #repliedAt = performance.now();
@@ -272,8 +278,11 @@ export class Session {
     if (performance.now() < this.#nextDeclaration || this.#isStopping) return;
     this.#nextDeclaration = Number.POSITIVE_INFINITY;
     try {
-      this.#subject = await this.#options.declare();
+      const isFirstTry = this.#isAskedToDeclare && !this.#hasFailedToDeclare;
+      this.#subject = await this.#options.declare(isFirstTry ? FIRST_PATIENCE : undefined);
+      this.#hasFailedToDeclare = false;
     } catch (error) {
+      this.#hasFailedToDeclare = true;
       this.#options.log.warnRarely("could not declare the consumer again", reason(error));
       // Tasks that wait for a vanished server are revoked only after the declaration, which needs a connection.
       const pool = this.#isAskedToDeclare && this.#options.poolUsage();

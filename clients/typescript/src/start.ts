@@ -72,8 +72,8 @@ export class Start<Tx> {
   }
 
   /** Declares the consumer, and returns its subject. */
-  declare(): Promise<string> {
-    return this.#transact(declareStatement(this.#declaration), async (_, [row]) => String(row?.subject));
+  declare(patience?: number): Promise<string> {
+    return this.#transact(declareStatement(this.#declaration), async (_, [row]) => String(row?.subject), patience);
   }
 
   /** Returns the subject of a declaration that is rolled back. */
@@ -98,15 +98,18 @@ export class Start<Tx> {
     return this.#inTime(async () => this.#database.check?.());
   }
 
-  #transact<T>(first: string, work: Work<Tx, T>): Promise<T> {
-    return this.#inTime((signal) => this.#database.transaction({ first, timeout: OPEN_LIMIT + 1000, signal }, work));
+  #transact<T>(first: string, work: Work<Tx, T>, patience?: number): Promise<T> {
+    return this.#inTime(
+      (signal) => this.#database.transaction({ first, timeout: OPEN_LIMIT + 1000, signal }, work),
+      patience,
+    );
   }
 
-  async #inTime<T>(action: (signal: GiveUpSignal) => Promise<T>): Promise<T> {
+  async #inTime<T>(action: (signal: GiveUpSignal) => Promise<T>, patience = OPEN_LIMIT): Promise<T> {
     const limit = new TimeLimit();
     const giveUp = () => limit.expire(new Error("the worker stops"));
     this.#stop.addEventListener("abort", giveUp);
-    limit.restart(OPEN_LIMIT, notOpened);
+    limit.restart(patience, () => notOpened(patience));
     try {
       return await limit.race(action(limit));
     } finally {

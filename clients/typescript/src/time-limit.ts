@@ -85,6 +85,6 @@ export class TimeLimit implements GiveUpSignal {
 /** For how many milliseconds a worker waits for a connection and its first statement, whatever `timeout` is. */
 export const OPEN_LIMIT = 10_000;
 
-export function notOpened(): Error {
-  return new Error(`the pool or the server has not answered within ${OPEN_LIMIT / 1000} s`);
+export function notOpened(limit = OPEN_LIMIT): Error {
+  return new Error(`the pool or the server has not answered within ${limit / 1000} s`);
 }

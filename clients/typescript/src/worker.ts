@@ -282,7 +282,7 @@ export class Worker<Tx> {
       handlers: handlers.list(),
       log,
       poolUsage: () => this.database.poolUsage?.(),
-      declare: () => start.declare(),
+      declare: (patience) => start.declare(patience),
       // The end of one task starts the next, which must not inherit the values of its AsyncLocalStorage.
       run: (handler, task) => context.runInAsyncScope(() => runTask(consumer, handler, task)),
     });

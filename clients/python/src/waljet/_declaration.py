@@ -118,13 +118,13 @@ class Declaration:
         finally:
             threads.close()
 
-    async def send(self, threads: Threads) -> str:
+    async def send(self, threads: Threads, patience: float = DATABASE_PATIENCE) -> str:
         """Returns the subject for the worker's requests."""
         # A worker's role may not read the list of consumers. But a new consumer gets a random subject, and so gets
         # another one after a rollback.
         if self._warned_types and self._trial_subject is None:
             self._trial_subject = str(await self._ask(threads, self._sql, commit=False))
-        subject = str(await self._ask(threads, self._sql))
+        subject = str(await self._ask(threads, self._sql, patience=patience))
         warned_types, self._warned_types = self._warned_types, []
         if warned_types and subject != self._trial_subject:
             warning = await warning_about_old_events(partial(self._ask, threads), warned_types, self._stream)
@@ -132,7 +132,9 @@ class Declaration:
                 log(logging.WARNING, self._name, warning)
         return subject
 
-    async def _ask(self, threads: Threads, sql: str, *, commit: bool = True) -> object:
+    async def _ask(
+        self, threads: Threads, sql: str, *, commit: bool = True, patience: float = DATABASE_PATIENCE
+    ) -> object:
         """Runs a statement in a transaction of its own, with a time limit, and returns its value."""
         watch = _watch.Watch()
         steps = partial(self._transact, watch, sql, commit)
@@ -145,7 +147,7 @@ class Declaration:
                 lambda result: None if outcome.done() else outcome.set_result(result),
             )
         try:
-            await asyncio.wait([outcome], timeout=DATABASE_PATIENCE)
+            await asyncio.wait([outcome], timeout=patience)
             result = outcome.result() if outcome.done() else TimeoutError("the database did not answer in time")
         finally:
             watch.interrupt()

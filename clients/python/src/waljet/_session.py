@@ -20,7 +20,7 @@ from ._log import log
 from ._revisions import Revisions
 from ._runner import Runner
 from ._settings import Settings
-from ._task import Consumer
+from ._task import DATABASE_PATIENCE, Consumer
 from ._threads import Threads
 
 # All in seconds.
@@ -29,6 +29,9 @@ EARLY_TIMER = 0.02
 REQUEST_EVERY = 1.0
 SILENCE = 5.0
 DEAD_AFTER = 30.0
+# The dispatcher asks for a declaration after a failover, when an idle connection is probably dead.
+# So the first try has only this time.
+FIRST_PATIENCE = 3.0
 
 # With the longest reasons, so many still fit the default max_payload of NATS.
 ANSWERS_IN_A_REQUEST = 80
@@ -175,19 +178,22 @@ class Session:
 
     async def _stay_declared(self) -> None:
         """The database may be dropped or restored while the worker runs, and then the subject changes."""
+        has_failed = False
         while True:
             silent = time.monotonic() - self._heard_at > SILENCE
             if self._must_declare or silent:
+                patience = FIRST_PATIENCE if self._is_asked_to_declare and not has_failed else DATABASE_PATIENCE
                 try:
-                    self._subject = await self._declaration.send(self._threads)
+                    self._subject = await self._declaration.send(self._threads, patience)
                 except WorkerError:
                     raise
                 except Exception as error:
                     line = self._declaration.explain(error, is_first=not self._subject)
                     self._change(line, logging.WARNING, line)
                     self._free_full_pool()
+                    has_failed = True
                 else:
-                    self._must_declare = False
+                    self._must_declare = has_failed = False
                     self.is_declared.set()
                     self._due.set()
                     if silent and self._broker.connected and time.monotonic() - self._heard_at > SILENCE:

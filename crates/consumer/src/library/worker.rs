@@ -30,6 +30,7 @@ use waljet_fault::{Fault, process_name};
 
 use self::declaration::{Declared, Declarer};
 use self::team::Member;
+use super::claim::LIMIT;
 use super::delivery::Delivery;
 use super::revocation::Revocation;
 use super::task::Task;
@@ -37,6 +38,9 @@ use crate::error::{BROKER, SETTINGS};
 
 /// The longest pause between two requests.
 const HEARTBEAT: Duration = Duration::from_secs(2);
+/// The dispatcher asks for a declaration after a failover, when an idle connection is probably dead.
+/// So the first try has only this time.
+const FIRST_PATIENCE: Duration = Duration::from_secs(3);
 /// Without a reply for so long, the consumer is declared again.
 const UNANSWERED: Duration = Duration::from_secs(5);
 /// A task that has waited for longer is returned.
@@ -200,7 +204,8 @@ impl Worker {
                 _ = heartbeat.tick() => {
                     self.return_older_than(QUEUED);
                     if declaring.is_none() && self.heard.is_none_or(|heard| heard.elapsed() >= UNANSWERED) {
-                        declaring = Some(self.declarer.clone().declare().boxed());
+                        let patience = if self.heard.is_none() && !has_warned { FIRST_PATIENCE } else { LIMIT };
+                        declaring = Some(self.declarer.clone().declare(patience).boxed());
                     }
                     self.warn_if_alone();
                     is_due = true;

@@ -1,6 +1,7 @@
 //! What a worker tells its database: the consumer's name and its types.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -54,17 +55,17 @@ impl Declarer {
 
     /// A new consumer gets a random subject. So it is new if a trial that is rolled back has got another one.
     async fn declare_and_compare(&self) -> Result<Declared, SqlError> {
-        let trial = if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK").await?) };
-        let subject = self.add_consumer("COMMIT").await?;
+        let trial = if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK", LIMIT).await?) };
+        let subject = self.add_consumer("COMMIT", LIMIT).await?;
         Ok(Declared { is_new: trial.is_some_and(|trial| trial != subject), subject })
     }
 
     /// Returns the subject for requests.
-    pub(super) async fn declare(self) -> Result<String, SqlError> {
-        self.add_consumer("COMMIT").await
+    pub(super) async fn declare(self, patience: Duration) -> Result<String, SqlError> {
+        self.add_consumer("COMMIT", patience).await
     }
 
-    async fn add_consumer(&self, end: &str) -> Result<String, SqlError> {
+    async fn add_consumer(&self, end: &str, patience: Duration) -> Result<String, SqlError> {
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);
         let mut parameters =
@@ -80,7 +81,7 @@ impl Declarer {
         let statement = &format!(
             "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{more})"
         );
-        let answer = timeout(LIMIT, self.transact(statement, &parameters, end)).await;
+        let answer = timeout(patience, self.transact(statement, &parameters, end)).await;
         answer.inspect_err(|_| self.pool.close_idle()).map_err(|_| SqlError::no_answer())??.get(0)
     }
 
