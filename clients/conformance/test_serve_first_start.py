@@ -55,6 +55,10 @@ def said_of_rows(shop: Installation, serve: Instance) -> dict[str, str]:
     return {kind: line for kind, line in lines if "will not be published" in line}
 
 
+def problem_of_rows(shop: Installation, serve: Instance) -> str:
+    return wait_for("the problem of unsent rows", lambda: said_of_rows(shop, serve).get("problem"))
+
+
 def dump(shop: Installation, *options: str) -> str:
     tool = shop.postgres.binaries / "pg_dump"
     if not tool.exists():
@@ -119,7 +123,7 @@ def test_the_mark_in_a_dump_neither_collides_nor_counts(shop: Installation, tabl
     shop.sql(rows)
     serve = lead(shop)
     assert serve.stored() == 0
-    assert said_of_rows(shop, serve)["problem"].startswith("20 rows")
+    assert problem_of_rows(shop, serve).startswith("20 rows")
 
 
 @pytest.mark.parametrize("shop", [pytest.param("slot", marks=pytest.mark.long), "polling"], indirect=True)
@@ -154,7 +158,7 @@ def test_after_a_load_all_rows_wait_for_a_printed_way_out(shop: Installation, wa
     serve = lead(shop)
     shop.place(10)
     shop.check_effects("billing")
-    said = said_of_rows(shop, serve)["problem"]
+    said = problem_of_rows(shop, serve)
     assert said in serve.log.read_text()
 
     if way_out == "publish":

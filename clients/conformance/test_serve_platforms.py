@@ -146,7 +146,8 @@ def test_it_continues_where_dev_has_stopped(with_slot: Installation, cleanup: co
         server = Nats(shop.folder, program("WALJET_NATS_SERVER"))
         cleanup.callback(server.kill)
         url = shop.variables["NATS_URL"] = server.url
-    shop.sql(shop.waljet("schema"))
+    # With such a column, `waljet dev` records the present rows instead of publishing them.
+    shop.sql(shop.waljet("schema") + "ALTER TABLE outbox ADD sent_at timestamptz")
     shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('user', '1', 'earlier')")
     variables = shop.variables | {"NATS_URL": url, "WALJET_ADMIN__LISTEN": "off"}
     dev = Process(shop.folder / "dev", [program("WALJET_PROGRAM"), "dev", "--", *WORKER], variables=variables)

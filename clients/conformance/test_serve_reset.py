@@ -32,7 +32,6 @@ RESETS = {
     "all that the role owns": "DROP OWNED BY shop;" + MIGRATE,
     "both schemas and the slot": "SELECT pg_drop_replication_slot('waljet');" + DROP_BOTH + MIGRATE,
     "both schemas, and a migration publishes": DROP_BOTH + MIGRATE + PUBLISH,
-    "schema public, and a migration publishes": DROP_PUBLIC + MIGRATE + PUBLISH,
 }
 QUICK = {"both schemas", "schema public"}
 
@@ -124,6 +123,15 @@ def test_rows_that_are_loaded_after_the_reset_stay_unsent(shop: Installation, wa
     stop(shop, work(shop))
     shop.sql(RESETS.get(way, DROP_BOTH + BY_ORM) + UNREAD)
     assert "1 row of public.outbox" in shop.waljet("status", beside=work(shop))
+
+
+@pytest.mark.long
+def test_an_outbox_that_is_rebuilt_with_its_publication_keeps_the_unread_events(shop: Installation) -> None:
+    stop(shop, work(shop))
+    shop.place(10)
+    shop.sql(DROP_PUBLIC + MIGRATE + PUBLISH)
+    shop.place(10)
+    work(shop)
 
 
 @pytest.mark.long
