@@ -35,7 +35,7 @@ def test_a_machine_vanishes_with_the_lock_of_a_catch_up_and_its_standby_takes_ov
 def test_a_schedule_of_lost_hosts_and_links(mode: str, source: str) -> None:
     with hosted_site(mode, source) as site:
         site.database.add_standby()
-        site.open(pause_of_writers=1.0)
+        site.open(pause_of_writers=2.0)
         schedule.play(site, schedule.draw(site, ROUNDS, SEED))
         # A later incident may have damaged what was read after an earlier one.
         site.read_ids.clear()

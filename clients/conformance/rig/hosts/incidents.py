@@ -157,7 +157,11 @@ def laptop_in_a_repair(scene: Scene) -> None:
         site.restart(host)
     scene.wait_for_flow()
     scene.bring_back(site.laptop)
-    repair.wait()
+    # It would wait for the slot for more than a minute, and then give up.
+    wait_for(
+        "the repair to meet a relay", lambda: repair.exit_code is not None or "slot-active" in repair.log.read_text()
+    )
+    repair.kill()
 
 
 def laptop_in_an_init(scene: Scene) -> None:

@@ -133,6 +133,7 @@ class HostedSite(Site):
         source = {} if self.has_slot else {"WALJET_POSTGRES__SOURCE": "poll"}
         common = {
             "DATABASE_URL": self.database.url,
+            "HOSTNAME": home.name,
             "PATH": f"{program('WALJET_NATS_SERVER').parent}:/usr/bin:/bin",
             "PYTHONPATH": str(CLIENTS / "python/src"),
             "SSL_CERT_FILE": str(self._tls.authority),
