@@ -25,7 +25,8 @@ def check_refused(shop: Installation, port: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("service", "has_slot"), [("unchanged", True), ("moved", False), pytest.param("named", True, marks=pytest.mark.long)]
+    ("service", "has_slot"),
+    [("unchanged", True), ("moved", False), pytest.param("named", True, marks=pytest.mark.long)],
 )
 def test_a_repair_admits_the_service_but_no_copy(service: str, *, has_slot: bool) -> None:
     with installed(has_slot=has_slot) as shop, contextlib.ExitStack() as cleanup:

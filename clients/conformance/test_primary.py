@@ -89,7 +89,9 @@ def long(*values: str) -> Any:
         long("run", "wal", "sessions stay", "ROLE shop"),
     ],
 )
-def test_all_parts_leave_a_read_only_server_for_a_writable_one(form: str, source: str, variant: str, scope: str) -> None:
+def test_all_parts_leave_a_read_only_server_for_a_writable_one(
+    form: str, source: str, variant: str, scope: str
+) -> None:
     with installed(has_slot=source == "wal") as shop, contextlib.ExitStack() as cleanup:
         blue, level = shop.postgres, f"wal_level={shop.sql('SHOW wal_level')[0][0]}"
         green = Postgres(shop.folder, blue.binaries, level, primary=blue.url())
