@@ -135,7 +135,7 @@ def test_operators_find_and_clear_what_waits_after_the_retention(shop: Installat
     wait_for_status("^attention .*1 dead letter")
     shop.sql("UPDATE waljet.consumer_event SET changed_at = now() - interval '25 h'")
     remark = wait_for_status("more than a day ago.*: waljet (dead-letters .*)")
-    assert remark.string.count("1 dead letter") == 1
+    assert not re.search("^(STUCK|attention) .*dead letter", remark.string, re.MULTILINE)
 
     assert "--only-dead" in shop.waljet(*discard, "--all", code=2)
     shop.waljet(*shlex.split(remark[1]), "--yes")
