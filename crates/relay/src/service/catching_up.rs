@@ -7,7 +7,7 @@ use waljet_fault::Fault;
 use waljet_job::{Exit, Failure, Reporter, Shutdown};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Terms};
 use waljet_pipeline::{Part, log_fault};
-use waljet_postgres::error::CATCH_UP;
+use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::slot::waits;
 use waljet_postgres::{CatchUpLock, SharedControl};
 
@@ -15,6 +15,7 @@ use super::refilling::Refilled;
 use super::{Service, staying_alive};
 use crate::assemble::{CatchingUp, Gap, Views, assemble};
 use crate::catch_up::{self, NewSlot};
+use crate::checkpoint;
 use crate::drive::Ended;
 
 /// The reason that is shown while missing events are looked for.
@@ -24,6 +25,8 @@ const PREPARING: &str = "finding out which events are missing";
 const CATCH_UP_AGAIN: Duration = Duration::from_secs(2);
 /// The shortest pause of a relay that has found another one at work.
 const STAND_BY: Duration = Duration::from_secs(1);
+/// How often a polling relay asks for the lease of its catch-up, before it starts again and repeats its refill.
+const TRIES_FOR_LEASE: u8 = 10;
 
 impl Service<'_> {
     /// Publishes the events that the slot lost from the table, and retries as often as necessary.
@@ -40,12 +43,17 @@ impl Service<'_> {
             self.process.changes.note(Part::Relay, Some(fault.code.name()), what);
         }
         let (mut last_warned, mut attempts) = (None, 0);
+        let mut tries_for_lease = 1..TRIES_FOR_LEASE;
         loop {
             attempts += 1;
             let failure = match Box::pin(self.catch_up_once(shutdown, reporter)).await {
                 Ok(ended) => return Ok(ended),
                 Err(failure) => failure,
             };
+            if Box::pin(self.competes_for_lease(&failure)).await && tries_for_lease.next().is_some() {
+                tokio::time::sleep(STAND_BY).await;
+                continue;
+            }
             match catch_ups.failed(&failure.faults) {
                 NextStep::Repeat if !self.gives_up(attempts) => {}
                 NextStep::StandBy => {
@@ -83,6 +91,17 @@ impl Service<'_> {
                 return Ok(Ended::Stopped);
             }
         }
+    }
+
+    /// Returns whether another polling relay has the lease, and has not closed the gap.
+    ///
+    /// The lease is free between a refill and its catch-up, and the other relay takes it for its own refill. If this one
+    /// started again at once, it would do the same to the other one, and neither would ever catch up.
+    async fn competes_for_lease(&self, failure: &Failure) -> bool {
+        self.config.polls()
+            && self.goal.is_none()
+            && failure.faults.iter().any(|fault| fault.code == SLOT_ACTIVE)
+            && matches!(checkpoint::load(self.config).await, Ok(Some(stored)) if stored.gap.is_some())
     }
 
     /// Says who is in the way of a catch-up or a refill, and waits for as long as another relay has their lock.
