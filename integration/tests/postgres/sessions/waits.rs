@@ -49,13 +49,33 @@ async fn each_way_to_a_new_slot_names_the_transaction_and_is_cancelled_by_a_sign
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_first_start_that_is_stopped_during_its_wait_loses_no_event() -> Result<()> {
+    let mut rig = newest().await?;
+    interrupt(&rig, &["serve"]).await?;
+    insert(&rig, 1..=3).await?;
+    rig.start_relay_with(&["serve"])?;
+    stored(&rig, 3).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_init_names_the_first_and_creates_the_slot_when_that_is_stopped() -> Result<()> {
+    let rig = newest().await?;
+    let (job, name) = batch_job(&rig).await?;
+    let mut first = waiting(&rig, "init", &name).await?;
+    let mut second = waiting(&rig, "init", "another waljet init is running in this database: pid").await?;
+    first.terminate(LIMIT)?;
+    wait_for("its own attempt", LIMIT, async || second.log().contains("waiting to create slot")).await?;
+    job.batch_execute("COMMIT").await?;
+    ensure!(second.wait(LIMIT)?.success() && second.log().contains("created  slot"), "{}", second.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn parallel_starts_name_each_other_and_one_takes_over_the_setup() -> Result<()> {
     let rig = newest().await?;
-    interrupt(&rig, &["serve"]).await?;
     let (job, name) = batch_job(&rig).await?;
     let mut first = waiting(&rig, "serve", &name).await?;
     let mut second = waiting(&rig, "serve", "another set-up of waljet serve is running in this database: pid").await?;
-    let mut init = waiting(&rig, "init", "another waljet init is running in this database: pid").await?;
 
     // The hint takes the lock from the first one, which must not continue without it.
     let log = second.log();
@@ -63,7 +83,6 @@ async fn parallel_starts_name_each_other_and_one_takes_over_the_setup() -> Resul
     sql_on(&rig, hint.context("there is no hint")?).await?;
     wait_for("the loss of the lock", LIMIT, async || first.log().contains("keep the lock for setting up")).await?;
     job.batch_execute("COMMIT").await?;
-    ensure!(init.wait(LIMIT)?.success(), "{}", init.log());
     insert(&rig, 1..=3).await?;
     stored(&rig, 3).await.with_context(|| first.log() + &second.log())?;
     ensure!(first.ended()?.is_none() && second.ended()?.is_none(), "{}{}", first.log(), second.log());
