@@ -8,7 +8,7 @@ DECLARE
 BEGIN
     SELECT pg_get_serial_sequence('public.outbox', attname) INTO numbers
     FROM pg_attribute WHERE attrelid = to_regclass('public.outbox') AND attname = 'seq';
-    IF numbers IS NULL OR to_regnamespace('waljet') IS NULL THEN RETURN; END IF;
+    IF to_regnamespace('waljet') IS NULL THEN RETURN; END IF;
 
     IF to_regclass('waljet.outbox_mark') IS NULL THEN
         -- It has no key, with which the row of a loaded dump could collide.
