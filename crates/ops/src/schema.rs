@@ -19,7 +19,7 @@ use waljet_schema::{LOCK, MARK_OUTBOX, OWN_RELATIONS, Part, private_block, relat
 
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
 
-const MOVE_MARK: &str = include_str!("../../../migrations/0054_outbox_mark_row.up.sql");
+const MOVE_MARK: &str = include_str!("../../../migrations/0052_outbox_mark_row.up.sql");
 
 /// The first release whose script moves the mark.
 const MOVES_MARK_SINCE: &str = "0.6.0";

@@ -24,7 +24,7 @@ const OF_RELAY: [u32; 12] = [3, 4, 5, 6, 9, 11, 19, 30, 40, 42, 50, 51];
 
 // These two belong to no part.
 const OUTBOX: &str = include_str!("../../../migrations/0001_outbox.up.sql");
-const MARK_TABLE: &str = include_str!("../../../migrations/0054_outbox_mark_row.up.sql");
+const MARK_TABLE: &str = include_str!("../../../migrations/0052_outbox_mark_row.up.sql");
 
 // The owners and privileges of the objects depend on who creates them, and in whose schema.
 const BY_SUPERUSER: &str = "";
