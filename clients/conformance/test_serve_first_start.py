@@ -92,6 +92,7 @@ def test_each_form_with_the_schema_leaves_the_same_dump_and_one_mark(shop: Insta
         for script in scripts:
             shop.sql(script)
         assert shop.count("waljet.outbox_mark") == 1, name
+        assert shop.sql("SELECT has_table_privilege('public', 'waljet.outbox_mark', 'SELECT')") == [(True,)], name
         dumps.add(dump(shop, "--schema-only"))
     assert len(dumps) == 1
 

@@ -3891,6 +3891,8 @@ BEGIN
         CREATE TABLE waljet.outbox_mark (mark text NOT NULL);
         ALTER TABLE waljet.outbox_mark REPLICA IDENTITY FULL, DISABLE ROW LEVEL SECURITY;
         COMMENT ON TABLE waljet.outbox_mark IS 'When and where the outbox was created, until a relay has begun to read it.';
+        -- Every role can read a comment, too. A relay that did not see the mark would leave the first events unsent.
+        GRANT SELECT ON waljet.outbox_mark TO PUBLIC;
         SELECT nspowner INTO heir FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE');
         IF FOUND THEN EXECUTE format('ALTER TABLE waljet.outbox_mark OWNER TO %s', heir); END IF;
     END IF;
