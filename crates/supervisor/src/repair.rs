@@ -125,6 +125,8 @@ impl Run<'_> {
         lock.check().await?;
         losses.push_certain(hint!("all events of the gap, since no catch-up is possible: {}", refusal.summary()));
         repair::replace_lost_slot(relay).await?;
+        // The new slot may have waited for an hour.
+        lock.check().await?;
         service::repair(relay, OnGap::Accept, self.reporter).await
     }
 
