@@ -58,8 +58,8 @@ pub(crate) struct Control {
     login: Arc<ConnectOptions>,
     /// A pooler may have dropped the settings of the login.
     has_settings: bool,
-    /// Whether the server was asked for [`keepalives`].
-    has_keepalives: bool,
+    /// Whether the server was asked for [`keepalives`]. The shared session of a pooler never is.
+    pub(crate) has_keepalives: bool,
     /// Who gets the session next, if `unfinished` is zero.
     pub(super) steps: Weak<Steps>,
     /// Counts the requests and transactions that are not known to have ended, and the changes of settings.

@@ -160,8 +160,10 @@ pub(crate) async fn create_with(
     let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
     let wait = if control.standby { STANDBY_CREATE_WAIT } else { wait };
     let millis = wait.as_millis().max(1).to_string();
-    // A server on Windows refuses this.
-    control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
+    // The setting would stay in the session of a pooler. A server on Windows refuses it.
+    if control.has_keepalives {
+        control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
+    }
     // A time limit applies from the next message on, so this is a separate message.
     control.set(&[("statement_timeout", &millis), ("lock_timeout", &millis)]).await?;
     let sql = create_statement(name, failover);
