@@ -48,7 +48,8 @@ def test_a_repair_admits_the_service_but_no_copy(service: str, *, has_slot: bool
             wait_for("the slot to be free", lambda: not shop.count("pg_replication_slots WHERE active"))
             shop.sql("SELECT pg_drop_replication_slot('waljet')")
         shop.place(5)
-        assert "waljet repair --yes --is-original" in shop.waljet("repair", code=4, variables=laptop)
+        dry_run = shop.waljet("repair", code=4, variables=laptop)
+        assert "waljet repair --yes --is-original" in dry_run and "serve --is-original" not in dry_run
         shop.waljet("repair", "--yes", "--is-original", variables=laptop)
         assert shop.sql(PLACE) == place
 

@@ -1,7 +1,8 @@
 //! Finds out what keeps the relay from continuing, and plans the steps. It changes nothing.
 
 use waljet_config::Config;
-use waljet_fault::Remedy::{AcceptGap, CatchUp, Other};
+use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
+use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, hint};
 use waljet_jetstream::Copier;
 use waljet_jetstream::error::STREAM_MISSING;
@@ -134,7 +135,13 @@ impl Repair {
         let is_served = !runs && served::has_used(config).await.unwrap_or(false);
         match admit(config, if is_served { Applicant::Serve } else { Applicant::Other }).await {
             Err(fault) if fault.code == MAY_BE_COPY => {
-                self.found.push(fault);
+                // The usual hint names a command that would store this address as that of the service.
+                let hint = hint!(
+                    "if it is a copy, such as for staging: {}; if it is the original, also through a tunnel: {}",
+                    command("copy --yes"),
+                    command("repair --yes --is-original")
+                );
+                self.found.push(fault.hint(hint).asking_for(ConfirmOriginal));
                 self.plan(StepKind::ConfirmOriginal, "store that the database is the original, and no copy");
             }
             admitted => drop(admitted?),
