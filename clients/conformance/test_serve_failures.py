@@ -91,8 +91,9 @@ def test_each_table_and_index_stops_growing(shop: Installation) -> None:
         shop.sql("VACUUM")
     shop.check_effects("billing")
     assert shop.sql("SELECT epoch FROM waljet.consumer") == [(1,)], "a new owner deletes all marks"
-    halves = {name: [max(one[name] for one in half) for half in (sizes[:12], sizes[12:])] for name in sizes[0]}
-    print("the most bytes in each half:", {name: both for name, both in halves.items() if both[1] > 32_768})
+    # A round in which many events have waited makes a table larger for a moment. What keeps growing stays large.
+    halves = {name: [max(one[name] for one in sizes[:12]), min(one[name] for one in sizes[-3:])] for name in sizes[0]}
+    print("bytes in the first half and at the end:", {name: both for name, both in halves.items() if both[1] > 32_768})
     print("kB of the index of marks:", [one["consumer_done_pkey"] // 1024 for one in sizes])
     assert {name: both for name, both in halves.items() if both[1] > 1.5 * both[0] + 65_536} == {}
 
