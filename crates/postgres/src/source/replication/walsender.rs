@@ -14,7 +14,7 @@ use waljet_fault::Fault;
 use crate::connect::commands::{self, Values};
 use crate::connect::control::SharedControl;
 use crate::connect::dial::Stream;
-use crate::connect::options::Endpoint;
+use crate::connect::options::{DEFAULT_TCP_USER_TIMEOUT, Endpoint};
 use crate::connect::wire::{QUERY_TIMEOUT, TextRow, Wire};
 use crate::error::{self, CONNECTION_LOST};
 use crate::options::SourceOptions;
@@ -42,7 +42,12 @@ pub(crate) struct Walsender {
 impl Walsender {
     /// Logs in.
     pub(crate) async fn connect(&self) -> Result<Wire<Stream>, Fault> {
-        let mut wire = Wire::connect(&self.options.connect, &self.endpoint).await?;
+        let mut connect = self.options.connect.clone();
+        // After that time without a status, the server has ended the session, or its own machine has vanished.
+        if let Some(limit) = self.timeout.filter(|_| connect.tcp_user_timeout == DEFAULT_TCP_USER_TIMEOUT) {
+            connect.tcp_user_timeout = limit;
+        }
+        let mut wire = Wire::connect(&connect, &self.endpoint).await?;
         let mut sql = format!("SELECT pg_catalog.pg_backend_pid(), {STARTED}");
         if let Some(limit) = self.timeout {
             sql += &format!(" FROM pg_catalog.set_config('wal_sender_timeout', '{}', false)", limit.as_millis());
