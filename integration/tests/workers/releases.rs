@@ -134,7 +134,8 @@ async fn a_withdrawn_backfill_holds_nothing_back_until_its_handler_returns() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_an_erasure_reach_the_rows_of_a_withdrawn_backfill() -> Result<()> {
     let (shop, mut old) = after_a_withdrawal().await?;
-    old.asking(run(&shop, "dead-letters discard --aggregate order/1 --reason erasure --yes --consumer billing")).await?;
+    old.asking(run(&shop, "dead-letters discard --aggregate order/1 --reason erasure --yes --consumer billing"))
+        .await?;
     let (client, page) =
         (connect(&shop.rig.postgres.url()).await?, include_str!("../../../docs/advanced/personal-data.md"));
     let mut deleted = Vec::new();
