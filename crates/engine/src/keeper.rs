@@ -35,6 +35,7 @@ const IMPATIENT: &str = "SET LOCAL lock_timeout = '100ms'; SAVEPOINT unchanged";
 
 /// What the database has to do. Each can be done twice without harm.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a job lives only until it is performed")]
 pub enum Job {
     /// Create or upgrade the tables.
     Prepare,
