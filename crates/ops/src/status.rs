@@ -290,7 +290,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let has_gap = !problems.is_empty();
         let ready = (obstacle.is_some() || without_relay.is_some()).then_some(false);
         // A relay would only stop at the gap again, so its start is no advice yet.
-        problems.extend(obstacle.or(without_relay.filter(|_| !has_gap)));
+        let first = obstacle.or(without_relay.filter(|_| !has_gap));
+        // While a repair waits, the gap's advice to begin one cannot be followed.
+        problems.splice(0..0, first);
         let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
         let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
         let unread = stored.err().into_iter().chain(holes.err());

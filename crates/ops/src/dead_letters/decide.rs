@@ -125,8 +125,12 @@ impl DeadLetters<'_> {
                 Ok(numbers.iter().map(|number| (*number, found.get(number).cloned())).collect())
             }
             Selection::Exactly(numbers, filter) => {
-                let mut found = self.numbered(numbers).await?;
-                found.retain(|_, record| filter.takes(record));
+                let found = self.numbered(numbers).await?;
+                if let Some((number, _)) = found.iter().find(|(_, record)| !filter.takes(record)) {
+                    let what = format!("entry {number} exists, but the other options of this command exclude it");
+                    let show = self.store.command(&format!("show {number}"));
+                    return Err(Failure::usage([halt(DEAD_LETTER, what).hint(show)]));
+                }
                 if let Some(number) = numbers.iter().find(|number| !found.contains_key(number)) {
                     return Err(Failure::usage([self.store.missing(*number)]));
                 }

@@ -46,8 +46,8 @@ impl State {
             Self::Pending => "committed, and not in the stream yet",
             Self::Committed => "it has a row; its message is not in the part of the stream that was searched",
             Self::Missing => {
-                "committed, and not in the stream: it was removed there, or skipped at a gap, or dropped by a rule of \
-                 the route, or is older than the relay's first start, or is being published now"
+                "committed, and not in the stream: it has expired or was removed there, or skipped at a gap, or \
+                 dropped by a rule of the route, or is older than the relay's first start, or is being published now"
             }
             Self::Unknown => "no committed row, no message and no timer with this id was found",
         }

@@ -102,7 +102,7 @@ pub(super) async fn find_blocker(control: &Control, waiter: i32) -> Option<WalHo
         },
         None => WalHolder {
             what: format!("a transaction of {name} in database {database:?}"),
-            remedy: format!("wait for it, or SELECT pg_terminate_backend({pid});"),
+            remedy: format!("wait for it, or as its role or an administrator: SELECT pg_terminate_backend({pid});"),
         },
     })
 }

@@ -71,7 +71,7 @@ pub(super) fn of_aggregate(aggregate: &str, listing: &Listing) -> String {
         rows.push(gap());
     }
     if rows.is_empty() {
-        rows.push(("found", format!("no event and no timer of {aggregate}")));
+        rows.push(("found", format!("no event and no timer of {aggregate}; its events may have expired")));
         rows.push(how_to_ask());
     }
     rows.extend(relay.iter().flat_map(of_relay));
