@@ -40,7 +40,8 @@ impl Revocation {
                 biased;
                 ended = transaction => Ok(ended),
                 () = signal.notified().then(|()| tokio::time::sleep(PATIENCE)) => {
-                    Err(Failed::hung(Failure::Server, "the transaction was lost in a takeover or a failover"))
+                    // This does not count as hung: after a takeover, the idle connections of the pool are sound.
+                    Err(Failed::new(Failure::Server, "the transaction was lost in a takeover or a failover"))
                 }
             }
         };

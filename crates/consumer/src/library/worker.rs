@@ -215,6 +215,7 @@ impl Worker {
                     match declared {
                         Ok(subject) => {
                             self.subject = subject;
+                            self.heard = self.heard.or_else(|| Some(Instant::now()));
                             has_warned = false;
                         }
                         Err(error) => {

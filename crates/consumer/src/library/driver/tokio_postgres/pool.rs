@@ -23,16 +23,18 @@ const CONNECT_TIMEOUT_WITH_CHOICE: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(15);
 
 /// Lets the server notice that this machine has vanished. A pooler's shared sessions get nothing, since they were not
-/// opened with our application name.
+/// opened with our application name. With any value of the operator, there is no user timeout, which would override it.
 const ASK_FOR_KEEPALIVES: &str = "SELECT set_config(name, wanted, false) FROM pg_catalog.pg_settings JOIN (VALUES \
     ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '4'), \
     ('tcp_user_timeout', '30000')) AS ours (name, wanted) USING (name) WHERE source = 'default' AND EXISTS ( \
-    SELECT FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1)";
+    SELECT FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1) \
+    AND (name <> 'tcp_user_timeout' OR NOT EXISTS (SELECT FROM pg_catalog.pg_settings \
+    WHERE name ~ '^tcp_keepalives_' AND source NOT IN ('default', 'session')))";
 /// That `tcp_user_timeout` would also end a handler that pauses for so long in a large result.
 pub(super) const SERVER_PATIENCE: Duration = Duration::from_secs(30);
-/// Lifts it for the transaction of a handler that may take longer.
+/// Lifts it for the transaction of a handler that may take longer. NULL keeps a value of the operator.
 pub(super) const ALLOW_SLOW_READING: &str =
-    "SELECT set_config('tcp_user_timeout', '0', true) WHERE current_setting('tcp_user_timeout') = '30000'";
+    "SELECT set_config('tcp_user_timeout', NULL, true) WHERE current_setting('tcp_user_timeout') = '30000'";
 
 type Connecting = BoxFuture<'static, Result<Pooled, tokio_postgres::Error>>;
 
