@@ -34,15 +34,19 @@ func (db *Access[Tx]) Read(read func(tx Tx) error) error {
 		return err
 	}
 	defer db.countReading(-1)
-	db.attempt.transactions.Add(1)
-	defer db.attempt.transactions.Add(-1)
+	ctx, cancel := context.WithCancelCause(db.ctx)
+	defer cancel(nil)
+	defer db.attempt.onRevocation(func() { cancel(errIsRevoked) })()
 
 	consumer := db.attempt.consumer
-	tx, err := consumer.database.Begin(db.ctx, adapter.Plan{First: "SET TRANSACTION READ ONLY", Log: consumer.log})
+	tx, err := consumer.database.Begin(ctx, adapter.Plan{First: "SET TRANSACTION READ ONLY", Log: consumer.log})
 	if err != nil {
 		return &adapter.LostError{Err: err}
 	}
 	if err := recovering(func() error { return read(tx.Tx()) }); err != nil {
+		if isRevoked(ctx) {
+			err = errIsRevoked
+		}
 		return db.attempt.rollBack(tx, err)
 	}
 	tx.Rollback(nil)

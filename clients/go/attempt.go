@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -28,7 +29,7 @@ var (
 	errHandlerIsLate       = errors.New("the handler's time is over")
 	errClaimIsLate   error = &claimError{errors.New("no connection came in time, or the database did not answer the claim")}
 	errCommitIsLate  error = &adapter.LostError{Err: errors.New("the database did not answer the commit in time")}
-	errIsRevoked     error = &adapter.LostError{Err: errors.New("the transaction was lost in a takeover or a failover")}
+	errIsRevoked     error = &adapter.LostError{Err: adapter.ErrRevoked}
 )
 
 // A claimError says that the events could not be claimed. That costs them no attempt.
@@ -46,12 +47,15 @@ type attempt[Tx any] struct {
 
 	// giveUp is called when a step is late, and ends the context of run. In a test it is nil, and no step has a limit.
 	giveUp func(cause error)
+	// cancel ends that context, but does not answer the task.
+	cancel context.CancelCauseFunc
 
 	// awaited has the cause for giving up while the attempt waits for the database.
 	awaited      atomic.Pointer[error]
 	hasCommitted atomic.Bool
-	// transactions counts those that are open, or are being opened.
-	transactions atomic.Int32
+	isInHandler  atomic.Bool
+	// cuts has a *func() as a key for each transaction that is open, or is being opened.
+	cuts sync.Map
 	// current is the event of a group whose handler is running or has failed.
 	current atomic.Pointer[Envelope]
 }
@@ -135,11 +139,33 @@ func (a *attempt[Tx]) call(ctx context.Context, call Call[Tx], handle func(conte
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.handler.timeout)
 	defer cancel()
-	stop := context.AfterFunc(ctx, func() { a.giveUp(a.causeOfDelay()) })
+	returned := make(chan struct{})
+	defer close(returned)
+	stop := context.AfterFunc(ctx, func() {
+		if !isRevoked(ctx) {
+			a.giveUp(a.causeOfDelay())
+			return
+		}
+		// After an earlier answer, the retry could overlap this call.
+		deadline, _ := ctx.Deadline()
+		select {
+		case <-returned:
+		case <-time.After(time.Until(deadline)):
+		}
+		a.giveUp(errIsRevoked)
+	})
 	defer stop()
-	err := callWrapped(ctx, a.consumer.wrappers, call, handle)
+	a.isInHandler.Store(true)
+	var err error
+	if !isRevoked(ctx) {
+		err = callWrapped(ctx, a.consumer.wrappers, call, handle)
+	}
+	a.isInHandler.Store(false)
 	// This comes before the check, so that no attempt is given up after it has passed the check.
 	stop()
+	if isRevoked(ctx) {
+		return errIsRevoked
+	}
 	if ctx.Err() != nil {
 		return a.causeOfDelay()
 	}
@@ -156,8 +182,7 @@ func (a *attempt[Tx]) causeOfDelay() error {
 
 // transact commits the claim together with what work writes. It leaves work out if the inbox knows all events.
 func (a *attempt[Tx]) transact(ctx context.Context, work func([]Envelope, Tx) error) error {
-	a.transactions.Add(1)
-	defer a.transactions.Add(-1)
+	defer a.onRevocation(a.interrupt)()
 	tx, events, err := a.claim(ctx)
 	if err != nil {
 		return err
@@ -248,15 +273,33 @@ func (a *attempt[Tx]) rollBack(tx adapter.Transaction[Tx], err error) error {
 }
 
 // revoke follows the loss of the ticket. The server has ended the transaction, but a server that has vanished cannot
-// say so. Only the end of its context takes a statement of database/sql away.
+// say so.
 func (a *attempt[Tx]) revoke() {
-	if a.transactions.Load() > 0 {
+	for cut := range a.cuts.Range {
 		time.AfterFunc(revokedPatience, func() {
-			if a.transactions.Load() > 0 {
-				a.giveUp(errIsRevoked)
+			if _, isOpen := a.cuts.Load(cut); isOpen && !a.hasCommitted.Load() {
+				(*cut.(*func()))()
 			}
 		})
 	}
+}
+
+// onRevocation lets revoke end a transaction with cut, until stop is called.
+func (a *attempt[Tx]) onRevocation(cut func()) (stop func()) {
+	a.cuts.Store(&cut, nil)
+	return func() { a.cuts.Delete(&cut) }
+}
+
+// interrupt ends the context of a revoked attempt. Its answer waits for a running handler, but not for the database.
+func (a *attempt[Tx]) interrupt() {
+	a.cancel(errIsRevoked)
+	if !a.isInHandler.Load() {
+		a.giveUp(errIsRevoked)
+	}
+}
+
+func isRevoked(ctx context.Context) bool {
+	return context.Cause(ctx) == errIsRevoked
 }
 
 // awaitDatabase gives the attempt up for this cause, unless stop is called in time.

@@ -56,3 +56,43 @@ func TestNoHandlerRunsForATaskThatWasReturnedAtTheDeadlineOfItsClaim(t *testing.
 		}
 	})
 }
+
+func TestARevokedTaskIsAnsweredWhenItsHandlerEnds(t *testing.T) {
+	const work = time.Minute
+	slow := func(any) error { time.Sleep(work); return context.Canceled }
+	finish := func(db *Access[any]) error { return db.Finish(slow) }
+	read := func(db *Access[any]) error { return db.Read(slow) }
+	readLater := func(db *Access[any]) error {
+		_ = db.Finish(func(any) error { return nil })
+		return read(db)
+	}
+	for name, test := range map[string]struct {
+		handle            func(*Access[any]) error
+		timeout           time.Duration
+		isCut, isCanceled bool
+	}{
+		"in Finish":           {finish, time.Hour, true, true},
+		"beyond its deadline": {finish, work / 2, true, true},
+		"in Read":             {read, time.Hour, true, false},
+		"after its commit":    {readLater, time.Hour, false, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			log, start := slog.New(slog.DiscardHandler), time.Now()
+			h := &handler[any]{handlerSettings: handlerSettings{timeout: test.timeout}}
+			h.withoutTx = func(ctx context.Context, _ []Envelope, db *Access[any]) error {
+				err := test.handle(db)
+				if (ctx.Err() != nil) != test.isCanceled || (!test.isCut && err == errIsRevoked) {
+					t.Errorf("%s: the context has %v, and the transaction %v", name, ctx.Err(), err)
+				}
+				return err
+			}
+			c := &consumer[any]{database: slowClaims{}, routes: []route[any]{{handler: h}}, log: log, health: &health{log: log}}
+			time.AfterFunc(time.Second, func() { c.revoke("task") })
+			c.perform(t.Context(), protocol.Task{ID: "task", Events: []protocol.Event{{ID: "1"}}}, nil, func(a protocol.Answer) {
+				if time.Since(start) != min(work, test.timeout) || (a.Outcome == protocol.Interrupted) != test.isCut {
+					t.Errorf("%s: the outcome is %v after %v", name, a.Outcome, time.Since(start))
+				}
+			})
+		})
+	}
+}

@@ -85,6 +85,7 @@ func (c *consumer[Tx]) perform(ctx context.Context, task protocol.Task, stopping
 			report(answer)
 		})
 	}
+	a.cancel = cancel
 	a.giveUp = func(cause error) { settle(cause, true) }
 	c.running.Store(task.ID, a)
 	defer c.running.Delete(task.ID)

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -57,5 +58,19 @@ func theEndOfItsContextTakesATransactionAway[Tx any](t *testing.T, database walj
 	waitUntil(t, "the pool to have its place again", func() bool { _, inUse := database.Pool(); return inUse == 0 })
 	if database.Statements(tx.Tx()).Exec(t.Context(), "SELECT 1") == nil || tx.Commit() == nil {
 		t.Error("the transaction still works")
+	}
+}
+
+func TestARevocationFreesAStatementWithAnotherContext(t *testing.T) {
+	for _, db := range []*sql.DB{openSQL(t), openFromPool(t)} {
+		ctx, cancel := context.WithCancelCause(t.Context())
+		tx := must(waljetsql.Database(db).Begin(ctx, adapter.Plan{Log: slog.Default()}))
+		time.AfterFunc(100*time.Millisecond, func() { cancel(adapter.ErrRevoked) })
+		_, _ = tx.Tx().Exec("SET LOCAL client_connection_check_interval = 100")
+		if _, err := tx.Tx().Exec("SELECT pg_sleep(120)"); err == nil {
+			t.Error("the statement has run to its end")
+		}
+		tx.Rollback(nil)
+		must(db.Exec("SELECT"))
 	}
 }

@@ -63,6 +63,7 @@ func (s *session) noteDeclaration(ctx context.Context, result declaration) {
 		}
 		return
 	}
+	s.isAskedToDeclare = false
 	// A new subject has had no time for a reply.
 	if result.subject != s.subject {
 		s.heardAt = time.Now()

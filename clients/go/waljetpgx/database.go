@@ -28,6 +28,10 @@ func (d database) Begin(ctx context.Context, plan adapter.Plan) (adapter.Transac
 	if d.pool == nil {
 		return nil, adapter.ErrNoPool
 	}
+	// This failure says nothing about the idle connections.
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
 	conn, err := d.pool.Acquire(ctx)
 	if err != nil {
 		d.discardIdleAfter(ctx, err)

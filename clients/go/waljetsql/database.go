@@ -76,6 +76,10 @@ func (d *database[Tx]) Begin(ctx context.Context, plan adapter.Plan) (adapter.Tr
 	if d.db == nil {
 		return nil, adapter.ErrNoPool
 	}
+	// This failure says nothing about the idle connections.
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
 	if !d.hasCheckedDriver.Load() {
 		if err := checkDriver(ctx, d.db); err != nil {
 			return nil, err

@@ -122,7 +122,7 @@ func socketOfDriver(conn driver.Conn) socketState {
 
 // socketOfPq examines an invalid connection of lib/pq, which gives the same error whatever has broken it.
 func socketOfPq(conn driver.Conn) socketState {
-	input := inputOfPq(conn)
+	input := fieldOfPq[*bufio.Reader](conn, "buf")
 	switch {
 	case errors.Is(conn.Close(), net.ErrClosed):
 		// It closes the socket only for a context.
@@ -137,17 +137,37 @@ func socketOfPq(conn driver.Conn) socketState {
 	return socketOpen
 }
 
-// inputOfPq returns the buffer with the server's messages, for which lib/pq has no method. It is nil behind a wrapper.
-func inputOfPq(conn driver.Conn) *bufio.Reader {
+// fieldOfPq returns a part of a connection for which lib/pq has no method. It is nil behind a wrapper.
+func fieldOfPq[T any](conn any, name string) (none T) {
 	inner := reflect.Indirect(reflect.ValueOf(conn))
 	if inner.Kind() != reflect.Struct || inner.Type().PkgPath() != "github.com/lib/pq" {
-		return nil
+		return none
 	}
-	field := inner.FieldByName("buf")
-	if !field.IsValid() || field.Type() != reflect.TypeFor[*bufio.Reader]() {
-		return nil
+	field := inner.FieldByName(name)
+	if !field.CanAddr() || field.Type() != reflect.TypeFor[T]() {
+		return none
 	}
-	return (*bufio.Reader)(field.UnsafePointer())
+	return *(*T)(field.Addr().UnsafePointer())
+}
+
+// netConnOf returns the socket of a connection that runs no statement. It is nil behind a wrapper.
+func netConnOf(conn *sql.Conn) (socket net.Conn) {
+	whileItMayClose(func() {
+		_ = conn.Raw(func(ofDriver any) error {
+			switch inner := resultOf(ofDriver, "Conn").(type) {
+			case nil:
+				socket = fieldOfPq[net.Conn](ofDriver, "c")
+			case net.Conn: // bun
+				socket = inner
+			default: // pgx
+				if wire, isKnown := resultOf(inner, "PgConn").(interface{ Conn() net.Conn }); isKnown {
+					socket = wire.Conn()
+				}
+			}
+			return nil
+		})
+	})
+	return socket
 }
 
 // resultOf calls a method without parameters, or returns nil. An interface for that method would have to import pgx.

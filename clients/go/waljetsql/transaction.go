@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"sync"
 	"time"
 
 	"example.com/waljet/internal/adapter"
@@ -30,6 +31,8 @@ type transaction[Tx any] struct {
 	keepConn func() bool
 	// abandon lets database/sql roll tx back, if a hook of the library has kept it open. Closing conn waits for that.
 	abandon context.CancelFunc
+	// closeConn gives conn back to the pool, or cuts it after a revocation.
+	closeConn func()
 }
 
 func begin[Tx any](ctx context.Context, db *sql.DB, library Adapter[Tx], plan adapter.Plan) (adapter.Transaction[Tx], error) {
@@ -46,8 +49,17 @@ func begin[Tx any](ctx context.Context, db *sql.DB, library Adapter[Tx], plan ad
 		return nil, err
 	}
 	t := &transaction[Tx]{ctx: ctx, db: db, conn: conn, tx: library.Unwrap(lent), lent: lent, last: plan.Last, abandon: abandon}
+	socket := netConnOf(conn)
+	t.closeConn = sync.OnceFunc(func() {
+		// Nothing else frees a statement that waits for a vanished server, if it has another context or ignores it.
+		if socket != nil && errors.Is(context.Cause(ctx), adapter.ErrRevoked) {
+			_ = socket.Close()
+			discard(context.WithoutCancel(ctx), conn)
+		}
+		_ = conn.Close()
+	})
 	// When ctx ends, database/sql rolls back. Close waits for that.
-	t.keepConn = context.AfterFunc(ctx, func() { _ = conn.Close() })
+	t.keepConn = context.AfterFunc(ctx, t.closeConn)
 	if err := t.execUnlessEmpty(plan.First); err != nil {
 		t.Discard()
 		return nil, err
@@ -131,5 +143,5 @@ func (t *transaction[Tx]) execUnlessEmpty(statement string) error {
 func (t *transaction[Tx]) release() {
 	t.keepConn()
 	t.abandon()
-	_ = t.conn.Close()
+	t.closeConn()
 }

@@ -65,3 +65,6 @@ func EndsConnection(err error) bool {
 	code := SQLState(err)
 	return code == "" || code == idleForTooLong || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P")
 }
+
+// ErrRevoked is in the cause with which the context of a transaction ends after the loss of its ticket.
+var ErrRevoked = errors.New("the transaction was lost in a takeover or a failover")
