@@ -23,8 +23,8 @@ SETTINGS = """concat_ws(' ', current_setting('tcp_keepalives_idle'), current_set
 
 @pytest.fixture(scope="module")
 def service() -> Iterator[Service]:
-    """Its operator has chosen one of the settings. Each effect notes those of its session."""
-    with running(Setup(settings=("tcp_keepalives_count=7", "max_connections=600"))) as service:
+    """Each effect notes the settings of its session."""
+    with running(Setup(settings=("max_connections=600",))) as service:
         service.sql(f"ALTER TABLE effect ADD settings text DEFAULT {SETTINGS}")
         yield service
 
@@ -51,10 +51,8 @@ def settings_for(service: Service, fleet: Fleet, kind: str) -> dict[str, str]:
     return {one.program.name: service.sql(query, [event.copy_for(one.consumer).id])[0][0] for one in fleet.members}
 
 
-@pytest.mark.parametrize(("kind", "ours"), [("patient", "10 7 0"), ("plain", "10 7 30000")])
-def test_only_own_sessions_ask_for_what_the_operator_has_not_set(
-    service: Service, fleet: Fleet, kind: str, ours: str
-) -> None:
+@pytest.mark.parametrize(("kind", "ours"), [("patient", "10 4 0"), ("plain", "10 4 30000")])
+def test_only_own_sessions_ask_for_keepalives(service: Service, fleet: Fleet, kind: str, ours: str) -> None:
     [(untouched,)] = service.sql(f"SELECT {SETTINGS}")
     found = settings_for(service, fleet, kind)
     assert found == {name: ours if name.startswith(WITH_OWN_CONNECTIONS) else untouched for name in found}
@@ -77,7 +75,7 @@ def test_sqlalchemy_with_a_url_has_keepalives_at_both_ends(service: Service, dri
             await database.close()
 
     database.adapt(both_ends)
-    assert asyncio.run(both_ends()) == (10, "10 7 30000")
+    assert asyncio.run(both_ends()) == (10, "10 4 30000")
 
 
 def test_a_takeover_frees_a_handler_that_waits_for_a_dead_connection(
@@ -95,6 +93,24 @@ def test_a_takeover_frees_a_handler_that_waits_for_a_dead_connection(
     assert (
         fleet.failing(lambda one: [e.attempt for e in one.consumer.effects(event.copy_for(one.consumer))] == [1]) == []
     )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("setting", "timeout", "expected"),
+    [("tcp_keepalives_count = 7", 30, "10 7 0"), ("tcp_user_timeout = 30000", 3600, "10 4 30000")],
+)
+def test_the_settings_of_the_operator_hold(
+    service: Service, programs: list[Program], setting: str, timeout: int, expected: str
+) -> None:
+    chosen = [one for one in programs if one.name.startswith(WITH_OWN_CONNECTIONS) and "timeout" not in one.lacks]
+    service.sql(f"ALTER ROLE {ROLE} SET {setting}")
+    try:
+        with working(service, chosen, kinds=["plain"], limits={"plain": {"timeout": timeout}}) as fleet:
+            found = settings_for(service, fleet, "plain")
+    finally:
+        service.sql(f"ALTER ROLE {ROLE} RESET {setting.split()[0]}")
+    assert found == dict.fromkeys(found, expected)
 
 
 @pytest.mark.long

@@ -161,6 +161,8 @@ export class Attempt<Tx> {
       if (closing) await Promise.resolve(closing).catch(explainAborted);
     });
     this.#isCommitted = true;
+    // The task will not come again, so a revocation must not cut what its handler still reads.
+    this.#surroundings.connections?.clear();
   }
 
   #newEvents(claimed: Row | undefined): readonly Event[] {
@@ -177,7 +179,7 @@ export class Attempt<Tx> {
       first: allowSlowReading(first, this.#handler.timeout),
       timeout: 2 * OPEN_LIMIT + (calls + 1) * this.#handler.timeout + 1000,
       signal: limit,
-      connections: this.#surroundings.connections,
+      connections: this.#isCommitted ? undefined : this.#surroundings.connections,
     };
     let isOpen = false;
     const limitedWork: Work<Tx, T> = async (tx, rows, beforeCommit) => {

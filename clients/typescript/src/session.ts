@@ -281,6 +281,7 @@ export class Session {
       const isFirstTry = this.#isAskedToDeclare && !this.#hasFailedToDeclare;
       this.#subject = await this.#options.declare(isFirstTry ? FIRST_PATIENCE : undefined);
       this.#hasFailedToDeclare = false;
+      this.#isAskedToDeclare = false;
     } catch (error) {
       this.#hasFailedToDeclare = true;
       this.#options.log.warnRarely("could not declare the consumer again", reason(error));

@@ -193,7 +193,7 @@ class Session:
                     self._free_full_pool()
                     has_failed = True
                 else:
-                    self._must_declare = has_failed = False
+                    self._must_declare = self._is_asked_to_declare = has_failed = False
                     self.is_declared.set()
                     self._due.set()
                     if silent and self._broker.connected and time.monotonic() - self._heard_at > SILENCE:

@@ -44,7 +44,8 @@ class Database(Adapter):
             raise TypeError(f"Database got a {type(conninfo).__name__}; expected a URL, since it has its own pool")
         # Projects with SQLAlchemy name a driver in their URL.
         given = conninfo_to_dict(re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", conninfo)) | options
-        self._options: dict[str, Any] = {**_keepalives.libpq_defaults(given), **given, "autocommit": False}
+        defaults = _keepalives.libpq_defaults(given) | {"tcp_user_timeout": 60_000}
+        self._options: dict[str, Any] = {**defaults, **given, "autocommit": False}
         self._idle: list[Connection[Any]] = []
         self._idle_async: list[AsyncConnection[Any]] = []
         self._pid = os.getpid()

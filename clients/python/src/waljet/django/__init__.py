@@ -168,7 +168,7 @@ class Database(Adapter):
         if driver not in self._taken_at:
             self._taken_at[driver] = time.monotonic()
             with _watched(connection), connection.wrap_database_errors:
-                _keepalives.ask_server(driver, driver)
+                _keepalives.ask_server(driver, driver, is_shared=bool(getattr(connection, "pool", None)))
         elif self._taken_at[driver] < self._lost_at and not _watch.current().has_reached_handler:
             driver.close()
             connection.close()
