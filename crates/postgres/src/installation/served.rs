@@ -298,8 +298,11 @@ impl Served {
                 return Ok(Some(format!("only the owner of table {} may publish it", table.name)));
             }
         }
-        // The name of a slot is unique in the whole server.
-        let sql = format!("SELECT database FROM pg_replication_slots WHERE slot_name = {slot}");
+        // The name of a slot is unique in the whole server. The leader's catch-up may just have created our own.
+        let sql = format!(
+            "SELECT database FROM pg_replication_slots
+            WHERE slot_name = {slot} AND database IS DISTINCT FROM current_database()"
+        );
         let taken =
             |row: &SimpleQueryRow| format!("database {:?} has the slot {:?}", text(row, "database"), with_slot.slot);
         Ok(self.rows(CONTEXT, &sql).await?.first().map(taken))
