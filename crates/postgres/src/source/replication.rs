@@ -159,7 +159,7 @@ impl ReplicationSource {
         let streaming = options.streaming && self.fallback.is_none();
         walsender.values = Values { messages: options.messages != Messages::Off, binary, streaming };
         let from = resume.map_or(Lsn::ZERO, |resume| resume.start());
-        commands::start(&mut wire, &options.slot, &options.publication, walsender.values, from).await?;
+        walsender.start(&mut wire, from).await?;
         tracing::debug!(server = %control.endpoint, from = %from.max(slot_confirmed), "streaming");
         // Earlier readings came from another history and prove nothing here.
         if self.history.replace(identity.history).is_some_and(|history| history != identity.history) {

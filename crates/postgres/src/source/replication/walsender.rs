@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use waljet_event::Lsn;
-use waljet_fault::Fault;
+use waljet_fault::{Action, Fault};
 
 use crate::connect::commands::{self, Values};
 use crate::connect::control::SharedControl;
 use crate::connect::dial::Stream;
 use crate::connect::options::{DEFAULT_TCP_USER_TIMEOUT, Endpoint};
 use crate::connect::wire::{QUERY_TIMEOUT, TextRow, Wire};
-use crate::error::{self, CONNECTION_LOST};
+use crate::error::{self, CONNECTION_LOST, SLOT_MISSING};
 use crate::options::SourceOptions;
 use crate::setup::slot;
 use crate::sql::quote_literal;
@@ -56,6 +56,14 @@ impl Walsender {
         Ok(wire)
     }
 
+    /// Starts the stream. If the slot was dropped since it was checked, the next attempt finds out whether that is a gap.
+    pub(crate) async fn start(&self, wire: &mut Wire<Stream>, from: Lsn) -> Result<(), Fault> {
+        match commands::start(wire, &self.options.slot, &self.options.publication, self.values, from).await {
+            Err(fault) if fault.code == SLOT_MISSING => Err(Fault { action: Action::Retry, ..fault }),
+            started => started,
+        }
+    }
+
     /// Returns when the server of the last connection was started, as the text of a `timestamptz`.
     pub(crate) fn server_started(&self) -> Option<String> {
         self.identity.borrow().first()?.get(1)?.clone()
@@ -63,7 +71,7 @@ impl Walsender {
 
     /// Continues at `from` over a new connection. `close_old` closes the old one.
     pub(crate) async fn replace(self, from: Lsn, close_old: impl FnOnce()) -> Result<Wire<Stream>, Fault> {
-        let SourceOptions { slot: name, publication, .. } = &*self.options;
+        let name = &self.options.slot;
         let context = format!("pass slot {name:?} to a new connection");
         let lost = || Fault::new(CONNECTION_LOST, format!("could not {context}"));
         let old = self.identity.borrow().clone();
@@ -83,7 +91,7 @@ impl Walsender {
             Ok::<_, Fault>(())
         };
         timeout(QUERY_TIMEOUT, released).await.map_err(|_| error::timed_out(&context, QUERY_TIMEOUT))??;
-        commands::start(&mut wire, name, publication, self.values, from).await?;
+        self.start(&mut wire, from).await?;
         // If somebody has moved the slot in between, the server starts there without an error.
         let control = self.control.current().ok_or_else(lost)?;
         let confirmed = slot::read(&control, name).await?.and_then(|slot| slot.confirmed_flush);
