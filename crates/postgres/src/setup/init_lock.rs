@@ -58,9 +58,9 @@ pub async fn set_up_alone<T, E: From<Fault>>(
         // The slot of a cancelled setup would look like an installation. The setup reports a fault of this question.
         let session = connect.turn().await?;
         if read_created(&session, slot, LONG_CREATE_WAIT).await.is_ok() {
-            session.keep()
+            session.keep();
         } else {
-            drop(session)
+            drop(session);
         }
         set_up.await
     };
