@@ -82,8 +82,9 @@ impl Trial {
         Ok(Self { relay, program, exits: 0, to_postgres, to_nats, standby, rig })
     }
 
+    /// The service uses the relay's proxy only for a failover. Its connections must not vanish with those of the relay.
     fn primary(&self) -> String {
-        self.rig.postgres.url_at(self.to_postgres.port())
+        if self.standby.is_some() { self.rig.postgres.url_at(self.to_postgres.port()) } else { self.rig.postgres.url() }
     }
 
     pub(super) async fn start_service(&self) -> Result<Workload> {
