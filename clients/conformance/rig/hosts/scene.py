@@ -3,7 +3,7 @@
 import time
 from dataclasses import dataclass
 
-from ..process import wait_for
+from ..process import PATIENCE, wait_for
 from .network import Host
 from .site import HostedSite
 
@@ -49,7 +49,8 @@ class Scene:
                     self.until_webhook = self._passed("webhooks arrive")
                 return bool(self.until_effects and self.until_webhook)
 
-            wait_for("events to flow", flows)
+            # This one wait covers a timeout, a takeover, a catch-up and the backlog.
+            wait_for("events to flow", flows, 2 * PATIENCE)
 
     def wait_for_end_of_sessions(self, host: Host) -> None:
         with self.site.connect() as connection:
