@@ -116,7 +116,7 @@ async fn a_slot_that_another_program_reads_is_taken_over_when_that_ends() -> Res
     rig.ready().await?;
     let refusal = says(&terminal, INIT, 1, &[])?;
     let init = printed(&refusal, INIT)?;
-    says(&terminal, &init.replace("init", "check"), 3, &["(other) [slot-active]"])?;
+    says(&terminal, &init.replace("init", "check"), 3, &["(other) at 127.0.0.1 [slot-active]"])?;
     reader.terminate(LIMIT)?;
     until_true(&rig, "NOT EXISTS (SELECT FROM pg_replication_slots WHERE active)").await?;
     leads_to_a_relay(&rig, &mut terminal, init, 0).await
