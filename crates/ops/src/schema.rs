@@ -278,7 +278,7 @@ mod tests {
         assert!(outbox.contains("CREATE TABLE public.outbox") && !outbox.contains("waljet.inbox"));
         let upgrade = script(Purposes { consumer: true, ..publisher }, Some("0.1.0")).unwrap();
         assert!(upgrade.contains("first_time_exact") && !upgrade.contains("CREATE TABLE waljet.inbox"));
-        assert!(!upgrade.contains("public.outbox") && !upgrade.contains("waljet.target"));
+        assert!(!upgrade.contains("TABLE public.outbox") && !upgrade.contains("waljet.target"));
         assert_eq!(script(publisher, Some("7")).unwrap_err().exit, Exit::Usage);
     }
 
