@@ -3,8 +3,8 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::text;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::text;
 use crate::error::{PRIVILEGE, hint_own_tables};
 use crate::options::TableName;
 use crate::sql::quote_literal;

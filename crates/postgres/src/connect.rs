@@ -24,9 +24,11 @@ pub(crate) mod reopening;
 pub(crate) mod repeated;
 #[cfg(test)]
 mod repeated_tests;
+pub(crate) mod row;
 pub(crate) mod server_error;
 mod session_cache;
 pub(crate) mod settings;
+pub(crate) mod shared_control;
 mod silent_hosts;
 pub(crate) mod steps;
 #[cfg(test)]

@@ -30,13 +30,13 @@ pub mod timers;
 
 pub use accepted_gaps::{accepted_gaps, add_given_up, notes_of_given_up};
 pub use connect::conninfo::Conninfo;
-pub use connect::control::SharedControl;
 pub use connect::fence::Fence;
 pub use connect::identify::{identify, last_position, switch_points, timeline_start};
 pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::pinned::PinnedSession;
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
+pub use connect::shared_control::SharedControl;
 pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;

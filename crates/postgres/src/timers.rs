@@ -21,10 +21,12 @@ pub use self::list::{Filter, Timer};
 pub(crate) use self::pause::pause_all;
 pub use self::plan::Plan;
 pub use self::statement::MoveStatement;
-use crate::connect::control::{Control, SharedControl, flag, optional, parsed};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::primary;
 use crate::connect::reopening::{Reopening, Turn};
+use crate::connect::row::{flag, optional, parsed};
+use crate::connect::shared_control::SharedControl;
 use crate::error::TIMERS;
 use crate::options::TableName;
 

@@ -10,8 +10,9 @@ use std::process::Command;
 use waljet_fault::{Code, Fault};
 use waljet_testbed::{Authority, Pair, Postgres, PostgresOptions, Validity, connect};
 
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::flag;
 use crate::connect::wire::Wire;
 use crate::error::{AUTHENTICATION, CONNECT_OPTIONS, TLS, UNREACHABLE};
 

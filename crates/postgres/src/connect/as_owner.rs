@@ -5,7 +5,8 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_schema::{confined, dollar_quoted};
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
 use crate::connect::server_error::ServerError;
 use crate::sql::quote_literal;
 

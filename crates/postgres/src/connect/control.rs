@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::future::{pending, poll_fn};
-use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -25,6 +24,7 @@ use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
 use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary};
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::session_cache::SessionCache;
 use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
@@ -96,65 +96,6 @@ pub(crate) struct Control {
     /// `None` on a standby, and if a setting of the role or the database hides whether the server is read-only.
     pub(super) primary: Option<Primary>,
     connection: JoinSet<()>,
-}
-
-/// The control connection that the source and the checkpoint store share, so that a relay has only one.
-#[derive(Clone, Debug, Default)]
-pub struct SharedControl(Arc<Mutex<Shared>>);
-
-#[derive(Debug, Default)]
-struct Shared {
-    current: Option<Arc<Control>>,
-    unused: bool,
-    /// The connection on which the checks of a starting relay have just passed.
-    checked: Option<Control>,
-}
-
-impl SharedControl {
-    /// Keeps the connection of the checks. Its server process has already read the catalogue, which takes most of the
-    /// time of a start.
-    pub(crate) fn put_checked(&self, control: Control) {
-        self.lock().checked = Some(control);
-    }
-
-    /// Takes the connection of the checks, if it is still there.
-    pub(crate) fn take_checked(&self) -> Option<Control> {
-        self.lock().checked.take().filter(|control| !control.is_closed())
-    }
-
-    /// Returns the connection of the checks once, and otherwise a new one.
-    pub(crate) async fn connect(&self, options: &ConnectOptions) -> Result<Control, Fault> {
-        match self.take_checked() {
-            Some(control) => Ok(control),
-            None => Control::log_in(options).await,
-        }
-    }
-
-    /// Replaces the connection.
-    pub(crate) fn put(&self, control: Arc<Control>) {
-        *self.lock() = Shared { current: Some(control), unused: false, checked: None };
-    }
-
-    /// Replaces the connection by a new one. The next call of [`take_unused`](Self::take_unused) returns it.
-    pub(crate) fn put_unused(&self, control: Arc<Control>) {
-        *self.lock() = Shared { current: Some(control), unused: true, checked: None };
-    }
-
-    /// Returns the connection, unless it is closed.
-    pub(crate) fn current(&self) -> Option<Arc<Control>> {
-        self.lock().current.clone().filter(|control| !control.is_closed())
-    }
-
-    /// Returns the connection if it is new and this was not called before.
-    pub(crate) fn take_unused(&self) -> Option<Arc<Control>> {
-        let mut shared = self.lock();
-        let unused = std::mem::take(&mut shared.unused);
-        shared.current.clone().filter(|control| unused && !control.is_closed())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Control {
@@ -646,39 +587,6 @@ fn hint_connect(fault: Fault, database: &str, role: &str) -> Fault {
     }
     let grant = format!("GRANT CONNECT ON DATABASE {} TO {};", quote_ident(database), quote_ident(role));
     error::hint_for(error::PRIVILEGE, fault, grant)
-}
-
-/// Returns a column's text, empty for NULL.
-pub(crate) fn text<'a>(row: &'a SimpleQueryRow, column: &str) -> &'a str {
-    value(row, column).unwrap_or_default()
-}
-
-/// Returns a column's text, or `None` for NULL.
-pub(crate) fn optional(row: &SimpleQueryRow, column: &str) -> Option<String> {
-    value(row, column).map(str::to_owned)
-}
-
-/// A misspelt name would look like NULL, so it fails the tests.
-fn value<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
-    debug_assert!(row.columns().iter().any(|found| found.name() == column), "the query has no column {column:?}");
-    row.try_get(column).ok().flatten()
-}
-
-/// Like [`optional`], for a column that the row may lack.
-pub(crate) fn if_present(row: &SimpleQueryRow, column: &str) -> Option<String> {
-    row.try_get(column).ok().flatten().map(str::to_owned)
-}
-
-/// Returns a column's value. It is a fault if the column does not exist.
-pub(crate) fn parsed<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<T, Fault> {
-    let found = text(row, column);
-    row.try_get(column).map_err(error::protocol)?;
-    found.parse().map_err(|_| error::protocol(format_args!("it sent {found:?} for {column}")))
-}
-
-/// Returns whether a boolean column is true.
-pub(crate) fn flag(row: &SimpleQueryRow, column: &str) -> bool {
-    text(row, column) == "t"
 }
 
 /// Gives the client a connection on which TLS has already started.

@@ -5,8 +5,9 @@ use waljet_event::{History, Lsn};
 use waljet_fault::{Action, Fault};
 
 use super::commands;
-use super::control::{Control, parsed};
+use super::control::Control;
 use super::options::ConnectOptions;
+use super::row::parsed;
 use super::server_error::ServerError;
 pub(crate) use super::wal_functions::TIMELINE;
 use super::wal_functions::{FIRST_POSITION, WalFunctions};

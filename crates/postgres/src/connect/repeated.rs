@@ -12,8 +12,9 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 
-use crate::connect::control::{ANSWER_TIMEOUT, Control, parsed};
+use crate::connect::control::{ANSWER_TIMEOUT, Control};
 use crate::connect::primary::IS_READ_ONLY;
+use crate::connect::row::parsed;
 use crate::connect::server_error::ServerError;
 
 /// The SQLSTATE of a prepared statement that the session does not have.

@@ -4,8 +4,9 @@ use futures_util::FutureExt as _;
 use waljet_fault::Fault;
 use waljet_testbed::{Pair, Postgres, PostgresOptions};
 
-use crate::connect::control::{Control, READ_COMMITTED, flag, if_present, parsed};
+use crate::connect::control::{Control, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, if_present, parsed};
 use crate::connect::steps::Steps;
 
 const CONTEXT: &str = "run a statement of the test";

@@ -8,7 +8,9 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_pipeline::error::GAP_PENDING;
 
-use crate::connect::control::{Control, SharedControl, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
+use crate::connect::shared_control::SharedControl;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::{SourceOptions, TableName};
 use crate::outbox::row::NEXT_ROW;

@@ -2,7 +2,8 @@
 
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
 

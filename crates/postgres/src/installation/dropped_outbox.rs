@@ -6,7 +6,7 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::poll::POLLED;
 
 use super::Installation;
-use crate::connect::control::{flag, parsed};
+use crate::connect::row::{flag, parsed};
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::TableName;
 use crate::setup::slot;

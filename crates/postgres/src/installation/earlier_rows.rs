@@ -7,7 +7,8 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::{OutboxTable, Visible};
 
-use crate::connect::control::{Control, REPEATABLE_READ, flag, optional, parsed, text};
+use crate::connect::control::{Control, REPEATABLE_READ};
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::{PRIVILEGE, TABLE_MISSING, hint_own_tables};
 use crate::options::{SourceOptions, TableName};
 use crate::outbox::limits::AgeColumns;

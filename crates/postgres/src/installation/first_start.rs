@@ -7,7 +7,7 @@ use waljet_fault::Fault;
 
 use super::Installation;
 use super::mark::Marks;
-use crate::connect::control::{flag, optional, parsed, text};
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::TableName;
 use crate::outbox::row::{NEXT_ROW, until_writers_end};
 use crate::sql::quote_literal;

@@ -4,7 +4,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 
 use super::Installation;
-use crate::connect::control::{flag, optional, text};
+use crate::connect::row::{flag, optional, text};
 use crate::sql::quote_literal;
 
 /// These stay the same in a failover and in `pg_upgrade`. The restore of a dump gives others.

@@ -11,8 +11,8 @@ use waljet_fault::Fault;
 use waljet_schema::CONSUMER_LEASE;
 
 use super::Installation;
-use crate::connect::control::text;
 use crate::connect::options::DEFAULT_APPLICATION_NAME;
+use crate::connect::row::text;
 use crate::source::polling::is_owned;
 
 /// For how long the server may still list the sessions of a process that has ended.

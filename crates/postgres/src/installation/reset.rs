@@ -9,7 +9,8 @@ use waljet_fault::Fault;
 use waljet_schema::LOCK;
 
 use super::Installation;
-use crate::connect::control::{READ_COMMITTED, parsed};
+use crate::connect::control::READ_COMMITTED;
+use crate::connect::row::parsed;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 

@@ -6,7 +6,8 @@ use waljet_fault::{Fault, hint};
 use waljet_schema::{CONSUMERS, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 
 use super::{Installation, ORIGINAL_STREAMS};
-use crate::connect::control::{READ_COMMITTED, text};
+use crate::connect::control::READ_COMMITTED;
+use crate::connect::row::text;
 use crate::error::PRIVILEGE;
 use crate::setup::install::{self, Outcome};
 use crate::sql::quote_literal;

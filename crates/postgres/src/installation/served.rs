@@ -14,11 +14,13 @@ use waljet_pipeline::poll::POLLED;
 
 use super::places::{CONFIRMED, OBJECT_IDS, RUN};
 use super::{LACKS_KEYS, earlier_rows};
-use crate::connect::control::{Control, SharedControl, flag, optional, parsed, text};
+use crate::connect::control::Control;
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
+use crate::connect::row::{flag, optional, parsed, text};
+use crate::connect::shared_control::SharedControl;
 use crate::error::{TOO_MANY_CONNECTIONS, UNAVAILABLE};
 use crate::options::SourceOptions;
 use crate::setup::check::pooler::shares_sessions;

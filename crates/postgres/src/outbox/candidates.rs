@@ -4,8 +4,8 @@ use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pipeline::Columns;
 
-use crate::connect::control::text;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::text;
 use crate::options::TableName;
 use crate::sql::array_literal;
 

@@ -13,8 +13,9 @@ use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
 use waljet_schema::journal::clean_up_key;
 
-use crate::connect::control::{Control, READ_COMMITTED, flag, text};
+use crate::connect::control::{Control, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::error::timed_out;
 use crate::outbox::readers::{ReadTargets, positions_in};
 use crate::sql::quote_literal;

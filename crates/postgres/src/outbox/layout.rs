@@ -4,7 +4,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
 
-use crate::connect::control::text;
+use crate::connect::row::text;
 use crate::options::TableName;
 
 /// Returns the layout of a table with its present columns.

@@ -9,8 +9,9 @@ use waljet_pipeline::{OutboxTable, Visible};
 
 use super::row::{NEXT_ROW, RowOptions, micros, until_writers_end};
 use super::writer::{Snapshot, shows_unfinished};
-use crate::connect::control::{Control, flag, optional, parsed, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::{SourceOptions, TableName};
 use crate::sql::{quote_ident, quote_literal};
 

@@ -18,7 +18,8 @@ use waljet_pipeline::journal::{Entry, IdRule, TableIds};
 use waljet_pipeline::{Columns, EventIds, OutboxOptions, TableLayout};
 
 use super::layout;
-use crate::connect::control::{Control, flag, parsed, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, parsed, text};
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{array_literal, quote_ident, quote_literal, timestamptz};

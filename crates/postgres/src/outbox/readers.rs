@@ -6,8 +6,9 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
 
-use crate::connect::control::{Control, flag, parsed, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, parsed, text};
 use crate::sql::quote_literal;
 
 /// The query for the targets whose copies have reached the limit for bytes. All targets share 1 GiB. Beyond that, each

@@ -18,9 +18,10 @@ use waljet_pipeline::poll::POLLED;
 use waljet_schema::{private_statement, relations_of};
 
 pub use self::rows::Deletes;
-use crate::connect::control::{Control, READ_COMMITTED, flag, text};
+use crate::connect::control::{Control, READ_COMMITTED};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE, identify_at};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY, hint_grant};
 use crate::options::TableName;

@@ -13,8 +13,9 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::{EventIds, IdDigest, Visible};
 
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, optional, text};
 use crate::error::{CATCH_UP, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;

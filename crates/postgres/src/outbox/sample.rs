@@ -5,8 +5,8 @@ use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Value};
 use waljet_pipeline::{ColumnLayout, MessageOptions, SourceChange, Step};
 
-use crate::connect::control::{flag, optional, parsed, text};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::TableName;
 use crate::outbox::scan::assembler;
 use crate::sql::quote_ident;

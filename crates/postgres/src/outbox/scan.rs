@@ -16,7 +16,8 @@ use waljet_fault::hint::command;
 use waljet_pgoutput::{Oid, Value, Xid};
 use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceChange, Step};
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::outbox::layout;

@@ -7,9 +7,10 @@ use waljet_event::{Timestamp, pasted};
 use waljet_fault::{Fault, QUERY_CANCELED};
 use waljet_pipeline::{Columns, Visible, constant};
 
-use crate::connect::control::{Control, optional, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
+use crate::connect::row::{optional, text};
 use crate::connect::server_error::ServerError;
 use crate::options::TableName;
 use crate::outbox::row::{created_at, micros};

@@ -8,7 +8,8 @@ use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, hint};
 
 use crate::connect::commands::identify_system;
-use crate::connect::control::{Control, SharedControl};
+use crate::connect::control::Control;
+use crate::connect::shared_control::SharedControl;
 use crate::connect::wire::Wire;
 use crate::error::{POOLER, PRIVILEGE, SLOTS_EXHAUSTED, WAL_LEVEL};
 use crate::options::SourceOptions;

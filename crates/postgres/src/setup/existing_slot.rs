@@ -7,7 +7,8 @@ use futures_util::future::BoxFuture;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, flag, parsed, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, parsed, text};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::publication::Published;
 use crate::setup::slot;

@@ -11,8 +11,9 @@ use waljet_fault::{Check, Fault};
 use waljet_schema::dollar_quoted;
 
 use self::sequences::Sequences;
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, ROLE_MISSING};
 use crate::installation::earlier_rows;
 use crate::options::TableName;

@@ -9,7 +9,8 @@ use serde::Serialize;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, optional, text};
+use crate::connect::control::Control;
+use crate::connect::row::{optional, text};
 use crate::sql::quote_literal;
 
 /// After this time, a prepared transaction counts as forgotten. Normally it is committed at once.
@@ -26,6 +27,17 @@ pub struct WalHolder {
     pub what: String,
     /// The statement that ends it.
     pub remedy: String,
+}
+
+impl WalHolder {
+    /// A prepared transaction has a `gid`. Any other one belongs to the session with this `pid`.
+    pub(crate) fn transaction(what: String, gid: Option<&str>, pid: &str) -> Self {
+        let remedy = match gid.map(quote_literal) {
+            Some(gid) => format!("in that database: ROLLBACK PREPARED {gid}; or COMMIT PREPARED {gid};"),
+            None => format!("wait for it, or as its role or an administrator: SELECT pg_terminate_backend({pid});"),
+        };
+        Self { what, remedy }
+    }
 }
 
 /// Reads what keeps WAL, besides the reader of `slot`: first the oldest transactions, then slots that keep more WAL
@@ -102,21 +114,11 @@ impl OldTransaction {
 
     fn holder(&self) -> WalHolder {
         let Self { gid, pid, place, since, .. } = self;
-        match gid {
-            Some(gid) => {
-                let quoted = quote_literal(gid);
-                WalHolder {
-                    what: format!("the prepared transaction {gid:?} in database {place:?}, open since {since}"),
-                    remedy: format!("in that database: ROLLBACK PREPARED {quoted}; or COMMIT PREPARED {quoted};"),
-                }
-            }
-            None => {
-                let of = if place.is_empty() { String::new() } else { format!(" ({place})") };
-                WalHolder {
-                    what: format!("a transaction of pid {pid}{of}, open since {since}"),
-                    remedy: format!("wait for it, or SELECT pg_terminate_backend({pid});"),
-                }
-            }
-        }
+        let what = match gid {
+            Some(gid) => format!("the prepared transaction {gid:?} in database {place:?}, open since {since}"),
+            None if place.is_empty() => format!("a transaction of pid {pid}, open since {since}"),
+            None => format!("a transaction of pid {pid} ({place}), open since {since}"),
+        };
+        WalHolder::transaction(what, gid.as_deref(), pid)
     }
 }

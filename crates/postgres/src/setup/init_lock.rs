@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, READ_COMMITTED, flag, text};
+use crate::connect::control::{Control, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::error::UNAVAILABLE;
 use crate::setup::slot::waits::{NOTICEABLE, Wait, end_of_lock, holder_query};
 use crate::setup::slot::{LONG_CREATE_WAIT, read_created};

@@ -9,8 +9,9 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, Hint, LOCK_NOT_AVAILABLE, hint};
 use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
 
-use crate::connect::control::{Control, READ_COMMITTED, text};
+use crate::connect::control::{Control, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::text;
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, protocol};
 use crate::options::TableName;

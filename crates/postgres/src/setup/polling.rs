@@ -11,9 +11,11 @@ use waljet_fault::{Action, Check, Fault};
 use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
-use crate::connect::control::{Control, SharedControl, flag, text};
+use crate::connect::control::Control;
 use crate::connect::identify::identify;
+use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
+use crate::connect::shared_control::SharedControl;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;

@@ -3,8 +3,9 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::options::TableName;
 use crate::sql::quote_literal;
 

@@ -10,8 +10,9 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE, hint_for};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
 pub use crate::setup::init_lock::set_up_alone;

@@ -6,8 +6,9 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
 
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, optional, text};
 use crate::error::{
     COLUMN_UNPUBLISHED, PUBLICATION_INSERT, PUBLICATION_MISSING, PUBLICATION_ROOT, PUBLICATION_TABLE, TABLE_KIND,
     TABLE_MISSING,

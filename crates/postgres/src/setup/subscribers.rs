@@ -6,8 +6,8 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, shell_option};
 
-use crate::connect::control::{flag, text};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::options::{SourceOptions, TableName};
 use crate::sql::quote_literal;
 

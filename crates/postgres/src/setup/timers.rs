@@ -3,8 +3,9 @@
 use waljet_fault::{Check, Fault};
 use waljet_schema::TIMERS;
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::text;
 use crate::options::TableName;
 use crate::setup::install::Done;
 use crate::setup::part::init_part;

@@ -10,7 +10,8 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::Identity;
 
 use crate::connect::commands;
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, text};
 use crate::connect::wire::Wire;
 use crate::error::{CATCH_UP, SLOT_ACTIVE};
 use crate::options::SourceOptions;

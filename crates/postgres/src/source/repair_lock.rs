@@ -5,7 +5,9 @@
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Action, Fault, process_name};
 
-use crate::connect::control::{Control, READ_COMMITTED, SharedControl, flag, text};
+use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::row::{flag, text};
+use crate::connect::shared_control::SharedControl;
 use crate::options::SourceOptions;
 use crate::source::polling::is_owned;
 use crate::sql::quote_literal;

@@ -20,9 +20,10 @@ use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
 
 use crate::connect::commands;
 use crate::connect::commands::Values;
-use crate::connect::control::{Control, parsed, text};
+use crate::connect::control::Control;
 use crate::connect::dial::Stream;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{parsed, text};
 use crate::connect::wire::Wire;
 use crate::error;
 use crate::error::{REPLAY_WINDOW, SLOTS_EXHAUSTED};

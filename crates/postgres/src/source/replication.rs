@@ -25,8 +25,10 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Confirmed, FailureLog, Frame, Identity, Resume, Source, binary};
 
 use crate::connect::commands::{self, Values};
-use crate::connect::control::{Control, SharedControl, flag};
+use crate::connect::control::Control;
 use crate::connect::dial::Stream;
+use crate::connect::row::flag;
+use crate::connect::shared_control::SharedControl;
 use crate::connect::wire::Wire;
 use crate::error::{self, ROW_TOO_LONG, SLOT_MISSING, UNCONFIRMED};
 use crate::options::{Messages, SourceOptions};

@@ -33,11 +33,12 @@ use waljet_pipeline::{
 use super::catch_up_lock::CatchUpLock;
 use super::replay::read_clock;
 use crate::connect::commands;
-use crate::connect::control::{Control, REPEATABLE_READ, optional, text};
+use crate::connect::control::{Control, REPEATABLE_READ};
 use crate::connect::dial::Stream;
 use crate::connect::identify::identify_with_end;
 use crate::connect::keepalives::Reading;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{optional, text};
 use crate::connect::server_error::ServerError;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;

@@ -4,7 +4,8 @@ use futures_util::future::BoxFuture;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, parsed};
+use crate::connect::control::Control;
+use crate::connect::row::parsed;
 use crate::options::SourceOptions;
 use crate::sql::{quote_ident, quote_literal};
 

@@ -14,9 +14,11 @@ use waljet_pipeline::{
     Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
 };
 
-use crate::connect::control::{Control, SharedControl, flag, if_present, optional, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, if_present, optional, text};
 use crate::connect::server_error::ServerError;
+use crate::connect::shared_control::SharedControl;
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY};
 use crate::sql::quote_literal;

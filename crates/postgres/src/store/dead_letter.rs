@@ -22,9 +22,10 @@ use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, Op
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, store_check};
 
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::{Reopening, Turn};
+use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{READ, ROW_SECURITY, not_granted};
 use crate::sql::quote_literal;
@@ -126,7 +127,7 @@ impl DeadLetterTable {
         if !flag(&granted, "granted") {
             return Err(self.not_granted());
         }
-        Ok(crate::connect::control::text(&row, "waiting").parse().unwrap_or(0))
+        Ok(text(&row, "waiting").parse().unwrap_or(0))
     }
 
     /// Makes an error of the server about the tables more precise.
@@ -256,7 +257,7 @@ impl DeadLetterTable {
             "SELECT NOT EXISTS (SELECT FROM pg_replication_slots WHERE coalesce(restart_lsn, '0/0') < '{}' \
                AND slot_name = ANY (string_to_array(replace(current_setting('synchronized_standby_slots'), ' ', ''), \
                    ','))) AS reached",
-            crate::connect::control::text(&row, "end")
+            text(&row, "end")
         );
         while !flag(&control.row("check the standbys", &sql).await?, "reached") {
             sleep(POLL_INTERVAL).await;

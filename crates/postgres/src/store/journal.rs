@@ -20,10 +20,12 @@ use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Pa
 
 use crate::PolledDatabase;
 use crate::accepted_gaps::add_given_up;
-use crate::connect::control::{Control, SharedControl, flag, optional, parsed, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::ServerError;
+use crate::connect::shared_control::SharedControl;
 use crate::error::{self, READ};
 use crate::sql::{bytea, quote_literal, timestamptz};
 

@@ -5,7 +5,7 @@ use waljet_fault::Fault;
 
 use super::Timers;
 use super::layout::PAUSED;
-use crate::connect::control::{flag, optional, parsed, text};
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::outbox::search::{RowNames, is_aggregate, is_id};

@@ -10,7 +10,7 @@ use waljet_fault::Fault;
 use super::Timers;
 use super::layout::PAUSED;
 use super::list::has_type;
-use crate::connect::control::parsed;
+use crate::connect::row::parsed;
 
 /// How long resuming may take. There can be millions of timers.
 const LIMIT: Duration = Duration::from_secs(3600);

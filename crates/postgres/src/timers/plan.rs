@@ -6,8 +6,8 @@ use waljet_fault::{Check, Fault, Hint, hint, shell_option};
 
 use super::statement::{Column, MoveStatement};
 use super::{TimerOptions, Timers, table};
-use crate::connect::control::{flag, optional, text};
 use crate::connect::primary;
+use crate::connect::row::{flag, optional, text};
 use crate::error::{PRIVILEGE, TIMERS};
 use crate::options::TableName;
 use crate::setup::grant::{lacking, mover_grants};

@@ -13,7 +13,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::OutboxOptions;
 
 use super::{CleanUp, Cleaner, LONG_LIMIT, leaves};
-use crate::connect::control::{flag, parsed, text};
+use crate::connect::row::{flag, parsed, text};
 use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error::hint_grant;
 use crate::options::{SourceOptions, TableName};

@@ -6,7 +6,7 @@ use waljet_pipeline::recovery::Missing;
 use waljet_pipeline::{Columns, constant};
 
 use super::RowOptions;
-use crate::connect::control::text;
+use crate::connect::row::text;
 use crate::sql::{quote_ident, quote_literal};
 
 /// Returns what follows `ORDER BY`. Rows with the same value in the column, or without one, are in their physical order.

@@ -6,7 +6,8 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, text};
 use crate::options::{Messages, SourceOptions, TableName};
 use crate::sql::quote_literal;
 

@@ -5,8 +5,9 @@ use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint, shell_word};
 
 use super::{POLL_INSTEAD, server, slot as room, why_no_slot};
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, protocol};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;

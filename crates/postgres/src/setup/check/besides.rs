@@ -7,7 +7,8 @@
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::{Control, flag, optional};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, optional};
 use crate::options::{SourceOptions, SourceTable};
 use crate::sql::{quote_ident, quote_literal};
 

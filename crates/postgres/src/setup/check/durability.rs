@@ -2,7 +2,8 @@
 
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, optional, text};
 
 const NAME: &str = "commits";
 

@@ -4,7 +4,8 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::SAME_ID;
 
-use crate::connect::control::{Control, flag, optional};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, optional};
 use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
 

@@ -2,8 +2,9 @@
 
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::text;
 
 /// Returns whether the clients of an address share server processes.
 ///

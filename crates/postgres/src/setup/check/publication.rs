@@ -4,7 +4,8 @@ use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Remedy, hint};
 
 use super::besides;
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
+use crate::connect::row::flag;
 use crate::options::{SourceOptions, SourceTable};
 use crate::setup::publication::{Membership, Published};
 use crate::sql::{quote_ident, quote_literal};

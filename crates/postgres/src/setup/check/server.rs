@@ -6,7 +6,8 @@ use std::time::Duration;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
 use crate::options::SourceOptions;
 use crate::setup::findings::result;

@@ -4,7 +4,8 @@ use waljet_fault::Remedy::{Init, StartRelay};
 use waljet_fault::{Action, Check, Fault, hint};
 
 use super::server::Settings;
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
+use crate::connect::row::flag;
 use crate::error::{SLOTS_EXHAUSTED, TOO_MANY_CONNECTIONS};
 use crate::options::SourceOptions;
 use crate::setup::risks::patroni;

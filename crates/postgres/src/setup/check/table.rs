@@ -6,7 +6,8 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault, Finding};
 
 use super::ids;
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, text};
 use crate::error::{COLUMN_MISSING, COLUMN_UNPUBLISHED, TABLE_KIND};
 use crate::options::{Messages, SourceOptions, SourceTable, TableName};
 use crate::setup::publication;

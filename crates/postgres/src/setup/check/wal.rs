@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
 use crate::options::SourceOptions;
 use crate::setup::held_back;
 use crate::setup::held_back::OldTransaction;

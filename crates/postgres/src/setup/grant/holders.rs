@@ -4,8 +4,9 @@ use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, Hint, hint};
 
 use super::{Grant, OWN_SCHEMA, Object};
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{flag, text};
 use crate::error::PRIVILEGE;
 
 /// Whether the connected role runs a part.

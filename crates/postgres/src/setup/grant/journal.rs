@@ -5,8 +5,9 @@ use waljet_schema::dollar_quoted;
 use waljet_schema::journal::IS_READABLE;
 
 use super::{Grant, OWN_SCHEMA, Object, lacking};
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::flag;
 use crate::options::TableName;
 
 const TABLES: [&str; 3] = ["journal", "journal_page", "store_lease"];

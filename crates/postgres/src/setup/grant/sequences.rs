@@ -3,7 +3,8 @@
 use waljet_fault::Fault;
 use waljet_schema::dollar_quoted;
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 

@@ -7,7 +7,8 @@ use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint};
 
 use super::sequence::SequenceColumn;
-use crate::connect::control::{Control, flag, optional, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, optional, text};
 use crate::connect::settings::see_all_rows;
 use crate::error::{POLL_DELETE, POLL_SEQUENCE, POLL_XID, PRIVILEGE, ROW_SECURITY, TABLE_KIND};
 use crate::options::{PolledTable, TableName};

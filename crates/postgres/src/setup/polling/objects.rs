@@ -9,8 +9,9 @@ use waljet_pipeline::poll::POLLED;
 
 use super::conditions::{Conditions, TRIGGER};
 use super::sequence::{FUNCTIONS, SequenceColumn, guard_sql};
-use crate::connect::control::{Control, flag};
+use crate::connect::control::Control;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
+use crate::connect::row::flag;
 use crate::connect::server_error::ServerError;
 use crate::connect::wal_functions::FIRST_POSITION;
 use crate::options::{PolledTable, TableName};

@@ -8,7 +8,8 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, Remedy, hint};
 use waljet_schema::dollar_quoted;
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, text};
 use crate::error::POLL_SEQUENCE;
 use crate::options::PolledTable;
 use crate::setup::grant::sequences::Sequences;

@@ -10,7 +10,8 @@ use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint};
 
-use crate::connect::control::{Control, flag, optional, parsed, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::TABLE_KIND;
 use crate::options::SourceOptions;
 use crate::sql::{NO_JIT, quote_literal};

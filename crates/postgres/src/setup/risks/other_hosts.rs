@@ -11,8 +11,9 @@ use waljet_event::Lsn;
 use waljet_fault::{Check, Fault};
 
 use super::{Risks, patroni};
-use crate::connect::control::{Control, parsed};
+use crate::connect::control::Control;
 use crate::connect::options::Endpoint;
+use crate::connect::row::parsed;
 use crate::error::timed_out;
 use crate::options::SourceOptions;
 use crate::setup::slot::{self, SlotState};

@@ -9,12 +9,12 @@ use tokio::time::sleep;
 use waljet_fault::Fault;
 
 use super::waits::{NOTICEABLE, Wait, session_name};
-use crate::connect::control::{Control, optional, text};
+use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::{optional, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{SILENT, SLOT_BLOCKED, STANDBY};
 use crate::setup::held_back::{self, WalHolder};
-use crate::sql::quote_literal;
 
 /// How long `waljet init` and `waljet slot create` wait for older transactions.
 pub const DEFAULT_CREATE_WAIT: Duration = Duration::from_secs(120);
@@ -95,14 +95,10 @@ pub(super) async fn find_blocker(control: &Control, waiter: i32) -> Option<WalHo
     );
     let row = control.rows("find the transaction that blocks the slot", &sql).await.ok()?.into_iter().next()?;
     let (pid, name, database) = (text(&row, "pid"), text(&row, "name"), text(&row, "database"));
-    Some(match optional(&row, "gid") {
-        Some(gid) => WalHolder {
-            what: format!("the prepared transaction {gid:?} in database {database:?}"),
-            remedy: format!("in that database: ROLLBACK PREPARED {0}; or COMMIT PREPARED {0};", quote_literal(&gid)),
-        },
-        None => WalHolder {
-            what: format!("a transaction of {name} in database {database:?}"),
-            remedy: format!("wait for it, or as its role or an administrator: SELECT pg_terminate_backend({pid});"),
-        },
-    })
+    let gid = optional(&row, "gid");
+    let what = match &gid {
+        Some(gid) => format!("the prepared transaction {gid:?} in database {database:?}"),
+        None => format!("a transaction of {name} in database {database:?}"),
+    };
+    Some(WalHolder::transaction(what, gid.as_deref(), pid))
 }

@@ -8,7 +8,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_pipeline::as_text;
 
-use crate::connect::control::optional;
+use crate::connect::row::optional;
 use crate::error::{SLOT_DATABASE, SLOT_INVALIDATED, SLOT_PLUGIN, SLOT_TWO_PHASE, SLOT_WAITS, STANDBY};
 use crate::sql::{SEPARATOR, quote_literal, suffixed};
 

@@ -9,7 +9,7 @@ use waljet_pipeline::poll::{Lease, POLLED, Tables};
 
 use super::database::PolledDatabase;
 use super::replaced::{Succession, TableChange};
-use crate::connect::control::text;
+use crate::connect::row::text;
 use crate::options::{PolledTable, TableName};
 use crate::outbox::writer::Snapshot;
 use crate::setup::polling::objects::table_array;

@@ -10,8 +10,9 @@ use waljet_fault::{Fault, Hint};
 use waljet_pipeline::TableLayout;
 
 use super::tree::Tree;
-use crate::connect::control::{Control, SharedControl};
+use crate::connect::control::Control;
 use crate::connect::reopening::{Reopening, Turn};
+use crate::connect::shared_control::SharedControl;
 use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::findings::fault_of;

@@ -17,7 +17,8 @@ use waljet_pipeline::poll::Round;
 use super::database::PolledDatabase;
 use super::lease::is_owned;
 use super::rows::snapshot;
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, text};
 use crate::outbox::writer::Snapshot;
 use crate::sql::quote_literal;
 

@@ -14,8 +14,9 @@ use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
 use super::database::PolledDatabase;
 use super::replaced::warn_of_left;
-use crate::connect::control::{Control, flag, if_present, parsed, text};
+use crate::connect::control::Control;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
+use crate::connect::row::{flag, if_present, parsed, text};
 use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
 use crate::setup::polling::explain_own_tables;
 use crate::setup::polling::objects::{is_migrated, table_array};

@@ -11,7 +11,7 @@ use waljet_pipeline::error::POLL_START;
 
 use super::database::{PolledDatabase, ReplacedTable};
 use super::rows::snapshot;
-use crate::connect::control::{flag, text};
+use crate::connect::row::{flag, text};
 use crate::options::{PolledTable, TableName};
 use crate::outbox::writer::Snapshot;
 use crate::sql::{quote_ident, quote_literal};

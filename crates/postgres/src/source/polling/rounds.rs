@@ -13,7 +13,7 @@ use super::database::{OpenTable, PolledDatabase};
 use super::lease::{ROUND, round};
 use super::rows::snapshot;
 use super::tree::Tree;
-use crate::connect::control::{flag, parsed, text};
+use crate::connect::row::{flag, parsed, text};
 use crate::connect::wal_functions::WalFunctions;
 use crate::error::{self, CONNECTION_LOST};
 use crate::sql::quote_literal;

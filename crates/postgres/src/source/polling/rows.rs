@@ -10,7 +10,8 @@ use waljet_pipeline::poll::{Range, Section, Wanted};
 
 use super::database::OpenTable;
 use super::tree::Tree;
-use crate::connect::control::{Control, parsed, text};
+use crate::connect::control::Control;
+use crate::connect::row::{parsed, text};
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::PolledTable;
 use crate::outbox::layout;

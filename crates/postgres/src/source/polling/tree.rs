@@ -7,7 +7,8 @@
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 
-use crate::connect::control::{Control, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 

@@ -14,7 +14,8 @@ use waljet_pipeline::error::OUTBOX_RENAMED;
 use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
 
 pub(crate) use self::columns::Attribute;
-use crate::connect::control::{Control, flag, if_present, text};
+use crate::connect::control::Control;
+use crate::connect::row::{flag, if_present, text};
 use crate::error;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;

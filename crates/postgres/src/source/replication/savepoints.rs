@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use tokio::task::JoinSet;
 use waljet_pgoutput::Xid;
 
-use crate::connect::control::flag;
+use crate::connect::row::flag;
 use crate::source::replication::in_progress::Reason;
 use crate::source::replication::walsender::Walsender;
 use crate::sql::quote_literal;

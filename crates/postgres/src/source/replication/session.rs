@@ -10,8 +10,9 @@ use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Frame, Horizon, SourceChange};
 
-use crate::connect::control::{Control, flag, text};
+use crate::connect::control::Control;
 use crate::connect::dial::Stream;
+use crate::connect::row::{flag, text};
 use crate::connect::wire::Wire;
 use crate::error;
 use crate::error::CONNECTION_LOST;

@@ -12,9 +12,9 @@ use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 
 use crate::connect::commands::{self, Values};
-use crate::connect::control::SharedControl;
 use crate::connect::dial::Stream;
 use crate::connect::options::{DEFAULT_TCP_USER_TIMEOUT, Endpoint};
+use crate::connect::shared_control::SharedControl;
 use crate::connect::wire::{QUERY_TIMEOUT, TextRow, Wire};
 use crate::error::{self, CONNECTION_LOST, SLOT_MISSING};
 use crate::options::SourceOptions;

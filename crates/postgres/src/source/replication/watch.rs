@@ -24,7 +24,9 @@ use waljet_fault::{Action, Fault, Hint};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
 use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
 
-use crate::connect::control::{Control, SharedControl, text};
+use crate::connect::control::Control;
+use crate::connect::row::text;
+use crate::connect::shared_control::SharedControl;
 use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
 use crate::setup::held_back::WalHolder;

@@ -7,8 +7,9 @@ use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
 use super::{Purpose, TableRows, TableSource, count, parts, stored_before};
-use crate::connect::control::{Control, REPEATABLE_READ, parsed};
+use crate::connect::control::{Control, REPEATABLE_READ};
 use crate::connect::options::ConnectOptions;
+use crate::connect::row::parsed;
 use crate::error::CATCH_UP;
 
 impl TableSource {

@@ -5,7 +5,7 @@ use waljet_pipeline::journal::Head;
 use waljet_schema::journal::IS_READABLE;
 
 use super::{END, JournalTable, copies, ranges};
-use crate::connect::control::{parsed, text};
+use crate::connect::row::{parsed, text};
 use crate::sql::quote_literal;
 
 impl JournalTable {

@@ -3,7 +3,7 @@
 use waljet_fault::Fault;
 
 use super::{JournalTable, changes};
-use crate::connect::control::{flag, parsed};
+use crate::connect::row::{flag, parsed};
 
 /// Each request fails with any fault of the connection.
 impl JournalTable {

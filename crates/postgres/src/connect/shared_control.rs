@@ -1,0 +1,67 @@
+//! Passes one control connection between the parts of a relay.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use waljet_fault::Fault;
+
+use crate::connect::control::Control;
+use crate::connect::options::ConnectOptions;
+
+/// The control connection that the source and the checkpoint store share, so that a relay has only one.
+#[derive(Clone, Debug, Default)]
+pub struct SharedControl(Arc<Mutex<Shared>>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    current: Option<Arc<Control>>,
+    unused: bool,
+    /// The connection on which the checks of a starting relay have just passed.
+    checked: Option<Control>,
+}
+
+impl SharedControl {
+    /// Keeps the connection of the checks. Its server process has already read the catalogue, which takes most of the
+    /// time of a start.
+    pub(crate) fn put_checked(&self, control: Control) {
+        self.lock().checked = Some(control);
+    }
+
+    /// Takes the connection of the checks, if it is still there.
+    pub(crate) fn take_checked(&self) -> Option<Control> {
+        self.lock().checked.take().filter(|control| !control.is_closed())
+    }
+
+    /// Returns the connection of the checks once, and otherwise a new one.
+    pub(crate) async fn connect(&self, options: &ConnectOptions) -> Result<Control, Fault> {
+        match self.take_checked() {
+            Some(control) => Ok(control),
+            None => Control::log_in(options).await,
+        }
+    }
+
+    /// Replaces the connection.
+    pub(crate) fn put(&self, control: Arc<Control>) {
+        *self.lock() = Shared { current: Some(control), unused: false, checked: None };
+    }
+
+    /// Replaces the connection by a new one. The next call of [`take_unused`](Self::take_unused) returns it.
+    pub(crate) fn put_unused(&self, control: Arc<Control>) {
+        *self.lock() = Shared { current: Some(control), unused: true, checked: None };
+    }
+
+    /// Returns the connection, unless it is closed.
+    pub(crate) fn current(&self) -> Option<Arc<Control>> {
+        self.lock().current.clone().filter(|control| !control.is_closed())
+    }
+
+    /// Returns the connection if it is new and this was not called before.
+    pub(crate) fn take_unused(&self) -> Option<Arc<Control>> {
+        let mut shared = self.lock();
+        let unused = std::mem::take(&mut shared.unused);
+        shared.current.clone().filter(|control| unused && !control.is_closed())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
