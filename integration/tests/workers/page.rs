@@ -145,6 +145,15 @@ async fn of_a_thousand_consumers_the_page_shows_few_and_finds_each() -> Result<(
     shows(browser, "consumer-table", "shop-777").await
 }
 
+/// Draws a consumer that handles 10 events a second, and stores its position only at each third reading.
+const HAS_STEADY_RATE: &str = "import('./way.js').then(({ way }) => {
+    for (let second = 0; second <= 10; second += 2) {
+        const stage = { part: 'consumer', name: 'steady', condition: 'good', state: '', count: second < 6 ? 0 : 60 };
+        way({ stages: [null, null, stage], read_at: new Date(1000 * second).toISOString() });
+    }
+    return document.getElementById('way-ends').textContent.endsWith('steady10/s');
+})";
+
 /// `.ci/picture` takes the picture of the manual from this test.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser"]
@@ -177,6 +186,7 @@ async fn the_page_of_a_healthy_shop_is_green() -> Result<()> {
         shows(browser, "way-ends", "/s").await?;
         shows(browser, "handler-table", "working").await?;
         shows(browser, "reason-text", "Events flow, and none is stuck.").await?;
+        holds(browser, HAS_STEADY_RATE).await?;
         // Only the dispatcher knows what the handlers have done.
         browser.open(&format!("http://127.0.0.1:{}/", shop.port.port())).await?;
         shows(browser, "way-ends", "/s").await?;

@@ -6,14 +6,12 @@
 import { byId, tag } from './dom.js';
 import { Plot, RATE, SPAN, TIME } from './plot.js';
 import { number, set } from './values.js';
-import { worstFirst } from './way.js';
+import { SMOOTHED, worstFirst } from './way.js';
 
 /** @import { Overview, Stage } from './types.d.ts' */
 
 /** The most readers that are plotted. Those that need attention come first. */
 const SHOWN = 6;
-/** A consumer stores its position only now and then, so a rate is the average of so many seconds. */
-const SMOOTHED = 6;
 /** After so many seconds without a reading there is a gap. A page in the background reads every ten seconds. */
 const GAP = 25;
 

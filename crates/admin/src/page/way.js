@@ -9,6 +9,8 @@ import { number, rate } from './values.js';
 /** The most readers of the stream in the picture. The tables have the others. */
 const SHOWN = 8;
 const ORDER = ['stuck', 'attention', 'unknown', 'good'];
+/** A consumer stores its position only now and then, so a rate is the average of so many seconds. */
+export const SMOOTHED = 6;
 
 /**
  * @template {Stage} T
@@ -17,30 +19,30 @@ const ORDER = ['stuck', 'attention', 'unknown', 'good'];
 export const worstFirst = (stages) =>
   stages.toSorted((a, b) => ORDER.indexOf(a.condition) - ORDER.indexOf(b.condition));
 
-/** @type {Map<string, { count: number, at: number, speed: number | undefined }>} */
+/** @type {Map<string, { count: number, at: number }[]>} */
 const counters = new Map();
 
 /**
- * Returns the events a second between the last two readings.
+ * Returns the recent events a second.
  * @param {Stage} stage
- * @param {number} at
+ * @param {number} at in seconds
  */
 function speed({ part, name, count }, at) {
-  const key = `${part} ${name}`;
-  const before = counters.get(key);
   if (count === null) return undefined;
-  if (before?.at === at) return before.speed;
+  const key = `${part} ${name}`;
   // A process that has started again counts from 0.
-  const speed = before && count >= before.count ? ((count - before.count) * 1000) / (at - before.at) : undefined;
-  counters.set(key, { count, at, speed });
-  return speed;
+  const earlier = (counters.get(key) ?? []).filter((reading) => reading.at < at && reading.count <= count);
+  while ((earlier[1]?.at ?? at) <= at - SMOOTHED) earlier.shift();
+  counters.set(key, [...earlier, { count, at }]);
+  const [base] = earlier;
+  return base && (count - base.count) / (at - base.at);
 }
 
 /** @param {Overview} overview */
 export function way({ stages, read_at: readAt }) {
   /** @param {Stage} stage */
   const box = (stage) => {
-    const perSecond = speed(stage, Date.parse(readAt));
+    const perSecond = speed(stage, Date.parse(readAt) / 1000);
     const figures = [perSecond !== undefined && rate(perSecond), stage.backlog].filter(Boolean).join(', ');
     const title = tag('b', {}, `${stage.part} ${stage.name}`);
     return tag(
