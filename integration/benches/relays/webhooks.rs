@@ -68,6 +68,6 @@ async fn beside_wrk(setup: &Setup, rounds: usize, picture: Option<&str>) -> Resu
     let Some(path) = picture else { return Ok(()) };
     let bars = runs.rates().map(|(case, rate)| (case.name(), if case == Case::Wrk { "limit" } else { "ours" }, rate));
     let title = "1,000 targets with TLS that answer after 100 ms: requests per second".to_owned();
-    let svg = plot::bars("Webhooks per second beside wrk", vec![(title, bars.collect())]);
+    let svg = plot::bars("Webhooks per second versus wrk", vec![(title, bars.collect())]);
     std::fs::write(path, svg).with_context(|| format!("write {path}"))
 }

@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     /// Print no line for events and results, so that the output of your tests stays readable
     #[arg(long)]
     quiet: bool,
-    /// A program to run beside waljet, such as your tests or your worker. It gets the variable `NATS_URL`
+    /// A program to run alongside waljet, such as your tests or your worker. It gets the variable `NATS_URL`
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }

@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     /// Only store that the database is the original and no copy, although it has moved or was restored; then end
     #[arg(long, conflicts_with_all = ["accept_gap", "command"])]
     is_original: bool,
-    /// A program to run beside waljet, such as your worker. It gets the variable `NATS_URL`
+    /// A program to run alongside waljet, such as your worker. It gets the variable `NATS_URL`
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) command: Vec<OsString>,
 }
