@@ -57,11 +57,13 @@ pub enum Format {
     Twelve,
     /// Release 0.5.0: also repairs, the first start, expiry beside a paused target, and withdrawn backfills.
     Thirteen,
+    /// Release 0.6.0: also the rows that an earlier relay has sent, and the mark of a new outbox as a row.
+    Fourteen,
 }
 
 impl Format {
     /// Those whose commands, configurations and answers are recorded, too.
-    pub const ALL: [Self; 5] = [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen];
+    pub const ALL: [Self; 6] = [Self::One, Self::Two, Self::Eight, Self::Twelve, Self::Thirteen, Self::Fourteen];
 
     /// Returns the path of a file of the recording.
     #[must_use]
@@ -77,6 +79,7 @@ impl Format {
             Self::Eleven => "format11",
             Self::Twelve => "format12",
             Self::Thirteen => "format13",
+            Self::Fourteen => "format14",
         };
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(folder).join(name)
     }
@@ -93,7 +96,7 @@ impl Format {
         match self {
             Self::One => &["credentials", "files", "nkey", "nkey-files", "parts", "password-file", "token"],
             Self::Two | Self::Eight => &["files", "parts"],
-            Self::Twelve | Self::Thirteen => &["parts"],
+            Self::Twelve | Self::Thirteen | Self::Fourteen => &["parts"],
             Self::Four | Self::Six | Self::Nine | Self::Ten | Self::Eleven => &[],
         }
     }

@@ -1,4 +1,4 @@
-//! A shop before its first start, after its first events have expired, and after a restore, from format 13 on.
+//! A shop before its first start, after it has replaced its poller, after events have expired, and after a restore.
 
 use anyhow::Result;
 use waljet_testbed::{Rig, connect};
@@ -9,12 +9,21 @@ use crate::{LIMIT, keep_database, take_database_back};
 impl Shop {
     /// Lets a migration create the outbox. It gets two new events, and two rows that were loaded from another database.
     pub async fn make_new_outbox(&self, rig: &Rig) -> Result<()> {
-        self.client.batch_execute(&succeeds(rig, "schema outbox").await?).await?;
+        self.client.batch_execute(&succeeds(rig, "schema").await?).await?;
         for aggregate in ["early", "loaded", "loaded", "early"] {
             self.commit(aggregate).await?;
         }
         let sql = "UPDATE outbox SET created_at = '2020-01-01' WHERE aggregate_id = 'loaded'";
         Ok(self.client.batch_execute(sql).await?)
+    }
+
+    /// Replaces a poller, which has sent the events of the aggregate `sent`, and not those of `unsent`.
+    pub async fn make_history_of_takeover(&self, rig: &Rig) -> Result<()> {
+        self.client.batch_execute(&succeeds(rig, "schema outbox").await?).await?;
+        for aggregate in ["sent", "unsent", "sent", "unsent", "sent"] {
+            self.commit(aggregate).await?;
+        }
+        succeeds(rig, "init --with deliver --backfill --where aggregate_id='unsent'").await.map(drop)
     }
 
     /// Starts `waljet serve` with its built-in NATS server, and lets events expire after a second.
@@ -28,9 +37,11 @@ impl Shop {
     /// Leaves only the loaded rows in the outbox, copies of three events for a paused target, and an interrupted walk.
     pub async fn make_history_of_expiry(&mut self, rig: &mut Rig) -> Result<()> {
         self.make_new_outbox(rig).await?;
+        self.client.batch_execute("DELETE FROM outbox WHERE aggregate_id = 'early'").await?;
         // The walk notes its progress after 4,096 pages.
         self.add_empty_pages(4200).await?;
         self.serve_with_expiry(rig).await?;
+        self.commit("expired").await?;
         let have_expired = "(SELECT count(*) FROM outbox) = 2";
         self.until(have_expired).await?;
         self.until("(SELECT walked_at IS NOT NULL FROM waljet.journal)").await?;

@@ -287,6 +287,12 @@ impl Shop {
                 FROM pg_database WHERE datname = current_database()";
             identifiers.push(self.client.query_one(sql, &[]).await?.try_get(0)?);
         }
+        if self.format >= Format::Fourteen {
+            // The mark of a new outbox has these, also if the migration has created all tables.
+            let sql = "SELECT format('%s/%s', oid, 'outbox_seq_seq'::regclass::oid)
+                FROM pg_database WHERE datname = current_database()";
+            identifiers.push(self.client.query_one(sql, &[]).await?.try_get(0)?);
+        }
         Ok(identifiers)
     }
 

@@ -97,6 +97,13 @@ consumers drop-type billing no.such --yes --json
 consumers remove nobody --yes --json
 schema --since 0.5.0";
 
+/// The same for the commands that came after format 13.
+const COMMANDS_OF_FORMAT_14: &str = "\
+config detect --json
+config detect --table public.missing --json
+dead-letters discard --all --only-dead --reason test --consumer billing
+schema --since 0.6.0";
+
 /// The routes of every process.
 const ROUTES: [&str; 6] =
     ["GET /", "GET /livez", "GET /readyz", "GET /readyz?standby=ok", "GET /status", "GET /metrics"];
@@ -180,6 +187,7 @@ pub async fn shop_answers(mut rig: Rig, format: Format) -> Result<Members> {
     let letter: String = shop.client.query_one(dead, &[]).await?.try_get(0)?;
     let mut script = Script { rig, found };
     let commands = [
+        (Format::Fourteen, COMMANDS_OF_FORMAT_14),
         (Format::Thirteen, COMMANDS_OF_FORMAT_13),
         (Format::Twelve, COMMANDS_OF_FORMAT_12),
         (Format::Eight, LATER_COMMANDS),

@@ -1,4 +1,4 @@
-//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 13 left.
+//! A polling relay, a consumer and a deliverer continue from what those of formats 2, 4, 6 and 8 to 14 left.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -151,6 +151,11 @@ async fn serve_refills_a_lost_stream_from_the_journal_of_format_13() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn serve_refills_a_lost_stream_from_the_journal_of_format_14() -> Result<()> {
+    Box::pin(continues(newest().await?, Format::Fourteen, Start::ServeWithoutStream)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn serve_continues_the_backfills_and_the_attempts_of_format_12() -> Result<()> {
     Box::pin(continues_with_built_in_nats(Format::Twelve)).await
 }
@@ -251,5 +256,15 @@ mod long {
     #[tokio::test(flavor = "multi_thread")]
     async fn serve_continues_the_backfills_and_the_attempts_of_format_13() -> Result<()> {
         Box::pin(continues_with_built_in_nats(Format::Thirteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_parts_continue_from_format_14_without_init() -> Result<()> {
+        Box::pin(continues(oldest().await?, Format::Fourteen, Start::WithoutInit)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_continues_the_backfills_and_the_attempts_of_format_14() -> Result<()> {
+        Box::pin(continues_with_built_in_nats(Format::Fourteen)).await
     }
 }

@@ -1,4 +1,4 @@
-//! The states that format 13 has added keep their meaning.
+//! The states that formats 13 and 14 have added keep their meaning.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -14,10 +14,9 @@ async fn versions_in_webhooks(shop: &Shop, delivered: u32) -> Result<Vec<u64>> {
     Ok(shop.requests().iter().map(|request| request.number("version")).collect())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_first_start_follows_the_mark_of_format_13() -> Result<()> {
+async fn starts_with_a_new_outbox(format: Format) -> Result<()> {
     let mut rig = newest().await?;
-    let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    let mut shop = Shop::new(&mut rig, format).await?;
     shop.restore_database("new-outbox").await?;
     // With a loaded row, all rows would stay unsent, as they do without a mark.
     texts(&shop, "DELETE FROM outbox WHERE aggregate_id = 'loaded' RETURNING aggregate_id").await?;
@@ -31,10 +30,9 @@ async fn the_first_start_follows_the_mark_of_format_13() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn serve_keeps_the_copies_and_unsent_rows_and_ends_the_walk_of_format_13() -> Result<()> {
+async fn continues_after_expiry(format: Format) -> Result<()> {
     let mut rig = newest().await?;
-    let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    let mut shop = Shop::new(&mut rig, format).await?;
     shop.restore_database("expired").await?;
     assert_eq!(texts(&shop, "SELECT walked_to::text FROM waljet.journal").await?, ["4096"]);
     shop.add_empty_pages(250).await?;
@@ -50,10 +48,9 @@ async fn serve_keeps_the_copies_and_unsent_rows_and_ends_the_walk_of_format_13()
 }
 
 /// Without the note of the repair, the deliverer would find the same restore again, and stop.
-#[tokio::test(flavor = "multi_thread")]
-async fn webhooks_continue_after_a_repair_of_format_13() -> Result<()> {
+async fn continues_after_a_repair(format: Format) -> Result<()> {
     let mut rig = newest().await?;
-    let shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    let shop = Shop::new(&mut rig, format).await?;
     shop.restore_both_servers(&rig, "repaired").await?;
     let mut deliverer = rig.deliverer(&[], &[])?;
     versions_in_webhooks(&shop, 2).await.with_context(|| deliverer.log())?;
@@ -67,10 +64,9 @@ async fn webhooks_continue_after_a_repair_of_format_13() -> Result<()> {
     deliverer.terminate(LIMIT).map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_13_once() -> Result<()> {
+async fn finishes_the_jobs(format: Format) -> Result<()> {
     let mut rig = newest().await?;
-    let mut shop = Shop::new(&mut rig, Format::Thirteen).await?;
+    let mut shop = Shop::new(&mut rig, format).await?;
     shop.restore_jobs().await?;
     let dropped = "SELECT concat(jsonb_array_length(former -> 'taken_back'), ' to ', former #> '{cancelled,after}')
         FROM waljet.consumer_declaration, jsonb_array_elements(former_types) former";
@@ -78,7 +74,7 @@ async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_13_once
     shop.accept_all();
     shop.serve_without_nats_url(&mut rig).await?;
     let handler = Box::pin(shop.deploy_all_jobs(&rig)).await?;
-    let recorded: Value = serde_json::from_str(&Format::Thirteen.recorded("jobs/handler.json")?)?;
+    let recorded: Value = serde_json::from_str(&format.recorded("jobs/handler.json")?)?;
     ensure!(has_all(&handler, &recorded), "revision 6 of the protocol has {recorded}, but the worker sends {handler}");
 
     // The shelved row holds back its aggregate again, and the passed one does not.
@@ -100,4 +96,64 @@ async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_13_once
     let effects = "SELECT event_id FROM effect JOIN outbox ON id::text = event_id ORDER BY aggregate_id, n";
     assert_eq!(texts(&shop, effects).await?, texts(&shop, passed_last).await?);
     shop.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_start_follows_the_mark_of_format_13() -> Result<()> {
+    Box::pin(starts_with_a_new_outbox(Format::Thirteen)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_start_follows_the_mark_of_format_14() -> Result<()> {
+    Box::pin(starts_with_a_new_outbox(Format::Fourteen)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serve_keeps_the_copies_and_unsent_rows_and_ends_the_walk_of_format_13() -> Result<()> {
+    Box::pin(continues_after_expiry(Format::Thirteen)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn webhooks_continue_after_a_repair_of_format_13() -> Result<()> {
+    Box::pin(continues_after_a_repair(Format::Thirteen)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_13_once() -> Result<()> {
+    Box::pin(finishes_the_jobs(Format::Thirteen)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rows_that_format_14_has_left_to_a_poller_are_never_published() -> Result<()> {
+    let mut rig = newest().await?;
+    let shop = Shop::new(&mut rig, Format::Fourteen).await?;
+    shop.restore_both_servers(&rig, "takeover").await?;
+    succeeds(&rig, "verify").await?;
+    shop.commit("new").await?;
+    // Without its snapshot, a catch-up has to judge each row of the table.
+    let lose = "UPDATE waljet.checkpoint SET snapshot = NULL, gap = 'a test [database-changed]'";
+    shop.client.batch_execute(lose).await?;
+    succeeds(&rig, "repair --yes").await?;
+    let expected = texts(&shop, "SELECT id::text FROM outbox WHERE aggregate_id <> 'sent' ORDER BY seq").await?;
+    assert_eq!(stored_ids(&rig.nats.url(), STREAM).await?, expected);
+    Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn serve_keeps_the_copies_and_unsent_rows_and_ends_the_walk_of_format_14() -> Result<()> {
+        Box::pin(continues_after_expiry(Format::Fourteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn webhooks_continue_after_a_repair_of_format_14() -> Result<()> {
+        Box::pin(continues_after_a_repair(Format::Fourteen)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_gets_the_passed_shelved_and_cancelled_events_of_format_14_once() -> Result<()> {
+        Box::pin(finishes_the_jobs(Format::Fourteen)).await
+    }
 }
