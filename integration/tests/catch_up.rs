@@ -3,6 +3,7 @@
 //! The broker forgets ids after a second, so that no test here depends on its deduplication.
 
 mod locks;
+mod races;
 
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ const BEGUN: &str = "catching up from";
 
 /// What the log says at the end of it.
 const CAUGHT_UP: &str = "caught up; continuing";
+
+/// The condition that a relay reads the slot, so its catch-up has ended.
+const IS_STREAMING: &str = "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')";
 
 /// The server may still be sending to a relay that was killed, and then the slot is in use.
 const DROP_SLOT: &str = "DO $$ BEGIN

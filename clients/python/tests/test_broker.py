@@ -3,11 +3,14 @@
 import asyncio
 import gc
 import itertools
+import signal
+import ssl
 import time
 from pathlib import Path
 
 import pytest
 from rig.dispatcher import until
+from rig.hosts import certificates
 from rig.process import PATIENCE
 from rig.servers import Nats, program
 
@@ -106,6 +109,36 @@ def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.Log
         asyncio.run(play())
     finally:
         nats.kill()
+
+
+# With TLS, nats-py drops the writer of its plain connection without closing it.
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_worker_leaves_a_server_that_never_ends_the_tls_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if reason := certificates.why_unavailable():
+        pytest.skip(reason)
+    monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 2 * PATIENCE)
+    files = certificates.Certificates(tmp_path)
+    (tmp_path / "nats.conf").write_text(f'tls {{ cert_file: "{files.server}", key_file: "{files.key}", timeout: 60 }}')
+    trust = ssl.create_default_context(cafile=files.authority)
+    # The certificate names the addresses of test hosts, and not that of this machine.
+    trust.check_hostname = False
+    nats = Nats(tmp_path, program("WALJET_NATS_SERVER"), count=2, config=tmp_path / "nats.conf")
+
+    async def play() -> None:
+        broker = Broker("w", {"servers": nats.url, "tls": trust, "ping_interval": 0.5}, ignore)
+        connecting = asyncio.create_task(broker.stay_connected())
+        await until(lambda: broker.connected)
+        in_use = broker._client.connected_url
+        nats.servers[nats.url.split(",").index(in_use.geturl())].signal(signal.SIGSTOP)
+        await until(lambda: broker.connected and broker._client.connected_url != in_use)
+        connecting.cancel()
+        await broker.close()
+
+    try:
+        asyncio.run(play())
+    finally:
+        nats.kill()
+        gc.collect()
 
 
 def test_nothing_stays_open_at_whichever_step_of_connecting_the_worker_stops(tmp_path: Path) -> None:

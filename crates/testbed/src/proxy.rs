@@ -56,6 +56,8 @@ pub enum Mode {
     Delay(Duration),
     /// Forwards nothing in this direction; the data arrives after the mode has changed.
     Stall(Direction),
+    /// Stalls each connection just before the data with this text, such as a query, until the mode changes.
+    HoldAt(&'static str),
     /// Closes each connection after this many more bytes, even in the middle of a message.
     Cut {
         /// The direction whose bytes count.
@@ -104,11 +106,12 @@ pub struct Proxy {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The number of open and of all connections.
+/// The numbers of connections.
 #[derive(Debug, Default)]
 struct Counts {
     open: AtomicUsize,
     accepted: AtomicU64,
+    held: AtomicU64,
 }
 
 impl Proxy {
@@ -180,6 +183,11 @@ impl Proxy {
         self.counts.accepted.load(Ordering::Acquire)
     }
 
+    /// Returns how often [`Mode::HoldAt`] has stalled a connection.
+    pub fn held(&self) -> u64 {
+        self.counts.held.load(Ordering::Acquire)
+    }
+
     /// Sends a change, and waits for the proxy's thread to confirm it. That thread never waits for the caller.
     fn request(&self, change: impl FnOnce(&mut State) + Send + 'static) -> Result<()> {
         let (done, answer) = sync_channel(1);
@@ -232,7 +240,7 @@ impl Accepting {
                     let open = Open::count(self.counts.clone());
                     let watching = watching.clone();
                     connections.spawn(async move {
-                        serve(client, watching).await;
+                        serve(client, watching, &open.0.held).await;
                         drop(open);
                     });
                 }

@@ -4,10 +4,7 @@ use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, insert, newest, not_ready, slot_free, sql_on, stored, until_true};
 use waljet_testbed::{Program, ProgramOptions, Rig, connect, wait_for};
 
-use super::{BEGUN, DROP_SLOT};
-
-/// The condition that a relay reads the slot, so its catch-up has ended.
-const IS_STREAMING: &str = "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')";
+use super::{BEGUN, DROP_SLOT, IS_STREAMING};
 
 /// Refuses that a session without a lock closes a gap.
 const ONLY_WITH_LOCK: &str = "

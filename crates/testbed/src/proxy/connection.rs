@@ -1,6 +1,7 @@
 //! One connection through the proxy, with its two directions and its end.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -43,12 +44,12 @@ impl From<io::Error> for Broken {
 }
 
 /// Connects a client to the server, and forwards the data until the connection ends.
-pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<State>) {
+pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<State>, held: &AtomicU64) {
     let first = *state.borrow_and_update();
     match first.mode {
         Mode::Reset | Mode::Refuse => return reset(client),
         Mode::HalfOpen => return swallow(client, state, first.resets).await,
-        Mode::Pass | Mode::Delay(_) | Mode::Stall(_) | Mode::Cut { .. } => {}
+        Mode::Pass | Mode::Delay(_) | Mode::Stall(_) | Mode::HoldAt(_) | Mode::Cut { .. } => {}
     }
     let Ok(mut server) = TcpStream::connect(("127.0.0.1", first.upstream)).await else { return reset(client) };
     // A failure here means that the connection is broken, and the first read reports that.
@@ -56,8 +57,8 @@ pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<Stat
     let passed = Passed::default();
     let ending = {
         let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
-        let up = pump(from_client, to_server, Direction::ToServer, &passed, &state);
-        let down = pump(from_server, to_client, Direction::ToClient, &passed, &state);
+        let up = pump(from_client, to_server, Direction::ToServer, &passed, held, &state);
+        let down = pump(from_server, to_client, Direction::ToClient, &passed, held, &state);
         tokio::select! {
             biased;
             // 1. A change of the state ends the connection even if it is busy.
@@ -103,7 +104,7 @@ async fn decide(mut state: watch::Receiver<State>, first: State) -> Ending {
             Mode::Reset | Mode::Refuse => return Ending::Reset,
             _ if now.resets != first.resets => return Ending::Reset,
             Mode::HalfOpen => return Ending::HalfOpen,
-            Mode::Pass | Mode::Delay(_) | Mode::Stall(_) | Mode::Cut { .. } => {}
+            Mode::Pass | Mode::Delay(_) | Mode::Stall(_) | Mode::HoldAt(_) | Mode::Cut { .. } => {}
         }
         if state.changed().await.is_err() {
             return Ending::Reset;
@@ -117,10 +118,11 @@ async fn pump(
     to: WriteHalf<'_>,
     way: Direction,
     passed: &Passed,
+    held: &AtomicU64,
     state: &watch::Receiver<State>,
 ) -> Result<(), Broken> {
     let (queue, due) = mpsc::channel(CHUNKS);
-    let reading = read(from, queue, way, state.clone());
+    let reading = read(from, queue, way, held, state.clone());
     let writing = write(to, due, way, passed, state.clone());
     tokio::try_join!(reading, writing).map(drop)
 }
@@ -130,6 +132,7 @@ async fn read(
     mut from: ReadHalf<'_>,
     queue: mpsc::Sender<(Instant, Vec<u8>)>,
     way: Direction,
+    held: &AtomicU64,
     mut state: watch::Receiver<State>,
 ) -> Result<(), Broken> {
     let mut buffer = vec![0; CHUNK];
@@ -140,7 +143,12 @@ async fn read(
         if count == 0 {
             return Ok(());
         }
-        let delay = if let Mode::Delay(delay) = state.borrow().mode { delay } else { Duration::ZERO };
+        let mode = state.borrow().mode;
+        if matches!(mode, Mode::HoldAt(text) if String::from_utf8_lossy(&buffer[..count]).contains(text)) {
+            held.fetch_add(1, Ordering::AcqRel);
+            state.wait_for(|state| state.mode != mode).await.map_err(|_| Broken::Socket)?;
+        }
+        let delay = if let Mode::Delay(delay) = mode { delay } else { Duration::ZERO };
         queue.send((Instant::now() + delay, buffer[..count].to_vec())).await.map_err(|_| Broken::Socket)?;
     }
 }
