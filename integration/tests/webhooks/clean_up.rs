@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waljet_integration::{LIMIT, newest};
-use waljet_testbed::{Received, Reply, wait_for};
+use waljet_testbed::{Received, Reply, Rig, wait_for};
 
 use super::world::{OK, World, numbers};
 
@@ -12,7 +12,10 @@ const IS_CLEAN: &str = "NOT EXISTS (SELECT FROM outbox)";
 
 /// All targets share 100 copies. Beyond those, each gets 10.
 async fn start(targets: &[&str]) -> Result<World> {
-    let mut rig = newest().await?;
+    start_on(newest().await?, targets).await
+}
+
+async fn start_on(mut rig: Rig, targets: &[&str]) -> Result<World> {
     rig.set_raw("retention.stream", "true")?;
     rig.set_raw("dead_letter.max_events", "100")?;
     let settings = [
@@ -145,6 +148,47 @@ async fn all_other_targets_hold_the_clean_up_back_are_named_and_lose_nothing() -
     }
     world.until(IS_CLEAN).await?;
     held_by(&world, &[]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_that_is_down_beyond_the_longest_outage_counts_as_a_dead_endpoint() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("deliver.max_outage", "1s")?;
+    let world = start_on(rig, &["down"]).await?;
+    world.commit("down", 1..=1, "1").await?;
+    world.has("down", "pause_cause = 'outage'").await?;
+    world.commit("down", 2..=120, "1").await?;
+    world.until(IS_CLEAN).await?;
+    // The copies end just before the limit at which a target is blocked.
+    status_says(&world, &["21 events beyond the limit for copies".to_owned()]).await?;
+
+    world.reply(|_| OK);
+    world.waljet("targets resume down").await?;
+    assert_eq!(world.delivered("down", 99).await?, numbers(1..=99));
+    world.accept_loss("target down has lost 21 events").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_that_is_paused_during_a_resend_is_named_and_loses_nothing() -> Result<()> {
+    // The second target keeps the events from expiring until the resend has begun.
+    let world = start(&["again", "paused"]).await?;
+    world.commit("paused", 1..=120, "1").await?;
+    world.commit("again", 1..=3, "1").await?;
+    world.delivered("again", 3).await?;
+    world.update("paused = true").await?;
+    world.waljet("targets resend again --since 1h").await?;
+    world.commit("again", 4..=5, "1").await?;
+    world.has("again", "waiting = 5").await?;
+    world.update("paused = false WHERE name = 'paused'").await?;
+    world.delivered("paused", 120).await?;
+    held_by(&world, &["again"]).await?;
+    status_says(&world, &["target \"again\"".to_owned()]).await?;
+
+    world.update("paused = false").await?;
+    // New events do not wait for repeats, so each kind has its own order.
+    let (repeated, new): (Vec<u64>, Vec<u64>) = world.delivered("again", 8).await?.iter().partition(|n| **n <= 3);
+    assert_eq!((repeated, new), (vec![1, 2, 3, 1, 2, 3], vec![4, 5]));
+    world.until(IS_CLEAN).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
