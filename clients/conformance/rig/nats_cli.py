@@ -29,6 +29,8 @@ PLACES = (
 END = r"""[`"\n;)]|:?\\n|,\.\.\.|[,:.](?:\s|$)| (?:&&|\||#|(?:and|or|with|shows|lists|removes)\b)"""
 # These are names of checks, and the name of a group of commands.
 NO_COMMANDS = {"nats server", "nats server version", "nats kv"}
+# This file lists words that occur in the names of columns, and "nats" is one of them.
+NAMES_OF_COLUMNS = ROOT / "crates/ops/src/detect/names.rs"
 
 
 def built() -> Path:
@@ -49,7 +51,7 @@ def built() -> Path:
 
 def shown_commands() -> dict[str, Path]:
     """Returns each command with a file that shows it. What the program fills in is written as `{}`."""
-    files = sorted(file for place in PLACES for file in ROOT.glob(place) if file.is_file())
+    files = sorted(file for place in PLACES for file in ROOT.glob(place) if file.is_file() and file != NAMES_OF_COLUMNS)
     return {command: file for file in files for command in _commands_in(_shown_text(file))}
 
 
