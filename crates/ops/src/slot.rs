@@ -156,8 +156,8 @@ async fn count_unread(relay: &RelayOptions, up_to: Option<Lsn>) -> Result<u64, F
     waljet_postgres::unread_events(&relay.source, relay.outbox.message_prefix.as_deref(), stored, up_to).await
 }
 
-/// Reads the slot, and fails if it does not exist.
-async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> Result<SlotState, Fault> {
+/// Reads the slot, and fails if it belongs to another database.
+pub(crate) async fn own(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> Result<Option<SlotState>, Fault> {
     let found = slot::show(connect, name).await?;
     // The name of a slot is unique in the server, so the relay of another database may have the configured one.
     if let Some(other) =
@@ -169,8 +169,13 @@ async fn existing(SourceOptions { connect, slot: name, .. }: &SourceOptions) -> 
             halt(SLOT_DATABASE, what).hint("check postgres.slot; only if you mean that slot, connect to its database")
         );
     }
-    found.ok_or_else(|| {
-        halt(SLOT_MISSING, format!("slot {name:?} does not exist")).hint(hint!(
+    Ok(found)
+}
+
+/// Like [`own`], and also fails if the slot does not exist.
+async fn existing(source: &SourceOptions) -> Result<SlotState, Fault> {
+    own(source).await?.ok_or_else(|| {
+        halt(SLOT_MISSING, format!("slot {:?} does not exist", source.slot)).hint(hint!(
             "if the relay has run before, {} creates it and publishes the missing events; otherwise {} or \
              {} creates it",
             CatchUp,

@@ -12,7 +12,7 @@ use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill::{backfill_command, unmark};
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::remove_mark;
-use waljet_postgres::{owner_below_superuser, slot};
+use waljet_postgres::owner_below_superuser;
 use waljet_relay::catch_up::{self, NewSlot, Policy};
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
@@ -21,6 +21,7 @@ use waljet_relay::{RelayOptions, checkpoint, takeover};
 use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, Step, StepReporter};
 use crate::problem::{counted, dead_letters};
+use crate::slot;
 
 /// Publishes what is in the table, and creates the slot that continues from there.
 pub fn backfill<'a>(
@@ -55,7 +56,7 @@ pub fn backfill<'a>(
 
 /// Returns whether the slot exists, and was not left by an unfinished catch-up or backfill.
 pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Fault> {
-    if relay.polls() || slot::show(&relay.source.connect, &relay.source.slot).await?.is_none() {
+    if relay.polls() || slot::own(&relay.source).await?.is_none() {
         return Ok(false);
     }
     match checkpoint::load(relay).await {

@@ -5,7 +5,7 @@ use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Failure, halt};
-use waljet_postgres::error::{CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
+use waljet_postgres::error::{CATCH_UP, PRIVILEGE, SLOT_ACTIVE, TABLE_MISSING};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::backfill::{backfill_command, check_condition, obstacle, unfinished};
 use waljet_postgres::{RepairLock, ServerError, SharedControl};
@@ -37,10 +37,13 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
             if fault.code == PRIVILEGE || ServerError::of(&fault).is_none() {
                 return Failure::from(fault);
             }
+            let advice = if fault.code == TABLE_MISSING {
+                hint!("check outbox.table and the condition; {} looks for your outbox", command("config detect"))
+            } else {
+                "write one condition of SQL, such as 'published_at IS NULL'".into()
+            };
             let fault = Fault { code: CONFIG_VALUE, action: Action::Halt, ..fault };
-            Failure::usage([
-                fault.hint("nothing was changed; write one condition of SQL, such as 'published_at IS NULL'")
-            ])
+            Failure::usage([fault.hint(hint!("nothing was changed; {}", advice))])
         })?;
     }
     Ok(())

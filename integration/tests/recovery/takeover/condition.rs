@@ -43,6 +43,25 @@ async fn a_wrong_condition_changes_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_missing_table_and_the_slot_of_another_database_get_their_own_hints() -> Result<()> {
+    let mut rig = team("").await?;
+    rig.set("outbox.table", "public.events")?;
+    fails(&rig, &BACKFILL, 2, "config-value").await?.hints(&["outbox.table", "waljet config detect"]);
+
+    rig.set("outbox.table", "public.outbox")?;
+    sql_on(&rig, "CREATE DATABASE other").await?;
+    let other = connect(&format!("postgres://postgres@127.0.0.1:{}/other", rig.postgres.port())).await?;
+    other.batch_execute("SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')").await?;
+    for command in [&BACKFILL[..], &BACKFILL[..2]] {
+        fails(&rig, command, 1, "slot-database").await?.says(&["\"other\""]).hints(&["postgres.slot"]);
+    }
+    rig.set("postgres.slot", "own")?;
+    write(&rig, 1..=2).await?;
+    done(&rig, &BACKFILL).await?;
+    has_published(&rig, 1..=2).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_the_same_command_continues_an_interrupted_backfill() -> Result<()> {
     for (source, change) in [("wal", ""), ("poll", FOR_POLLING)] {
         let mut rig = team(change).await?;
