@@ -23,6 +23,7 @@ use waljet_testbed::Rig;
 use crate::run_cli;
 
 pub use answers::{Members, add as add_members, answers, lacking};
+pub use built_in::serve_with_built_in_nats;
 pub use configuration::{keys, shown};
 pub use history::{CONFIRMED, STORED, WAITING, commit, configure, restore};
 pub use messages::{has_all, published};

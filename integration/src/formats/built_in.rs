@@ -75,15 +75,7 @@ impl Shop {
     }
 
     pub(super) async fn start_built_in_serve(&mut self, rig: &Rig) -> Result<()> {
-        let config = std::fs::read_to_string(rig.config())?;
-        let lines: Vec<&str> = config.lines().filter(|line| !line.starts_with("nats.")).collect();
-        std::fs::write(rig.config(), lines.join("\n"))?;
-        let mut options = rig.program_options(&["serve"]);
-        let server = Pair::newest()?.nats;
-        let folder = server.parent().context("nats-server is in a folder")?;
-        options.env.push(("PATH".into(), format!("{}:/usr/bin:/bin", folder.display()).into()));
-        options.env.push(("TMPDIR".into(), options.dir.clone().into()));
-        let serve = self.deliverer.insert(Program::start(options)?);
+        let serve = self.deliverer.insert(serve_with_built_in_nats(rig)?);
         rig.ready().await.with_context(|| serve.log())
     }
 
@@ -114,6 +106,19 @@ impl Shop {
         }));
         Ok(())
     }
+}
+
+/// Removes the NATS server from the configuration, and starts `waljet serve`.
+pub fn serve_with_built_in_nats(rig: &Rig) -> Result<Program> {
+    let config = std::fs::read_to_string(rig.config())?;
+    let lines: Vec<&str> = config.lines().filter(|line| !line.starts_with("nats.")).collect();
+    std::fs::write(rig.config(), lines.join("\n"))?;
+    let mut options = rig.program_options(&["serve"]);
+    let server = Pair::newest()?.nats;
+    let folder = server.parent().context("nats-server is in a folder")?;
+    options.env.push(("PATH".into(), format!("{}:/usr/bin:/bin", folder.display()).into()));
+    options.env.push(("TMPDIR".into(), options.dir.clone().into()));
+    Program::start(options)
 }
 
 pub(super) fn built_in_url(rig: &Rig) -> Result<String> {

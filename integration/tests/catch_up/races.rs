@@ -1,22 +1,20 @@
 //! Another instance acts at the worst moment of a relay's start.
 
 use anyhow::{Context, Result, ensure};
+use waljet_integration::formats::serve_with_built_in_nats;
 use waljet_integration::{LIMIT, insert, newest, rig, sql_on, stored, until_true};
 use waljet_testbed::{Mode, Proxy, Rig, connect, wait_for};
 
 use super::{DROP_SLOT, IS_STREAMING};
 
-/// Stores one event with this command, and stops it.
-async fn run_once(rig: &mut Rig, command: &str) -> Result<()> {
+/// Lets a relay store one event, and commits two more after its end.
+async fn run_once(rig: &mut Rig) -> Result<()> {
     rig.set("postgres.on_gap", "catch-up")?;
-    if command == "run" {
-        rig.init().await?;
-    }
-    rig.start_relay_with(&[command])?;
-    rig.ready().await?;
+    rig.up().await?;
     insert(rig, 1..=1).await?;
     rig.settle(LIMIT).await?;
-    rig.relay()?.terminate(LIMIT).map(drop)
+    rig.relay()?.terminate(LIMIT)?;
+    insert(rig, 2..=3).await
 }
 
 async fn behind_a_proxy() -> Result<(Rig, Proxy)> {
@@ -26,33 +24,37 @@ async fn behind_a_proxy() -> Result<(Rig, Proxy)> {
     Ok((rig, proxy))
 }
 
-/// Starts the process again, and runs `rival` just before its `statement` reaches the server. No event may be lost.
-async fn race(rig: &mut Rig, proxy: &Proxy, statement: &'static str, rival: &str) -> Result<()> {
-    insert(rig, 2..=3).await?;
-    proxy.set(Mode::HoldAt(statement))?;
-    rig.relay()?.start_again()?;
-    wait_for(statement, LIMIT, async || proxy.held() > 0).await.with_context(|| rig.log())?;
+/// Runs the SQL of a `rival` while the proxy holds a statement of the relay back.
+async fn overtake(rig: &Rig, proxy: &Proxy, rival: &str) -> Result<()> {
+    wait_for("the relay's statement", LIMIT, async || proxy.held() > 0).await.with_context(|| rig.log())?;
     sql_on(rig, rival).await?;
-    proxy.set(Mode::Pass)?;
-    stored(rig, 3).await?;
-    rig.compare().await?.check()
+    proxy.set(Mode::Pass)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_is_dropped_just_before_replication_starts_is_caught_up() -> Result<()> {
     let (mut rig, proxy) = behind_a_proxy().await?;
-    run_once(&mut rig, "run").await?;
-    race(&mut rig, &proxy, "START_REPLICATION", DROP_SLOT).await
+    run_once(&mut rig).await?;
+    proxy.set(Mode::HoldAt("START_REPLICATION"))?;
+    rig.start_relay()?;
+    overtake(&rig, &proxy, DROP_SLOT).await?;
+    stored(&rig, 3).await?;
+    rig.compare().await?.check()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_does_not_change_to_polling_if_its_leader_has_just_replaced_the_slot() -> Result<()> {
-    let (mut rig, proxy) = behind_a_proxy().await?;
-    run_once(&mut rig, "serve").await?;
+    let (rig, proxy) = behind_a_proxy().await?;
+    // Only with its built-in NATS server does it ever give a slot up.
+    let mut serve = serve_with_built_in_nats(&rig)?;
+    rig.ready().await?;
+    serve.terminate(LIMIT)?;
     sql_on(&rig, DROP_SLOT).await?;
-    let create = "SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')";
-    race(&mut rig, &proxy, "SELECT database FROM pg_replication_slots", create).await?;
-    until_true(&rig, IS_STREAMING).await.with_context(|| rig.log())
+    proxy.set(Mode::HoldAt("SELECT database FROM pg_replication_slots"))?;
+    serve.start_again()?;
+    overtake(&rig, &proxy, "SELECT pg_create_logical_replication_slot('waljet', 'pgoutput')").await?;
+    until_true(&rig, IS_STREAMING).await.with_context(|| serve.log())?;
+    serve.terminate(LIMIT).map(drop)
 }
 
 /// Plays a second relay, which takes the free lease for two seconds after each refill, as it would for its own refill.
@@ -69,8 +71,7 @@ const RIVAL: &str = "
 #[tokio::test(flavor = "multi_thread")]
 async fn a_polling_relay_catches_up_although_another_one_takes_the_lease_after_each_refill() -> Result<()> {
     let mut rig = rig(|options| options.polls = true).await?;
-    run_once(&mut rig, "run").await?;
-    insert(&rig, 2..=3).await?;
+    run_once(&mut rig).await?;
     sql_on(&rig, "UPDATE waljet.checkpoint SET gap = 'the database has another timeline [database-changed]'").await?;
     sql_on(&rig, RIVAL).await?;
     rig.start_relay()?;
