@@ -24,7 +24,11 @@ TABLES = Path(__file__).parent / "rig/rollout/tables.sql"
 EVENTS = """INSERT INTO outbox (aggregate_type, event_type, tenant_id, aggregate_id, payload)
     SELECT %s, %s, %s, gen_random_uuid(), '{}' FROM generate_series(1, %s)"""
 # The writers wait at this, since the workers of a slow machine would never catch up.
-HAS_BACKLOG = "SELECT (SELECT sum(version) FROM orders) - count(*) > 50 FROM effect WHERE consumer = 'shipping'"
+HAS_BACKLOG = """WITH open AS (SELECT id::text AS aggregate_id, version FROM orders WHERE NOT is_disputed)
+    SELECT (SELECT sum(version) FROM open) - 50
+        > least(count(*) FILTER (WHERE consumer = 'billing'), count(*) FILTER (WHERE consumer = 'shipping'))
+    FROM effect JOIN outbox ON id = event_id JOIN open USING (aggregate_id) WHERE aggregate_type = 'order'
+"""
 MAILS = "effect JOIN outbox ON id = event_id WHERE consumer = 'mailing'"
 
 
