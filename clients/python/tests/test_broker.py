@@ -113,7 +113,9 @@ def test_the_log_says_when_the_server_is_back(tmp_path: Path, caplog: pytest.Log
 
 # With TLS, nats-py drops the writer of its plain connection without closing it.
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_a_worker_leaves_a_server_that_never_ends_the_tls_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_leaves_a_server_that_never_ends_the_tls_session(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if reason := certificates.why_unavailable():
         pytest.skip(reason)
     monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 2 * PATIENCE)
