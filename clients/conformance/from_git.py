@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import psycopg
+import pytest
 from rig.dev import start_dev
 from rig.go import GIT_SETTINGS, Module
 from rig.process import Process, environment, free_port
@@ -64,6 +65,8 @@ def install(folder: Path) -> None:
     run("cargo", "build", cwd=crate)
 
 
+# On a slow machine, two builds with all their dependencies take longer than a usual test may hang.
+@pytest.mark.timeout(3600)
 def test_workers_run_with_what_pip_and_cargo_install_from_git() -> None:
     with temporary_folder() as folder, contextlib.ExitStack() as cleanup:
         install(folder)
