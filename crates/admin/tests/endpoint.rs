@@ -15,7 +15,9 @@ use waljet_relay::service::{OnGap, Service};
 use waljet_supervisor::process::{CompanionHandles, MainPart};
 
 fn start(listen: &str) -> Result<Option<Admin>, Fault> {
-    let text = "[postgres]\nurl = \"postgres://a@127.0.0.1:1/c\"\n[admin]\ntoken = \"0123456789abcdef\"\n";
+    let text = "postgres.url = 'postgres://a@127.0.0.1:1/c'
+        nats.url = 'nats://127.0.0.1:1'
+        admin.token = '0123456789abcdef'";
     let config =
         Arc::new(waljet_config::Config { admin_listen: Some(listen.to_owned()), ..waljet_config::parsed(text) });
     let relay = Service::new(&config.relay, OnGap::AsConfigured)?;
