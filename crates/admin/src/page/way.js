@@ -24,12 +24,12 @@ const counters = new Map();
 
 /**
  * Returns the recent events a second.
- * @param {Stage} stage
+ * @param {string} key
+ * @param {number | null} count
  * @param {number} at in seconds
  */
-function speed({ part, name, count }, at) {
+function speed(key, count, at) {
   if (count === null) return undefined;
-  const key = `${part} ${name}`;
   // A process that has started again counts from 0.
   const earlier = (counters.get(key) ?? []).filter((reading) => reading.at < at && reading.count <= count);
   while ((earlier[1]?.at ?? at) <= at - SMOOTHED) earlier.shift();
@@ -40,9 +40,12 @@ function speed({ part, name, count }, at) {
 
 /** @param {Overview} overview */
 export function way({ stages, read_at: readAt }) {
+  const [outbox, stream, ...ends] = stages;
   /** @param {Stage} stage */
   const box = (stage) => {
-    const perSecond = speed(stage, Date.parse(readAt) / 1000);
+    // Consumers of different databases may have the same name.
+    const place = ends.filter(({ name }) => name === stage.name).indexOf(stage);
+    const perSecond = speed(`${stage.part} ${stage.name} ${place}`, stage.count, Date.parse(readAt) / 1000);
     const figures = [perSecond !== undefined && rate(perSecond), stage.backlog].filter(Boolean).join(', ');
     const title = tag('b', {}, `${stage.part} ${stage.name}`);
     return tag(
@@ -53,7 +56,6 @@ export function way({ stages, read_at: readAt }) {
       tag('span', {}, figures || '–'),
     );
   };
-  const [outbox, stream, ...ends] = stages;
   fill('way-outbox', outbox && box(outbox));
   fill('way-stream', stream && box(stream));
   const more = ends.length > SHOWN && tag('li', {}, `and ${number(ends.length - SHOWN)} more, in the tables below`);
