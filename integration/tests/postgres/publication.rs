@@ -93,7 +93,8 @@ async fn a_publication_that_is_newer_than_the_position_of_the_slot_is_a_warning(
     found(&rig, "publication-missing").await?.fix(&rig).await?;
     let reported = good(&rig).await?;
     assert!(
-        reported.contains("publication \"waljet\" was created or changed after the position of slot \"waljet\""),
+        reported
+            .contains("publication \"waljet\" may have been created or changed after the position of slot \"waljet\""),
         "{reported}"
     );
     Ok(())

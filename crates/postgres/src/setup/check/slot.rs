@@ -132,7 +132,8 @@ async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>,
 /// written. So it skips rows from before the publication, or cannot decode them.
 ///
 /// The age of the slot's position follows from `catalog_xmin`. If there are other slots, a new slot takes over their
-/// older value, so the check is skipped.
+/// older value, so the check is skipped. A transaction that was open during `waljet init` holds it back, too. That
+/// cannot be told apart later, so the warning names only a possibility.
 async fn older_than_publication(control: &Control, options: &SourceOptions) -> Result<Option<Check>, Fault> {
     let sql = format!(
         "SELECT age(p.xmin) < age(s.catalog_xmin) AS newer FROM pg_publication p, pg_replication_slots s \
@@ -147,8 +148,8 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
         Check::warning(
             "order",
             format!(
-                "publication {:?} was created or changed after the position of slot {:?}: the server may skip earlier \
-                 rows, or stop the stream",
+                "publication {:?} may have been created or changed after the position of slot {:?}; if so, the server \
+                 may skip earlier rows, or stop the stream",
                 options.publication, options.slot
             ),
             hint!("start {}: it reports whether rows are missing and how to publish them from the table", StartRelay),
