@@ -26,11 +26,16 @@ const INIT_LIMIT: Duration = Duration::from_secs(30);
 pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Duration) -> Result<Control, Fault> {
     // It takes the common connection away, so that a waiting command has only one.
     let control = connect.turn().await?.into_control();
-    take(&control, "waljet init", create_wait).await?;
+    begin_alone(&control, create_wait).await?;
+    Ok(control)
+}
+
+/// Begins a transaction that has the lock of [`wait_for_others`]. Work that fits into it needs no second session.
+pub(super) async fn begin_alone(control: &Control, create_wait: Duration) -> Result<(), Fault> {
+    take(control, "waljet init", create_wait).await?;
     let no_limits = "SELECT set_config(name, '0', true) FROM pg_settings \
                      WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
-    control.rows("keep the lock of waljet init", no_limits).await?;
-    Ok(control)
+    control.rows("keep the lock of waljet init", no_limits).await.map(drop)
 }
 
 /// Runs the setup of `waljet serve` when no other one runs.
@@ -73,7 +78,7 @@ pub async fn set_up_alone<T, E: From<Fault>>(
 }
 
 /// Waits for the lock with this name. A transaction holds it, because a pooler may run each one in another session. It
-/// has no id, so a new slot does not wait for it.
+/// has no id until it writes, so a new slot does not wait for it.
 async fn take(control: &Control, name: &str, create_wait: Duration) -> Result<(), Fault> {
     let (context, key) = (&format!("wait for another {name}"), format!("hashtextextended('{name}', 0)"));
     let (began, mut wait) = (Instant::now(), Wait::default());

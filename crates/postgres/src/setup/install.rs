@@ -1,6 +1,6 @@
 //! Installs and upgrades the parts of schema `waljet`, also while older programs use them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
@@ -22,9 +22,9 @@ const READ_VERSION: &str = "read the version of schema waljet";
 /// While a migration waits for a lock, all later statements on that table wait behind it. So it gives up soon, and
 /// before the server looks for a deadlock, which could end a transaction of the service.
 const SHORT_WAIT: &str = "SET LOCAL lock_timeout = '300ms';";
-/// The pause before the next try, and how long to try.
+/// The pause before a retry, and the number of retries. Each one takes a second together with its short wait.
 const PAUSE: Duration = Duration::from_millis(700);
-const PATIENCE: Duration = Duration::from_secs(20);
+const RETRIES: u32 = 20;
 /// The SQLSTATEs of a lock that was not granted in time, and of a deadlock.
 const LOCKED: [&str; 2] = [LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED];
 
@@ -82,23 +82,32 @@ pub(crate) async fn upgrade(control: &Control, parts: &[Part]) -> Result<Vec<Don
     let mut done = Vec::new();
     for part in parts {
         if state(control, *part).await?.is_older() {
-            done.push(install(control, *part, &format!("part {} of schema waljet", part.name)).await?);
+            let what = format!("part {} of schema waljet", part.name);
+            let context = format!("upgrade {what}");
+            done.push(install(control, *part, &what, || control.begin(&context, READ_COMMITTED)).await?);
         }
     }
     Ok(done)
 }
 
 /// Brings a part to its latest version. An older version that this role may not upgrade stays: it still works.
-pub(super) async fn install(control: &Control, part: Part, what: &str) -> Result<Done, Fault> {
-    let deadline = Instant::now() + PATIENCE;
+///
+/// `begin` opens the transaction of each attempt.
+pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
+    control: &Control,
+    part: Part,
+    what: &str,
+    begin: impl Fn() -> F,
+) -> Result<Done, Fault> {
+    let mut retries = 0;
     loop {
-        control.begin(&format!("create {what}"), READ_COMMITTED).await?;
+        begin().await?;
         let done = migrate(control, part, what).await;
         // After an error, this rolls back.
         let ended = control.commit(&format!("create {what}")).await;
         match done {
             Err(fault) if LOCKED.iter().any(|state| ServerError::is_behind(&fault, state)) => {
-                if Instant::now() >= deadline {
+                if retries == RETRIES {
                     return Err(fault.hint(format!(
                         "an open transaction uses part {} of schema waljet, which was not changed; repeat the command \
                          when it has ended",
@@ -106,6 +115,7 @@ pub(super) async fn install(control: &Control, part: Part, what: &str) -> Result
                     )));
                 }
                 sleep(PAUSE).await;
+                retries += 1;
             }
             done => return done.and_then(|done| ended.map(|()| done)),
         }

@@ -3,12 +3,11 @@
 use waljet_fault::{Fault, Hint};
 use waljet_schema::Part;
 
-use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{attributes, may_grant};
-use crate::setup::init_lock::wait_for_others;
+use crate::setup::init_lock::begin_alone;
 use crate::setup::install::{Done, Outcome, install, usable};
 use crate::setup::slot::DEFAULT_CREATE_WAIT;
 
@@ -22,20 +21,23 @@ pub(super) async fn init_part(
     what: &str,
     grantees: &[Grantee<'_>],
 ) -> Result<Done, Fault> {
-    if grantees.is_empty() {
-        // A part that is up to date needs neither the lock nor a login.
-        let control = connect.turn().await?;
-        if usable(&control, part).await.inspect(|_| control.keep())?.version >= part.latest() {
-            return Ok(Done { what: what.to_owned(), outcome: Outcome::Existed, table: None });
+    let control = connect.turn().await?;
+    // A part that is up to date does not need the lock.
+    if grantees.is_empty() && usable(&control, part).await?.version >= part.latest() {
+        control.keep();
+        return Ok(Done { what: what.to_owned(), outcome: Outcome::Existed, table: None });
+    }
+    // Other requests must not wait behind the lock or the migration, so this takes the common connection away.
+    let control = control.into_control();
+    let begin = || async {
+        begin_alone(&control, DEFAULT_CREATE_WAIT).await?;
+        for Grantee { role, kind, grants } in grantees {
+            attributes(&control, role, *kind).await?;
+            may_grant(&control, connect, role, grants).await?;
         }
-    }
-    let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-    let control = Control::connect(connect).await?;
-    for Grantee { role, kind, grants } in grantees {
-        attributes(&control, role, *kind).await?;
-        may_grant(&control, connect, role, grants).await?;
-    }
-    install(&control, part, what).await
+        Ok(())
+    };
+    install(&control, part, what, begin).await
 }
 
 /// Adds a hint to a fault of [`init_part`], if the server has refused to install the part.
