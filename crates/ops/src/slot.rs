@@ -82,7 +82,7 @@ pub fn create(relay: &RelayOptions, failover: Failover, wait: Duration) -> Opera
     })
 }
 
-/// Runs a command that may create a slot, and warns of each session for which it waits.
+/// Runs a command that may create a slot or wait for a lock, and warns of each session for which it waits.
 pub async fn reporting_waits<T>(reporter: &dyn Reporter, work: impl Future<Output = T>) -> T {
     let show = |cause: Option<&Fault>| {
         let Some(Fault { message, advice, .. }) = cause else { return };

@@ -137,11 +137,13 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         if config.servers.database.has_several_servers() {
             let _ = slot::show(&source.connect, &source.slot).await;
         }
-        let (relay, others, (given_up, unread_notes), objection) = tokio::join!(
+        // The admission comes first: it can use the session that has read the settings, until a login closes that.
+        let (objection, relay, others, (given_up, unread_notes)) = tokio::join!(
+            biased;
+            timeout(NOTES_WITHIN, Box::pin(admission::objection(config))),
             relay_status(config),
             overview::apart_from_the_relay(config),
             all_given_up(config),
-            timeout(NOTES_WITHIN, Box::pin(admission::objection(config)))
         );
         let objection = objection.ok().flatten();
         let Overview { problems, consumers, .. } = others?.report;

@@ -165,22 +165,18 @@ impl Global {
 
     /// Reads the configuration for a command that ends by itself, and logs only errors.
     fn load_quietly(&self) -> Result<Config, Failure> {
-        Ok(self.settle(read_quietly(self.inputs())?)?.config)
+        Ok(wait(self.settle(read_quietly(self.inputs())?))?.config)
     }
 
     /// Makes the final choice of the servers.
-    fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
-        wait(choice.settle(self.access, &load, &self.terminal()))?;
-        let runtime = runtime()?;
-        let is_served = runtime.block_on(choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()));
-        if matches!(is_served, Ok(true)) && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
+    async fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
+        choice.settle(self.access, &load, &self.terminal()).await?;
+        let is_served = choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()).await?;
+        if is_served && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
             self.runner.set(Runner::Serve { has_command: false });
-        } else if self.needs_runner && is_served.is_ok() {
-            self.runner.set(runtime.block_on(runner::find(&choice.config)).unwrap_or_default());
+        } else if self.needs_runner {
+            self.runner.set(runner::find(&choice.config).await.unwrap_or_default());
         }
-        // A DNS lookup that hangs must not delay the command.
-        runtime.shutdown_background();
-        is_served?;
         let Invocation { slot, publication, .. } = choice.inputs.invocation.clone();
         self.names.get_or_init(|| (slot, publication));
         if self.only_reads {
@@ -493,10 +489,14 @@ fn caller() -> Caller {
     Caller { name: user.unwrap_or_else(|| "somebody".to_owned()), reason: None }
 }
 
-/// Runs an operation to its end.
+/// Runs an operation to its end. Its steps pass their database session on, so one call logs in less often than several.
 fn wait<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let (runtime, _steps) = (runtime()?, waljet_postgres::Steps::begin());
-    runtime.block_on(operation)
+    let (runtime, steps) = (runtime()?, waljet_postgres::Steps::begin());
+    let result = runtime.block_on(operation);
+    drop(steps);
+    // A DNS lookup that hangs must not delay the command.
+    runtime.shutdown_background();
+    result
 }
 
 /// Runs work that a signal can stop.

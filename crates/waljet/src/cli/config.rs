@@ -73,12 +73,12 @@ fn inbox_prefix(text: &str) -> Result<String, &'static str> {
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Detect { table, json } => {
-            let choice = global.settle(read_quietly(global.inputs())?)?;
+            let choice = wait(global.settle(read_quietly(global.inputs())?))?;
             return global.print(wait(detect(&choice, table))?, *json, |detected| detected.config.clone());
         }
         Command::Show { json } => {
             // The values are of use even if they are wrong, or if a server does not answer.
-            let choice = read_quietly(global.inputs()).and_then(|choice| global.settle(choice));
+            let choice = read_quietly(global.inputs()).and_then(|choice| wait(global.settle(choice)));
             let inputs = choice.map_or_else(|_| global.inputs(), |choice| choice.inputs);
             let (effective, _) = read(&inputs);
             data(&if *json { show_json(&effective) } else { show(&effective) })?;

@@ -264,7 +264,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
         read_quietly(inputs)
     })?;
-    let config = global.settle(choice)?.config;
+    let config = wait(global.settle(choice))?.config;
     let consumers = consumers::Consumers::new(&config, database);
     Ok((config, consumers))
 }

@@ -1,11 +1,12 @@
 //! `waljet init`: creates what is missing, or prints the SQL for it.
 
 use clap::Args;
-use waljet_config::{Inputs, typed_database};
+use waljet_config::{Config, Inputs, typed_database};
 use waljet_fault::Remedy::StartDeliverer;
 use waljet_job::{Exit, Failure};
 use waljet_ops::admission;
 use waljet_ops::init::{self, InitRequest, Roles, first_start};
+use waljet_ops::servers::Choice;
 use waljet_ops::slot::reporting_waits;
 
 use super::run::Part;
@@ -78,10 +79,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
     }
     let choice = read_quietly(inputs(global, args))?;
     let needs_nats = args.print || args.backfill || choice.names_nats();
-    let config = if args.print { choice.config } else { global.settle(choice)?.config };
-    if !args.print {
-        wait(async { admission::objection(&config).await.map_or(Ok(()), |refusal| Err(refusal.into())) })?;
-    }
+    let config = if args.print { choice.config } else { wait(admitted(global, choice))? };
     let Init { partitioned, failover, backfill, .. } = *args;
     if backfill && args.condition.is_none() && wait(first_start::publish_unsent(&config.relay, &global.terminal()))? {
         return Ok(Exit::Done);
@@ -106,7 +104,7 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         (false, true) => verbatim(&init::sql(&config, &request)?)?,
         (true, false) => {
             wait(init::warn_of_subscribers(&config.relay.source.connect, None, terminal))?;
-            wait(init::webhooks(&config, &request.roles, terminal))
+            wait(reporting_waits(terminal, init::webhooks(&config, &request.roles, terminal)))
                 .map(|()| note(&format!("next: {}", global.invocation().remedy(StartDeliverer))))?;
         }
         (false, false) => wait(reporting_waits(terminal, init::init(&config, &request, terminal)))?,
@@ -117,6 +115,12 @@ pub(crate) fn run(global: &Global, args: &Init) -> Result<Exit, Failure> {
         });
     }
     Ok(Exit::Done)
+}
+
+/// Chooses the servers, and refuses a database that belongs to another installation.
+async fn admitted(global: &Global, choice: Choice) -> Result<Config, Failure> {
+    let config = Box::pin(global.settle(choice)).await?.config;
+    admission::objection(&config).await.map_or(Ok(config), |refusal| Err(refusal.into()))
 }
 
 /// Only grants name the database in printed SQL. Without them, placeholders stand for a database that is not configured.
@@ -138,8 +142,9 @@ fn consumer(global: &Global, args: &Init, roles: &Roles) -> Result<(), Failure> 
         Some(url) => typed_database(url).map_err(|fault| Failure::usage([fault]))?,
         None => global.load_quietly()?.relay.source.connect,
     };
+    let terminal = &global.terminal();
     wait(async {
-        init::warn_of_subscribers(&database, None, &global.terminal()).await?;
-        init::consumer(&database, roles, &global.terminal()).await
+        init::warn_of_subscribers(&database, None, terminal).await?;
+        reporting_waits(terminal, init::consumer(&database, roles, terminal)).await
     })
 }

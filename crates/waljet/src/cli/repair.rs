@@ -8,7 +8,7 @@ use waljet_ops::repair::{Repair, Request};
 use waljet_ops::servers::Choice;
 use waljet_supervisor::repair::Run;
 
-use super::{Global, effect, read_logging, until_stopped};
+use super::{Global, effect, read_logging, until_stopped, wait};
 use crate::progress::Remarks;
 use crate::render::{lines, printed};
 
@@ -39,7 +39,7 @@ pub(crate) struct Arguments {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
-    let Choice { config, inputs } = global.settle(read_logging(global.inputs(), WARNINGS)?)?;
+    let Choice { config, inputs } = wait(global.settle(read_logging(global.inputs(), WARNINGS)?))?;
     let request = Request {
         effect: effect(args.yes),
         replaces_stream: args.replace_stream,

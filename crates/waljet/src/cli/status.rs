@@ -58,11 +58,13 @@ pub(crate) fn run(global: &Global, args: &Status) -> Result<Exit, Failure> {
     if let Some(question) = args.probe {
         return probe(global, question);
     }
-    let config = global.load_quietly()?;
     if args.watch {
+        let config = global.load_quietly()?;
         return until_stopped(async |shutdown| watch::watch(&config, args, shutdown).await);
     }
-    global.print(wait(status::status(&config))?, args.json, |status| text(status, Style::of(&io::stdout())))
+    let choice = read_quietly(global.inputs())?;
+    let outcome = wait(async { status::status(&Box::pin(global.settle(choice)).await?.config).await })?;
+    global.print(outcome, args.json, |status| text(status, Style::of(&io::stdout())))
 }
 
 /// Asks only the local process, whatever the servers do.

@@ -71,6 +71,19 @@ async fn a_second_init_names_the_first_and_creates_the_slot_when_that_is_stopped
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_tables_of_consumers_are_created_only_after_another_init_has_ended() -> Result<()> {
+    let rig = newest().await?;
+    let (job, name) = batch_job(&rig).await?;
+    let mut first = waiting(&rig, "init", &name).await?;
+    let mut second = waiting(&rig, "init --consumer", "another waljet init is running in this database: pid").await?;
+    until_true(&rig, "to_regclass('waljet.consumer') IS NULL").await?;
+    // The first command gets its slot only if the waiting one has no transaction with an id.
+    job.batch_execute("COMMIT").await?;
+    ensure!(first.wait(LIMIT)?.success() && second.wait(LIMIT)?.success(), "{}{}", first.log(), second.log());
+    until_true(&rig, "to_regclass('waljet.consumer') IS NOT NULL").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn parallel_starts_name_each_other_and_one_takes_over_the_setup() -> Result<()> {
     let rig = newest().await?;
     let (job, name) = batch_job(&rig).await?;
