@@ -248,7 +248,7 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
         let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
         let store = Store::new(config, SharedControl::default());
         let stored = checkpoint::load_as_owner(config).await.ok()??;
-        let history = waljet_postgres::identify(&config.source.connect).await.ok()?;
+        let history = waljet_postgres::identify_preferring_sql(&config.source.connect).await.ok()?;
         // Another check reports a publication that does not send the rows at all.
         let publication = waljet_postgres::publication::fingerprint(&config.source).await.ok().flatten();
         let (name, confirmed) = (config.source.slot.as_str(), slot.and_then(|slot| slot.confirmed_flush));

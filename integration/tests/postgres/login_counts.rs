@@ -15,7 +15,7 @@ const COMMANDS: [&str; 5] = ["init", "run", "check", "status", "serve"];
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_a_command_do_not_each_log_in() -> Result<()> {
     // A relay needs three of its logins only after it is ready.
-    Box::pin(stays_within([6, 9, 6, 3, 38], |count| count.logins)).await
+    Box::pin(stays_within([4, 9, 5, 2, 31], |count| count.logins)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,6 +29,20 @@ pub fn identify(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault
     })
 }
 
+/// Like [`identify`], but opens a replication connection only if SQL cannot answer. On a standby, SQL shows a new
+/// timeline too late.
+pub fn identify_preferring_sql(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault>> {
+    Box::pin(async move {
+        let control = Control::connect(connect).await?;
+        if !control.standby
+            && let Ok((history, _)) = identify_by_sql(&control, "pg_current_wal_lsn()").await
+        {
+            return Ok(history);
+        }
+        identify_at(connect, &control).await
+    })
+}
+
 /// Reads the position at which a timeline of the server began.
 pub fn timeline_start(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move { Ok(switch_points(connect, timeline).await?.last().map_or(Lsn::ZERO, |(_, lsn)| *lsn)) })

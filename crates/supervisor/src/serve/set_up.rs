@@ -98,7 +98,8 @@ impl SetUp<'_> {
         let is_new = matches!(source, Source::Slot | Source::Polling(_));
         // After a lost connection, the next attempt finds the checkpoint. Without the record, nothing is ever cleaned up.
         base.is_creating.set(is_new || base.is_creating.get());
-        let config = base.complete(Installed { polls, ..Installed::default() })?.config;
+        // A configuration that is read again needs a new login.
+        let config = if polls { base.complete(Installed { polls, ..Installed::default() })?.config } else { with_slot };
         if base.own_nats.is_some() && !is_new {
             Box::pin(check_journal(&config.relay)).await?;
         }
