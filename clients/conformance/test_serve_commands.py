@@ -173,6 +173,13 @@ def place_events(shop: Installation) -> dict[str, str]:
     return {"EVENT": f"shop-{event}", "PAYLOAD": str(payload), "CREDENTIALS": str(credentials)}
 
 
+def both_statuses(shop: Installation, serve: Instance) -> list[tuple[int, Any]] | None:
+    """Asks beside the process and elsewhere. Returns None if the paused events became a minute old in between."""
+    both = [complete(shop, "status --json", place) for place in (serve, None)]
+    near, far = ("its oldest event has waited" in json.dumps(status["problems"]) for _, status in both)
+    return both if near == far else None
+
+
 def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_without_one(shop: Installation) -> None:
     (shop.folder / "shop.toml").write_text(SETTINGS.replace("URL", shop.target.url))
     serve = start(shop)
@@ -181,7 +188,7 @@ def test_each_command_gives_the_same_result_beside_the_process_elsewhere_and_wit
     assert results(shop, READING, values) == beside
 
     shop.wait_for_rows("waljet.store_lease WHERE state::json #>> '{events,stored}' = '36'", 1)
-    (_, near), (code, far) = complete(shop, "status --json", serve), complete(shop, "status --json")
+    (_, near), (code, far) = wait_for("both to judge the age of events alike", lambda: both_statuses(shop, serve))
     assert (code, far["ready"], far["state_age_seconds"] > 0, len(far["consumers"])) == (0, True, True, 2)
     assert all(near[member] == far[member] for member in ("ready", "events", "parts", "given_up"))
     assert without(OF_PROCESS, near["problems"]) == without(OF_PROCESS, far["problems"]) != []
