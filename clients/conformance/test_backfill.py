@@ -76,7 +76,7 @@ def causes(consumer: Consumer) -> dict[str, Any]:
 
 
 def start_waljet(service: Service, name: str, *arguments: str, version: str | None = None) -> Process:
-    variables = {
+    variables = without_relay() | {
         "WALJET_POSTGRES__URL": service.postgres.url(),
         "WALJET_NATS__URL": service.nats.url,
         "WALJET_DISPATCH__LISTEN": f"127.0.0.1:{free_port()}",

@@ -41,6 +41,8 @@ class Blog(TransactionTestCase):
 
 def manage(url: str, *arguments: str, status: int = 0, project: Path = SHOP, **variables: str) -> str:
     variables |= {"DATABASE_URL": url, "PYTHONPATH": str(Path(waljet.__file__).parents[1])}
+    # No command needs NATS here, and a server at the default port could be that of the user.
+    variables.setdefault("NATS_URL", "nats://127.0.0.1:1")
     result = subprocess.run(
         [sys.executable, "-m", "django", *arguments, "--settings=settings"],
         cwd=project,

@@ -99,7 +99,12 @@ fn a_password_that_was_not_encoded_is_shown_by_no_command() -> Result<()> {
         let nats =
             [format!("nats://relay:{secret}@127.0.0.1:1"), format!("nats://{secret}@127.0.0.1:1,nats://127.0.0.1:2")];
         for (url, nats) in postgres.iter().zip(nats.iter().cycle()) {
-            let env = [("WALJET_POSTGRES__URL", url.as_str()), ("WALJET_NATS__URL", nats), ("RUST_LOG", "trace")];
+            let env = [
+                ("WALJET_POSTGRES__URL", url.as_str()),
+                ("WALJET_NATS__URL", nats),
+                ("WALJET_ADMIN__LISTEN", "127.0.0.1:1"),
+                ("RUST_LOG", "trace"),
+            ];
             for args in [
                 &["config", "show"][..],
                 &["config", "show", "--json"],

@@ -82,7 +82,7 @@ async fn verify_full_wants_the_name_and_verify_ca_only_the_authority() -> Result
     let url = format!(
         "postgres://relay:{PASSWORD_IN_URL}@127.0.0.1:{port}/postgres?sslmode=verify-ca&sslrootcert={authority}"
     );
-    let config = format!("[postgres]\nurl = {url:?}\n[nats]\nurl = {:?}\n", rig.nats.url());
+    let config = format!("[postgres]\nurl = {url:?}\n[nats]\nurl = {:?}\n[admin]\nlisten = \"off\"\n", rig.nats.url());
     let path = rig.config().with_file_name("url.toml");
     std::fs::write(&path, config)?;
     let output = rig.waljet(&["check", "--config", &path.display().to_string()]).await;
