@@ -32,7 +32,14 @@ use_tools() {
     done <"$printed"
 }
 
-use_servers() { use_tools "$versions" ${postgres:+"$postgres"}; }
+use_servers() {
+    # tools.sh would put an old version only into the oldest pair, but most tests start the other pair.
+    if [ -n "$postgres" ] && [ "$postgres" -le 16 ]; then
+        WALJET_PG_BIN=$(postgres_folder "$postgres") || die "no PostgreSQL $postgres (see above)"
+        export WALJET_PG_BIN
+    fi
+    use_tools "$versions" ${postgres:+"$postgres"}
+}
 
 # postgres_folder VERSION: prints the folder with the programs of that PostgreSQL, and fetches them if necessary.
 postgres_folder() {
@@ -68,7 +75,10 @@ build() {
 
 # use_program debug | release: builds the program that the tests start, unless WALJET_PROGRAM names one.
 use_program() {
-    [ -z "${WALJET_PROGRAM:-}" ] || return 0
+    if [ -n "${WALJET_PROGRAM:-}" ]; then
+        echo "test: WALJET_PROGRAM=$WALJET_PROGRAM" >&2
+        return
+    fi
     case $1 in
     release)
         folder=release

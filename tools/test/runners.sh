@@ -20,8 +20,12 @@ nextest() {
 
 # list_rust ARGUMENT...: writes the names of the Rust tests that the arguments choose to $stage/chosen.
 list_rust() {
-    # Exit code 2 means an option that only `run` has, such as --stress-count. Then nothing is skipped.
-    with_progress "building and listing the tests" nextest list --color never "$@" >"$stage/list" || [ $? = 2 ] || return 1
+    if with_progress "building and listing the tests" nextest list --color never "$@" >"$stage/list"; then
+        [ -s "$stage/list" ] || { echo "test: no test matches; a filter is a part of a test's name, such as readback::" >&2 && return 1; }
+    else
+        # Exit code 2 means an option that only `run` has, such as --stress-count. Then nothing is skipped.
+        [ $? = 2 ] || return 1
+    fi
     # Older versions of nextest print each test program as a heading.
     awk '!/:$/ { print $NF }' "$stage/list" | sort -u >"$stage/chosen"
 }

@@ -75,5 +75,10 @@ chosen_clients() {
     use_servers
     use_program "$1"
     shift
+    # pytest runs in the folder `clients`, but the shell completes paths from the root.
+    for argument; do
+        shift
+        set -- "$@" "${argument#clients/}"
+    done
     stage "the chosen tests of pytest" pytest "$@"
 }

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 
 /// It knows two tests, of which one needs a browser. The other one fails if the arguments contain `$FAILS_WITH`.
 const NEXTEST: &str = r#"#!/bin/sh
-case $* in *" -- "*--nocapture*) exit 96 ;; esac
+case $* in *" -- "*--nocapture*) exit 96 ;; *misspelt*) exit ;; esac
 [ "$2" != list ] || exec printf 'main area::plain\nmain status_page::the_page_works\n'
 echo "umask=$(umask)"
 env
@@ -30,7 +30,7 @@ cp "$0/test" . && cp -R "$0/tools/test" "$0/tools/access.sh" tools
 printf '[package]\nname = "empty"\nedition = "2021"\n[workspace]\n' >Cargo.toml
 touch src/lib.rs
 echo 'fn main() {}' >examples/conformance-worker.rs && cargo generate-lockfile --quiet --offline
-echo 'echo WALJET_NEXTEST=$PWD/nextest' >tools.sh
+echo '[ $1 = --postgres ] && echo WALJET_PG_BIN=/postgres-$2 || echo WALJET_NEXTEST=$PWD/nextest' >tools.sh
 echo 'exit 77' | tee clients/conformance/run >clients/typescript/run
 install script nextest && chmod +x tools.sh clients/*/run
 "#;
@@ -111,6 +111,20 @@ fn the_last_line_counts_passed_failed_and_skipped_tests() -> Result<()> {
 fn nocapture_works_where_cargo_test_takes_it() -> Result<()> {
     let run = Repository::create("capture")?.test("--test main -- --nocapture plain", &[])?;
     ensure!(matches!(run.calls_of_nextest()[..], [call] if call.contains(" --no-capture ")), "{}", run.err);
+    Ok(())
+}
+
+#[test]
+fn an_old_postgres_is_the_server_of_all_chosen_tests() -> Result<()> {
+    let run = Repository::create("version")?.test("--postgres 15 plain", &[])?;
+    ensure!(run.out.lines().any(|line| line == "WALJET_PG_BIN=/postgres-15"), "{}", run.err);
+    Ok(())
+}
+
+#[test]
+fn a_filter_without_a_test_fails_and_says_so() -> Result<()> {
+    let run = Repository::create("filter")?.test("misspelt", &[])?;
+    ensure!(run.code == Some(1) && run.err.contains("no test matches"), "{}", run.err);
     Ok(())
 }
 
