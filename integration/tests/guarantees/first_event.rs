@@ -52,6 +52,8 @@ async fn a_beginner_gets_from_fresh_servers_to_the_first_event_by_what_the_messa
     let admin_url = rig.postgres.url().replace(ADMIN, "top%20secret");
     let admin = connect(&admin_url).await?;
     admin.batch_execute("CREATE ROLE waljet LOGIN PASSWORD 'hush'").await?;
+    // This is the default since PostgreSQL 15. With 14, every role could create the outbox.
+    admin.batch_execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC").await?;
     rig.set("postgres.url", &admin_url.replace("postgres:top%20secret@", "waljet:hush@"))?;
 
     // Whichever command comes first, it changes nothing unless it can do everything.
