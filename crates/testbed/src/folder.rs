@@ -4,7 +4,6 @@
 //! ```text
 //! $TMPDIR/waljet-<uid>/
 //!   sweep.lock               held while a folder is made or old ones are removed
-//!   ports/<port>             held while the port is leased
 //!   runs/<label>-<pid>-<n>/  one server; `lock` in it is held for as long as the server is ours
 //! ```
 
@@ -70,7 +69,7 @@ impl Drop for Folder {
 }
 
 /// Returns the folder of all our temporary files, and creates it if necessary.
-pub(crate) fn base() -> Result<PathBuf> {
+fn base() -> Result<PathBuf> {
     let account = Account::for_servers()?;
     let mut parent = env::temp_dir();
     if !account.reaches(&parent) {
