@@ -17,7 +17,7 @@ use crate::delivery::queue::Item;
 use crate::delivery::republish::Republisher;
 use crate::delivery::transaction::{Assembler, Step};
 use crate::delivery::window::Budget;
-use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED};
+use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED, SLOT_ACTIVE};
 use crate::metrics::DROPPED;
 use crate::pause::Requests;
 use crate::retry::Backoff;
@@ -299,7 +299,8 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
         // Once the source has run, an operator can fix the cause without a restart.
         let waits_for_fix = self.waits_for_fix && fault.action == Action::Halt && self.resume.is_some();
         let fault = if waits_for_fix { Fault { action: Action::Retry, ..fault } } else { fault };
-        if self.monitor.source_fault(&fault) == ConnectionState::Open {
+        let was_open = self.monitor.source_fault(&fault) == ConnectionState::Open;
+        if was_open {
             self.monitor.metrics.reconnects.with_label_values(&["postgres"]).inc();
         }
         let (error, code, hint) = (fault.summary(), fault.code, fault.printed_hint().map(display));
@@ -309,7 +310,12 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
             // The caller logs it when it ends the process.
             (Action::Halt, _) => debug!(%code, error, "source failed for good"),
             (_, attempts) if self.logged.should_log(code) => {
-                warn!(%code, error, hint, attempts, "source lost; reconnecting");
+                if code == SLOT_ACTIVE && !was_open {
+                    // This is normal for a second relay. It stays a warning, since the reader may be another program.
+                    warn!(%code, error, hint, attempts, "the source has another reader; waiting to take over");
+                } else {
+                    warn!(%code, error, hint, attempts, "source lost; reconnecting");
+                }
             }
             (_, attempts) => debug!(%code, error, attempts, "source still lost"),
         }

@@ -221,6 +221,19 @@ async fn a_connection_that_is_lost_again_and_again_is_logged_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_relay_that_meets_another_reader_has_lost_the_source_only_if_it_was_reading() {
+    for (was_reading, line) in [(false, "WARN the source has another reader"), (true, "WARN source lost")] {
+        let (mut intake, _requests) = intake(100).await;
+        if was_reading {
+            connect(&mut intake).await;
+        }
+        let log = Log::start();
+        intake.lost(Fault::new(SLOT_ACTIVE, "another relay reads the slot"));
+        log.assert_new(&[line]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slot_before_the_checkpoint_is_logged_and_read_again_unless_it_is_held_back() {
     for (has_window, lines) in [(false, &["started", "the slot went back"][..]), (true, &["started"])] {
         let ((mut intake, _requests), log) = (intake(50).await, Log::start());

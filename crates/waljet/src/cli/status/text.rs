@@ -8,6 +8,7 @@ use waljet_ops::running_relay::{
     Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot,
 };
 use waljet_ops::status::{Answer, Status, StreamState};
+use waljet_pipeline::error::SLOT_ACTIVE;
 
 use crate::render::{Style, command, lines, printed, word};
 
@@ -79,7 +80,12 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<Line> {
     let mut rows = vec![("ready", answer)];
     rows.extend(details.hint.as_ref().map(|hint| ("hint", printed(hint))));
     for (end, fault) in [("reading", &details.source.fault), ("publishing", &details.sink.fault)] {
-        if let Some(Retries { attempts: attempts @ 1.., seconds, next_attempt_seconds, .. }) = fault {
+        let Some(Retries { code, attempts: attempts @ 1.., seconds, next_attempt_seconds, .. }) = fault else {
+            continue;
+        };
+        if code == SLOT_ACTIVE.name() {
+            rows.push(("standby", format!("has waited {seconds:.0} s to take over")));
+        } else {
             let next = next_attempt_seconds.map(|next| format!(", again in {next:.1} s")).unwrap_or_default();
             rows.push(("retries", format!("{end} failed {attempts} times in {seconds:.0} s{next}")));
         }
@@ -165,7 +171,8 @@ fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> V
 
 fn slot(slot: Option<&Slot>) -> Line {
     let Some(slot) = slot else { return ("slot", UNREAD.to_owned()) };
-    let reader = slot.active_pid.map_or_else(|| "nobody reads it".to_owned(), |pid| format!("read by PID {pid}"));
+    let reader =
+        slot.active_pid.map_or_else(|| "nobody reads it".to_owned(), |pid| format!("read by pid {pid} in PostgreSQL"));
     let left = slot.safe_wal_size.map(|left| human_bytes(left.try_into().unwrap_or(0)));
     let safe = left.map_or_else(|| "no limit".to_owned(), |left| format!("{left} left"));
     let [confirmed, kept, status] =
@@ -240,6 +247,18 @@ slot          does not exist, or cannot be read
         // Removed messages do not matter if no event was sent that they may have contained.
         json["sink"]["read_backs"]["unsure"] = 0.into();
         assert!(!text(&status_of(&json), Style::Plain).contains("not known"));
+    }
+
+    #[test]
+    fn waiting_for_another_reader_is_not_called_a_failure() {
+        for (code, expected) in
+            [("slot-active", "has waited 12 s to take over"), ("postgres-silent", "reading failed 9 times in 12 s")]
+        {
+            let json =
+                json!({ "ready": false, "source": { "fault": { "code": code, "attempts": 9, "seconds": 12.0 } } });
+            let rows = readiness(&RunningRelay::parse(&json.to_string()).unwrap());
+            assert_eq!(rows.last().unwrap().1, expected);
+        }
     }
 
     #[test]
