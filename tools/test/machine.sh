@@ -126,6 +126,7 @@ obstacle() {
     nats-2.*) [ "$(nats_minor "$WALJET_NATS_SERVER")" -ge "${1#*.}" ] || echo "only for nats-server ${1#*-} or later; install it, Go or micromamba" ;;
     old-postgres) [ "$(postgres_major "$WALJET_OLD_PG_BIN")" -le 16 ] || echo "there is no PostgreSQL 14 to 16; install one, or micromamba" ;;
     old-nats) [ "$(nats_minor "$WALJET_OLD_NATS_SERVER")" -le 10 ] || echo "there is no nats-server 2.9 or 2.10; install one, Go or micromamba" ;;
+    movable-time-zones) can_hide_time_zones || echo "this PostgreSQL has its own time zones, or cannot be moved" ;;
     pg_*) [ -x "$WALJET_PG_BIN/$1" ] || echo "this PostgreSQL has no $1" ;;
     port-4222) ! grep -qs ':107E 0*:0000 0A' /proc/net/tcp /proc/net/tcp6 || echo "another program listens on port 4222" ;;
     small-disk) can_mount 2>/dev/null || echo "the kernel does not let users mount a small disk" ;;
@@ -134,6 +135,11 @@ obstacle() {
     *) with_progress "fetching what the recipes in $1 need" fetch_recipes "$1" || [ $? != 77 ] ||
         echo "$1: $(tail -n 1 "$stage/why")" ;;
     esac
+}
+
+# A test copies the server, and changes the name of the folder with the time zones in that copy.
+can_hide_time_zones() {
+    [ "$(uname)" = Linux ] && [ -d "$WALJET_PG_BIN/../share" ] && grep -q /zoneinfo "$WALJET_PG_BIN/postgres"
 }
 
 # The mount is visible only in a new namespace, which ends at once. The servers of root run as an ordinary user.

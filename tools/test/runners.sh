@@ -18,6 +18,16 @@ nextest() {
     nice -n "${niceness:-0}" "$WALJET_NEXTEST" nextest "$verb" --locked --run-ignored all --ignore-default-filter "$@"
 }
 
+# check_options ARGUMENT...: fails if nextest does not know an option. With `--help`, it builds and runs nothing.
+check_options() {
+    for argument; do
+        shift
+        [ "$argument" != -- ] || set -- "$@" --help
+        set -- "$@" "$argument"
+    done
+    "$WALJET_NEXTEST" nextest run "$@" --help >/dev/null
+}
+
 # list_rust ARGUMENT...: writes the names of the Rust tests that the arguments choose to $stage/chosen.
 list_rust() {
     if with_progress "building and listing the tests" nextest list --color never "$@" >"$stage/list"; then

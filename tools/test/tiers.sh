@@ -15,6 +15,9 @@ crates_and_guarantees() {
 }
 
 all() {
+    # Without tzdata, every zone is UTC. Plain ./test does not need it.
+    [ "$(TZ=Europe/Berlin date +%z)" != +0000 ] ||
+        die "the tests of timers need time zones such as Europe/Berlin (Debian and Ubuntu: apt-get install tzdata)"
     use_everything debug
     side_by_side build_all_tests install_libraries
     keep_files_in_memory
@@ -58,13 +61,13 @@ on_postgres_14() {
 
 # chosen_rust ARGUMENT...
 chosen_rust() {
+    use_tools --nextest
+    check_options "$@" || die "neither ./test nor cargo-nextest takes these arguments; see ./test --help"
+    use_servers
     # With a package among the arguments, only that one is built.
     arguments=" $* "
     case "${arguments%% -- *} " in *" -p"* | *" --package"*) ;; *) set -- --workspace "$@" ;; esac
-    case $* in
-    --workspace* | *waljet-integration*) use_everything "${WALJET_TEST_PROFILE:-debug}" ;;
-    *) use_tools --nextest && use_servers ;;
-    esac
+    case $* in --workspace* | *waljet-integration*) use_program "${WALJET_TEST_PROFILE:-debug}" ;; esac
     # They may be long ones.
     export NEXTEST_PROFILE="${NEXTEST_PROFILE:-long}"
     stage "the chosen tests" rust "$@"

@@ -11,10 +11,7 @@ use waljet_testbed::Pair;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_knows_no_time_zone_is_set_up_and_read() -> Result<()> {
     let folder = std::env::temp_dir().join(format!("waljet-without-tzdata-{}", fastrand::u64(..)));
-    if !copy_without_zones(&Pair::newest()?.postgres, &folder)? {
-        println!("skipped: this PostgreSQL has its own time zones, or cannot be moved");
-        return Ok(());
-    }
+    copy_without_zones(&Pair::newest()?.postgres, &folder)?;
     let result = Box::pin(publish(&folder.join("bin"))).await;
     fs::remove_dir_all(folder)?;
     result
@@ -36,12 +33,9 @@ async fn publish(bin: &Path) -> Result<()> {
 }
 
 /// Copies the server, and changes the name of the folder in which it looks for time zones.
-fn copy_without_zones(bin: &Path, to: &Path) -> Result<bool> {
+fn copy_without_zones(bin: &Path, to: &Path) -> Result<()> {
     let (mut program, name) = (fs::read(bin.join("postgres"))?, b"/zoneinfo\0");
     let places: Vec<usize> = (0..program.len()).filter(|at| program[*at..].starts_with(name)).collect();
-    if places.is_empty() || !cfg!(target_os = "linux") || !bin.join("../share").is_dir() {
-        return Ok(false);
-    }
     places.into_iter().for_each(|at| program[at + 1] = b'n');
     fs::create_dir_all(to.join("bin"))?;
     fs::write(to.join("bin/postgres"), program)?;
@@ -51,5 +45,5 @@ fn copy_without_zones(bin: &Path, to: &Path) -> Result<bool> {
     for same in ["bin/initdb", "lib", "share"] {
         symlink(bin.join("..").join(same), to.join(same))?;
     }
-    Ok(true)
+    Ok(())
 }

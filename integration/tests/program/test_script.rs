@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 
 /// It knows two tests, of which one needs a browser. The other one fails if the arguments contain `$FAILS_WITH`.
 const NEXTEST: &str = r#"#!/bin/sh
-case $* in *" -- "*--nocapture*) exit 96 ;; *misspelt*) exit ;; esac
+case $* in *--unknown*) exit 2 ;; *--help*) exit ;; *" -- "*--nocapture*) exit 96 ;; *misspelt*) exit ;; esac
 [ "$2" != list ] || exec printf 'main area::plain\nmain status_page::the_page_works\n'
 echo "umask=$(umask)"
 env
@@ -125,6 +125,22 @@ fn an_old_postgres_is_the_server_of_all_chosen_tests() -> Result<()> {
 fn a_filter_without_a_test_fails_and_says_so() -> Result<()> {
     let run = Repository::create("filter")?.test("misspelt", &[])?;
     ensure!(run.code == Some(1) && run.err.contains("no test matches"), "{}", run.err);
+    Ok(())
+}
+
+#[test]
+fn an_unknown_option_is_refused_before_the_build() -> Result<()> {
+    let run = Repository::create("option")?.test("--unknown", &[("WALJET_PROGRAM", "")])?;
+    ensure!(run.code == Some(1) && run.err.contains("see ./test --help"), "{}", run.err);
+    ensure!(!run.err.contains("building"), "{}", run.err);
+    Ok(())
+}
+
+#[test]
+#[cfg(target_env = "gnu")]
+fn all_tests_stop_at_once_without_time_zones() -> Result<()> {
+    let run = Repository::create("zones")?.test("--all", &[("TZDIR", "/nonexistent")])?;
+    ensure!(run.code == Some(1) && run.err.contains("install tzdata") && run.out.is_empty(), "{}", run.err);
     Ok(())
 }
 
