@@ -56,7 +56,7 @@ pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
 pub use setup::check::access::check_access;
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
-pub use setup::check::check;
+pub use setup::check::{check, check_with};
 pub use setup::consumer::{check_dispatcher, init_consumer};
 pub use setup::deliver::{DELIVER_SQL, init_deliver};
 pub use setup::grant::holders::{Duty, Holders};

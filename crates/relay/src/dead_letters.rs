@@ -9,7 +9,7 @@ use waljet_jetstream::DeadLetterBucket;
 use waljet_job::now;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, LossChecked, Outcome, Scope};
 use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, StreamMark};
-use waljet_postgres::DeadLetterTable;
+use waljet_postgres::{DeadLetterTable, SharedControl};
 
 use crate::checkpoint::Store;
 use crate::{Call, DeadLetterStore, RelayOptions, boxed};
@@ -40,10 +40,10 @@ impl RelayDeadLetters {
         }
     }
 
-    /// Checks whether it can be used.
-    pub(crate) async fn check(&self) -> Option<Check> {
+    /// Checks whether it can be used. Tables are read over the `shared` connection, if that is open.
+    pub(crate) async fn check(&self, shared: &SharedControl) -> Option<Check> {
         match self {
-            Self::Postgres(table) => Some(table.check().await),
+            Self::Postgres(table) => Some(table.check(shared).await),
             Self::Nats(bucket) => Some(bucket.store().check().await),
             Self::None(_) => None,
         }

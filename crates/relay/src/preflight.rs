@@ -4,7 +4,7 @@ use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SLOT_MISSING, TABLE_MISSING};
-use waljet_postgres::{CLEAN_UP, SharedControl, TableName, check_clean_up};
+use waljet_postgres::{CLEAN_UP, SharedConnection, SharedControl, TableName, check_clean_up};
 
 use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
@@ -33,37 +33,20 @@ impl Preflight {
     /// Checks both servers at the same time. The connection to the database is left in `control`.
     pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControl) -> Call<'a, Self> {
         Box::pin(async move {
-            // Far from the database, the last of four checks on one connection would lose its patience, and log in.
-            let of_process = Some(&config.source.connect).filter(|connect| connect.has_common_connection());
-            let mut config = config.clone();
-            config.source.connect.use_common_connection();
-            let config = &config;
-            let postgres = waljet_postgres::check(&config.source, control);
+            let postgres = waljet_postgres::check_with(&config.source, control, |shared| in_database(config, shared));
             let nats = waljet_jetstream::check(&config.nats, &config.stream);
-            let store = Store::new(config, SharedControl::default());
-            let letters = RelayDeadLetters::new(config);
+            let in_broker = check_stores(config, End::Broker, control);
             let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
-            let clean_up =
-                check_clean_up(of_process.unwrap_or(&config.source.connect), None, &tables, cleans_up(config));
-            let stores = async { (store.check().await, journal::check_access(config).await) };
-            let (mut postgres, mut nats, (checkpoint, journal), letters, clean_up) =
-                tokio::join!(postgres, nats, Box::pin(stores), Box::pin(letters.check()), Box::pin(clean_up));
-            // The journal is created and granted with the checkpoint, and one cause gives one message.
-            let journal = journal.filter(|_| matches!(checkpoint.finding, Finding::Good(_)));
+            let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
+            let (mut postgres, mut nats, in_broker, clean_up) =
+                tokio::join!(Box::pin(postgres), nats, Box::pin(in_broker), clean_up);
             // If a server does not answer, its first check has already reported that.
             let reached = |checks: &[Check]| checks.len() > 1;
-            match config.checkpoint.store {
-                CheckpointStore::Nats if reached(&nats) => nats.push(checkpoint),
-                CheckpointStore::Postgres | CheckpointStore::None if reached(&postgres) => postgres.push(checkpoint),
-                _ => {}
-            }
-            match config.dead_letter_store {
-                DeadLetterStore::Nats if reached(&nats) => nats.extend(letters),
-                DeadLetterStore::Postgres if reached(&postgres) => postgres.extend(letters),
-                _ => {}
+            if reached(&nats) {
+                nats.extend(in_broker);
             }
             if reached(&postgres) {
-                postgres.extend(journal.into_iter().chain(clean_up));
+                postgres.extend(clean_up);
             }
             // Nobody can change the settings of that server.
             nats.retain(|check| !config.has_own_broker || !matches!(check.finding, Finding::Warning { .. }));
@@ -146,6 +129,38 @@ impl Preflight {
         };
         hint!("\n{}, {}; next: {}\n", count(faults, "fault"), count(warnings, "warning"), next)
     }
+}
+
+/// Checks the stores that are in the database, over the `shared` connection.
+async fn in_database(config: &RelayOptions, shared: SharedControl) -> Vec<Check> {
+    let (mut checks, journal) = tokio::join!(
+        Box::pin(check_stores(config, End::Database, &shared)),
+        Box::pin(journal::check_access(config, Some(SharedConnection::Control(shared.clone())))),
+    );
+    // The journal is created and granted with the checkpoint, which comes first. One cause gives one message.
+    checks.extend(journal.filter(|_| matches!(checks.first(), Some(Check { finding: Finding::Good(_), .. }))));
+    checks
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Database,
+    Broker,
+}
+
+/// Checks the checkpoint and the dead letters, as far as they are stored at this end.
+async fn check_stores(config: &RelayOptions, end: End, shared: &SharedControl) -> Vec<Check> {
+    let is_here = |is_in_broker: bool| is_in_broker == (end == End::Broker);
+    let checkpoint = async {
+        let store = Store::new(config, shared.clone());
+        if is_here(config.checkpoint.store == CheckpointStore::Nats) { Some(store.check().await) } else { None }
+    };
+    let letters = async {
+        let store = RelayDeadLetters::new(config);
+        if is_here(config.dead_letter_store == DeadLetterStore::Nats) { store.check(shared).await } else { None }
+    };
+    let (checkpoint, letters) = tokio::join!(checkpoint, letters);
+    checkpoint.into_iter().chain(letters).collect()
 }
 
 /// Without the table, no SQL statement can create its publication. So the hint is `waljet init`, which creates both.

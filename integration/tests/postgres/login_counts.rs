@@ -7,15 +7,15 @@ use anyhow::{Result, bail, ensure};
 use tokio::io::copy;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use waljet_integration::{newest, run_cli, sql_on, until_true};
+use waljet_integration::{LIMIT, newest, run_cli, slot_free, sql_on, until_true};
 use waljet_testbed::Rig;
 
 const COMMANDS: [&str; 5] = ["init", "run", "check", "status", "serve"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_a_command_do_not_each_log_in() -> Result<()> {
-    // A relay needs three of its logins only after it is ready.
-    Box::pin(stays_within([4, 9, 5, 2, 31], |count| count.logins)).await
+    // `serve` needs 20. On a busy machine, its periodic work may begin before the consumers do.
+    Box::pin(stays_within([4, 5, 4, 2, 24], |count| count.logins)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,6 +48,12 @@ async fn measure() -> Result<[Count; 5]> {
     };
     let mut rig = newest().await?;
     let init = command(&mut rig, "init").await?;
+    // Soon after its first start, a relay logs in to draw the boundary of its journal. That is no part of a start.
+    rig.set("postgres.url", &rig.postgres.url())?;
+    rig.start_relay()?;
+    until_true(&rig, "EXISTS (SELECT FROM waljet.journal WHERE boundary IS NOT NULL)").await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
     let of_relay = Counter::start(&mut rig).await?;
     rig.start_relay()?;
     rig.ready().await?;

@@ -1,6 +1,7 @@
 //! The control connection: a session for SQL beside the replication stream.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::future::{pending, poll_fn};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -49,7 +50,8 @@ pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";
 pub(crate) const REPEATABLE_READ: &str = "REPEATABLE READ";
 
 /// A session for SQL. When dropped, it is closed or left to the next of the [`Steps`]. So a caller that leaves a
-/// setting, a lock or a transaction in it has to use [`set`](Self::set) or [`begin`](Self::begin).
+/// setting, a lock or a transaction in it has to use [`set`](Self::set), [`try_lock`](Self::try_lock) or
+/// [`begin`](Self::begin).
 #[derive(Debug)]
 pub(crate) struct Control {
     /// `None` when the session has been given away.
@@ -60,10 +62,14 @@ pub(crate) struct Control {
     has_settings: bool,
     /// Whether the server was asked for [`keepalives`]. The shared session of a pooler never is.
     pub(crate) has_keepalives: bool,
-    /// Who gets the session next, if `unfinished` is zero.
+    /// Who gets the session next, if it is reusable.
     pub(super) steps: Weak<Steps>,
-    /// Counts the requests and transactions that are not known to have ended, and the changes of settings.
+    /// Counts the requests and transactions that are not known to have ended.
     unfinished: AtomicUsize,
+    /// Whether it has a lock, or a setting that cannot be undone.
+    is_private: AtomicBool,
+    /// The settings that [`reset`](Self::reset) undoes.
+    changed: Mutex<BTreeSet<&'static str>>,
     /// The role.
     pub(crate) role: String,
     /// Whether it belongs to a command that only reads.
@@ -105,8 +111,11 @@ impl Control {
             let fits = |idle: &Self| !idle.is_closed() && options.accepts(&idle.login, idle.has_settings);
             let idle = Steps::take_idle().and_then(|idle| idle.downcast::<Self>().ok());
             let mut control = match idle.filter(|idle| fits(idle)) {
-                Some(idle) => *idle,
-                None => Self::log_in(options).await?,
+                Some(idle) if idle.reset().await.is_ok() => *idle,
+                unusable => {
+                    drop(unusable);
+                    Self::log_in(options).await?
+                }
             };
             (control.steps, control.only_reads) = (Steps::current(), options.only_reads);
             Ok(control)
@@ -248,6 +257,8 @@ impl Control {
             has_keepalives: false,
             steps: Weak::new(),
             unfinished: AtomicUsize::new(0),
+            is_private: AtomicBool::new(false),
+            changed: Mutex::default(),
             role: String::new(),
             only_reads: false,
             is_outdated: AtomicBool::new(false),
@@ -276,8 +287,13 @@ impl Control {
         self.unfinished.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn note_ended(&self) {
+    fn note_ended(&self) {
         self.unfinished.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Notes that every request has its answer, and that every [transaction](Self::transaction) is committed.
+    pub(crate) fn note_idle(&mut self) {
+        *self.unfinished.get_mut() = 0;
     }
 
     /// Looks for a writable server while this one is read-only, and closes the connection when there is one.
@@ -382,23 +398,38 @@ impl Control {
 
     /// Changes settings for all later transactions. A plain `SET` would stay in a session of a pooler.
     pub(crate) async fn set(&self, settings: &[(&'static str, &str)]) -> Result<(), Fault> {
-        self.note_begun();
         if let Some(mut local) = self.local() {
+            self.is_private.store(true, Ordering::Relaxed);
             local.set(settings);
             return Ok(());
         }
+        // The first query has turned `jit` off, and a reset would turn it on.
+        self.changed().extend(settings.iter().map(|(name, _)| *name).filter(|name| *name != "jit"));
         let sql: String =
             settings.iter().map(|(name, value)| format!("SET {name} = {};", quote_literal(value))).collect();
         self.rows("change the settings of the session", &sql).await.map(drop)
     }
 
-    /// Undoes one call of [`set`](Self::set), so that neither call keeps the session from the next step.
-    pub(crate) async fn set_back(&self, usual: &[(&'static str, &str)]) -> Result<(), Fault> {
-        self.set(usual).await.map(|()| _ = self.unfinished.fetch_sub(2, Ordering::Relaxed))
+    /// Returns to the settings of the login. It does nothing where a pooler may be in between.
+    pub(crate) async fn reset(&self) -> Result<(), Fault> {
+        let sql: String = std::mem::take(&mut *self.changed()).iter().map(|name| format!("RESET {name};")).collect();
+        if sql.is_empty() { Ok(()) } else { self.rows("reset the settings of the session", &sql).await.map(drop) }
+    }
+
+    fn changed(&self) -> MutexGuard<'_, BTreeSet<&'static str>> {
+        self.changed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes an advisory lock until the session ends, unless another session has it. `key` is SQL.
+    pub(crate) async fn try_lock(&self, context: &str, key: &str) -> Result<bool, Fault> {
+        self.is_private.store(true, Ordering::Relaxed);
+        Ok(flag(&self.row(context, &format!("SELECT pg_try_advisory_lock({key}) AS taken")).await?, "taken"))
     }
 
     /// Lets all later transactions only read.
     pub(crate) async fn forbid_writes(&self) -> Result<(), Fault> {
+        // A reset would return to the default of the role, which the first query has overridden.
+        self.is_private.store(true, Ordering::Relaxed);
         if let Some(mut local) = self.local() {
             local.writes = false;
         }
@@ -410,7 +441,7 @@ impl Control {
         self.begin_locked(context, isolation, "").await
     }
 
-    /// Like [`begin`](Self::begin), and runs `LOCK` statements before the transaction takes its snapshot.
+    /// Like [`begin`](Self::begin), and runs statements such as `LOCK` before the transaction takes its snapshot.
     pub(crate) async fn begin_locked(&self, context: &str, isolation: &str, locks: &str) -> Result<(), Fault> {
         self.note_begun();
         let first = self.local().map_or_else(|| locks.to_owned(), |local| local.statements(isolation, locks));
@@ -432,7 +463,7 @@ impl Control {
     /// Begins a transaction for statements with parameters.
     ///
     /// Drop its prepared statements and their rows before it ends: afterwards, a pooler would close them in another
-    /// session.
+    /// session. After the commit, [`note_idle`](Self::note_idle) lets the next step have the session.
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, tokio_postgres::Error> {
         let settings = self.with_settings(READ_COMMITTED, "");
         self.note_begun();
@@ -563,7 +594,7 @@ impl Control {
 
 impl Drop for Control {
     fn drop(&mut self) {
-        let is_reusable = *self.unfinished.get_mut() == 0 && !self.is_closed();
+        let is_reusable = *self.unfinished.get_mut() == 0 && !*self.is_private.get_mut() && !self.is_closed();
         if is_reusable && let Some(steps) = std::mem::take(&mut self.steps).upgrade() {
             let empty = Self::unconnected(self.endpoint.clone(), Arc::clone(&self.login));
             steps.leave(std::mem::replace(self, empty));

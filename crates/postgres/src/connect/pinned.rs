@@ -94,10 +94,10 @@ impl PinnedSession {
             transaction.commit().await.and(found)
         };
         let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
-        found
-            .inspect(|_| control.note_ended())
-            .map_err(|error| control.failed(context, error))
-            .inspect(|_| locked.keep())
+        let found = found.map_err(|error| control.failed(context, error))?;
+        control.note_idle();
+        locked.keep();
+        Ok(found)
     }
 
     /// Like [`query`](Self::query), for a query without side effects. The server does not send a result that stays the

@@ -17,8 +17,8 @@ pub(crate) fn optional(row: &SimpleQueryRow, column: &str) -> Option<String> {
     value(row, column).map(str::to_owned)
 }
 
-/// A misspelt name would look like NULL, so it fails the tests.
-fn value<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
+/// Like [`optional`], without a copy. A misspelt name would look like NULL, so it fails the tests.
+pub(crate) fn value<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
     debug_assert!(row.columns().iter().any(|found| found.name() == column), "the query has no column {column:?}");
     row.try_get(column).ok().flatten()
 }

@@ -54,6 +54,14 @@ impl SharedControl {
         self.lock().current.clone().filter(|control| !control.is_closed())
     }
 
+    /// Returns the connection, or else one that only the caller has.
+    pub(crate) async fn current_or_new(&self, options: &ConnectOptions) -> Result<Arc<Control>, Fault> {
+        match self.current() {
+            Some(control) => Ok(control),
+            None => Control::connect(options).await.map(Arc::new),
+        }
+    }
+
     /// Returns the connection if it is new and this was not called before.
     pub(crate) fn take_unused(&self) -> Option<Arc<Control>> {
         let mut shared = self.lock();

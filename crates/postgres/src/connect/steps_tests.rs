@@ -30,7 +30,7 @@ async fn is_passed_on<T>(options: &ConnectOptions, work: impl AsyncFnOnce(&mut C
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn only_an_unchanged_session_of_the_same_login_is_passed_on() -> Result<(), Fault> {
+async fn only_a_session_of_the_same_login_with_nothing_open_is_passed_on() -> Result<(), Fault> {
     let (options, postgres) = &server().await;
     let steps = Steps::begin();
     assert!(is_passed_on(options, async |_| ()).await?);
@@ -39,6 +39,7 @@ async fn only_an_unchanged_session_of_the_same_login_is_passed_on() -> Result<()
     assert!(!is_passed_on(options, async |c| c.begin(CONTEXT, READ_COMMITTED).await).await?);
     assert!(!is_passed_on(options, async |c| c.rows(CONTEXT, "BEGIN; TABLE missing; COMMIT").await).await?);
     assert!(!is_passed_on(options, async |c| c.forbid_writes().await).await?);
+    assert!(!is_passed_on(options, async |c| c.try_lock(CONTEXT, "1").await).await?);
     assert!(!is_passed_on(options, async |c| c.transaction().await.is_ok()).await?);
     assert!(!is_passed_on(options, async |c| c.stream(CONTEXT, "SELECT").await.is_ok()).await?);
     assert!(!is_passed_on(options, async |c| c.rows(CONTEXT, "SELECT pg_sleep(5)").now_or_never()).await?);
@@ -54,6 +55,29 @@ async fn only_an_unchanged_session_of_the_same_login_is_passed_on() -> Result<()
     assert!(Steps::take_idle().is_none(), "a session has waited during a login");
     drop(steps);
     assert!(!is_passed_on(options, async |_| ()).await?);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn no_step_gets_the_settings_of_the_last_one() -> Result<(), Fault> {
+    const SETTINGS: &str = "SELECT concat_ws(' ', current_setting('statement_timeout'), current_setting('synchronous_commit'), \
+        current_setting('jit')) AS settings";
+    let (direct, _postgres) = server().await;
+    let mut pooled = direct.clone();
+    pooled.pooled = true;
+    let _steps = Steps::begin();
+    for (options, usual) in [(&direct, "10s local off"), (&pooled, "10s local on")] {
+        let settings =
+            async |control: &mut Control| parsed::<String>(&control.row(CONTEXT, SETTINGS).await?, "settings");
+        let change = async |control: &mut Control| {
+            control.set(&[("statement_timeout", "0"), ("synchronous_commit", "on"), ("jit", "off")]).await.unwrap();
+            assert_eq!(settings(control).await.unwrap(), "0 on off");
+        };
+        let first = step(options, change).await?;
+        let next = step(options, async |control| assert_eq!(settings(control).await.unwrap(), usual)).await?;
+        assert_eq!(first == next, !options.pooled);
+    }
     Ok(())
 }
 

@@ -165,9 +165,9 @@ impl Cleaner {
         Box::pin(async move {
             let control = Self::begin(connect).await?;
             let key = quote_literal(&format!("clean-up of slot {slot}"));
-            let sql = format!("SELECT pg_try_advisory_lock(hashtextextended({key}, 0)) AS taken");
+            let key = format!("hashtextextended({key}, 0)");
             // The lock would stay in a session of a pooler. Of polling relays, the one with the lease cleans up.
-            if !connect.pooled && !flag(&control.row("take the lock for the cleanup", &sql).await?, "taken") {
+            if !connect.pooled && !control.try_lock("take the lock for the cleanup", &key).await? {
                 return Ok(None);
             }
             Self::known(connect, control).await.map(Some)

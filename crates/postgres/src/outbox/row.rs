@@ -91,9 +91,7 @@ pub fn repeated_id<'a>(
             "SELECT {id}::text COLLATE \"C\" AS id FROM {table} \
              WHERE ({published}) AND {id} IN (SELECT {id} FROM {rows}) GROUP BY 1 HAVING count(*) > 1 LIMIT 1"
         );
-        let mut found = None;
-        options.read(&sql, |row| found = Some(text(row, "id").to_owned())).await?;
-        Ok(found)
+        Ok(options.first_row(&sql).await?.map(|row| text(&row, "id").to_owned()))
     })
 }
 
@@ -253,10 +251,16 @@ impl RowOptions {
         Ok(())
     }
 
+    /// Like [`read`](Self::read), for a query with at most one row.
+    async fn first_row(&self, sql: &str) -> Result<Option<SimpleQueryRow>, Fault> {
+        let control = Control::connect(&self.connect).await?;
+        control.set(&[("statement_timeout", "0")]).await?;
+        let rows = control.rows_within(&format!("read the rows of {}", self.table), sql, NEXT_ROW).await;
+        Ok(rows.map_err(|fault| self.readable(fault))?.pop())
+    }
+
     async fn is_true(&self, condition: &str) -> Result<bool, Fault> {
-        let mut found = false;
-        self.read(&format!("SELECT {condition} AS found"), |row| found = flag(row, "found")).await?;
-        Ok(found)
+        Ok(self.first_row(&format!("SELECT {condition} AS found")).await?.is_some_and(|row| flag(&row, "found")))
     }
 
     /// Adds a hint with the missing privilege, if that is the fault.

@@ -2,6 +2,8 @@
 //!
 //! A problem does not stop the other checks. The role only needs `LOGIN` and `REPLICATION`.
 
+use std::sync::Arc;
+
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
@@ -42,18 +44,38 @@ const POLL_INSTEAD: &str = "if you cannot fix that, set postgres.source = \"poll
 
 /// Runs all checks of the database. If they find no fault, their connection is left in `shared` for the relay.
 pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControl) -> BoxFuture<'a, Vec<Check>> {
-    Box::pin(async move {
-        let mut checks = check_source(options, shared).await;
-        checks.extend(suggest_polling(&checks).filter(|_| options.polled.is_none()));
-        checks
-    })
+    Box::pin(check_with(options, shared, |_| async { Vec::new() }))
+}
+
+/// Like [`check`], and then runs the checks of `stores` on the same connection, if there is one. These come last, since a
+/// locked table of theirs would hold up all requests behind it.
+pub async fn check_with<F: Future<Output = Vec<Check>>>(
+    options: &SourceOptions,
+    shared: &SharedControl,
+    stores: impl FnOnce(SharedControl) -> F,
+) -> Vec<Check> {
+    let control = match Control::connect(&options.connect).await {
+        Ok(control) => Arc::new(control),
+        Err(fault) => return with_suggestion(options, vec![Check::fault(CONNECTION, fault)]),
+    };
+    let checks = check_source(&control, options).boxed().await;
+    let of_stores = SharedControl::default();
+    of_stores.put(Arc::clone(&control));
+    let stores = stores(of_stores).await;
+    if !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
+        && let Some(control) = Arc::into_inner(control)
+    {
+        shared.put_checked(control);
+    }
+    with_suggestion(options, checks).into_iter().chain(stores).collect()
 }
 
 /// Suggests polling if the checks show that no slot can be read.
-fn suggest_polling(checks: &[Check]) -> Option<Check> {
-    let reason = checks.iter().find_map(why_no_slot)?;
+fn with_suggestion(options: &SourceOptions, mut checks: Vec<Check>) -> Vec<Check> {
+    let Some(reason) = checks.iter().find_map(why_no_slot).filter(|_| options.polled.is_none()) else { return checks };
     let hint = hint!("{POLL_INSTEAD}; if the slot exists, drop it after that change: {}", command("slot drop --yes"));
-    Some(Check::warning("source", format!("no slot can be read ({reason}), but the table can be polled"), hint))
+    checks.push(Check::warning("source", format!("no slot can be read ({reason}), but the table can be polled"), hint));
+    checks
 }
 
 /// Returns the fault that has kept the checks from completing a replication command.
@@ -74,23 +96,16 @@ pub(crate) fn why_no_slot(check: &Check) -> Option<&str> {
 }
 
 /// Each start of a relay waits for the checks, so those that do not depend on each other share their round trips.
-async fn check_source(options: &SourceOptions, shared: &SharedControl) -> Vec<Check> {
-    let control = match Control::connect(&options.connect).await {
-        Ok(control) => control,
-        Err(fault) => return vec![Check::fault(CONNECTION, fault)],
-    };
+async fn check_source(control: &Control, options: &SourceOptions) -> Vec<Check> {
     let source = match options.polled {
-        Some(_) => check_polling(&control, options).boxed(),
-        None => check_slot(&control, options).boxed(),
+        Some(_) => check_polling(control, options).boxed(),
+        None => check_slot(control, options).boxed(),
     };
-    let (schema, commits, source) = tokio::join!(install::check(&control), durability::check(&control), source);
+    let (schema, commits, source) = tokio::join!(install::check(control), durability::check(control), source);
     let mut checks = vec![Check::good(CONNECTION, options.connect.describe())];
     run("schema", schema, &mut checks);
     run("commits", commits, &mut checks);
     checks.extend(source);
-    if !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
-        shared.put_checked(control);
-    }
     checks
 }
 

@@ -21,7 +21,6 @@ use crate::connect::keepalives::CANCEL_WITHOUT_CLIENT;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::Reopening;
 use crate::connect::row::{flag, optional, parsed, text};
-use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error;
 use crate::error::{SLOT_ACTIVE, SLOT_ADVANCE, SLOT_MISSING, SLOT_NAME, UNSUPPORTED};
 use crate::setup::held_back;
@@ -170,8 +169,7 @@ pub(crate) async fn create_with(
     let sql = create_statement(name, failover);
     let request = control.rows_within(&context, &sql, wait + Duration::from_secs(5));
     let created = Creation { options, control, pid, context: &context }.run(request).await;
-    let usual = STATEMENT_TIMEOUT.as_millis().to_string();
-    control.set_back(&[("statement_timeout", &usual), ("lock_timeout", &usual)]).await?;
+    control.reset().await?;
     created.map_err(|fault| Fault { action: Action::Halt, ..fault })?;
     read(control, name).await?.ok_or_else(|| missing(name))
 }

@@ -11,7 +11,7 @@ use waljet_pipeline::Identity;
 
 use crate::connect::commands;
 use crate::connect::control::Control;
-use crate::connect::row::{flag, text};
+use crate::connect::row::text;
 use crate::connect::wire::Wire;
 use crate::error::{CATCH_UP, SLOT_ACTIVE};
 use crate::options::SourceOptions;
@@ -49,10 +49,9 @@ impl CatchUpLock {
     pub fn take(options: &SourceOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let SourceOptions { connect, slot, .. } = options;
-            let control = Control::log_in(connect).await?;
+            let control = Control::connect(connect).await?;
             control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
-            let sql = format!("SELECT pg_try_advisory_lock({}) AS taken", catch_up_key(slot));
-            if !flag(&control.row("lock the catch-up", &sql).await?, "taken") {
+            if !control.try_lock("lock the catch-up", &catch_up_key(slot)).await? {
                 let ended = || Fault::new(SLOT_ACTIVE, format!("another relay has just locked slot {slot:?}"));
                 return Err(holder(&control, slot).await?.unwrap_or_else(ended));
             }

@@ -38,7 +38,7 @@ use crate::connect::dial::Stream;
 use crate::connect::identify::identify_with_end;
 use crate::connect::keepalives::Reading;
 use crate::connect::options::ConnectOptions;
-use crate::connect::row::{optional, text};
+use crate::connect::row::{optional, text, value};
 use crate::connect::server_error::ServerError;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
@@ -398,11 +398,11 @@ impl TableSource {
             match current.rows.next().await {
                 None => self.current = None,
                 Some(Ok(SimpleQueryMessage::Row(row))) => {
-                    let value = |column: &String| match row.try_get(column.as_str()).ok().flatten() {
+                    let read = |column: &String| match value(&row, column) {
                         Some(text) => Value::Text(text.as_bytes()),
                         None => Value::Null,
                     };
-                    let row: Tuple = current.columns.iter().map(value).collect();
+                    let row: Tuple = current.columns.iter().map(read).collect();
                     return Ok(Some(SourceChange::Insert { table: current.table, row }));
                 }
                 Some(Ok(_)) => {}
@@ -563,11 +563,8 @@ async fn start_reading(
     control.set(&[("statement_timeout", "0")]).await?;
     // The wait for the snapshot may have been long.
     control.check_policies().await?;
-    let begin = format!(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
-        quote_literal(snapshot)
-    );
-    control.rows("use the slot's snapshot", &begin).await?;
+    let first = format!("SET TRANSACTION READ ONLY; SET TRANSACTION SNAPSHOT {};", quote_literal(snapshot));
+    control.begin_locked("use the slot's snapshot", REPEATABLE_READ, &first).await?;
     let row = control.row("read the snapshot", "SELECT pg_current_snapshot() AS snapshot").await?;
     let visible = optional(&row, "snapshot").unwrap_or_default();
     Ok((visible, count(control, parts, role, CATCH_UP).await?))

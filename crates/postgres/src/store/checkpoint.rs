@@ -182,14 +182,13 @@ impl CheckpointTable {
     }
 
     async fn read_and_check(&self) -> Result<Option<Checkpoint>, Fault> {
-        let control = self.connect.turn().await?;
+        let control = self.control.current_or_new(&self.connect).await?;
         let found = self.read(&control).await?;
         let sql = format!(
             "SELECT has_table_privilege('{CHECKPOINT_TABLE}', 'INSERT') \
              AND has_table_privilege('{CHECKPOINT_TABLE}', 'UPDATE') AS granted"
         );
         let row = control.row("check the privileges for the checkpoint table", &sql).await?;
-        control.keep();
         if flag(&row, "granted") { Ok(found) } else { Err(self.not_granted()) }
     }
 

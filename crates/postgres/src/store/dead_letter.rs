@@ -27,6 +27,7 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
+use crate::connect::shared_control::SharedControl;
 use crate::error::{READ, ROW_SECURITY, not_granted};
 use crate::sql::quote_literal;
 
@@ -94,10 +95,10 @@ impl DeadLetterTable {
         Self { connection, connect, slot: slot.into(), token, has_started: AtomicBool::new(false) }
     }
 
-    /// Checks that the tables can be used.
-    pub fn check(&self) -> BoxFuture<'_, Check> {
+    /// Checks that the tables can be used. It asks over the `shared` connection, if that is open.
+    pub fn check<'a>(&'a self, shared: &'a SharedControl) -> BoxFuture<'a, Check> {
         Box::pin(async move {
-            let open = self.count_open().await;
+            let open = self.count_open(shared).await;
             let advice = matches!(open, Ok(1..)).then(|| command("dead-letters list"));
             let found = match open {
                 Ok(0) => Ok(format!("no open dead letters in {DEAD_LETTER_TABLE}")),
@@ -109,8 +110,8 @@ impl DeadLetterTable {
         })
     }
 
-    async fn count_open(&self) -> Result<u64, Fault> {
-        let control = self.connect.turn().await?;
+    async fn count_open(&self, shared: &SharedControl) -> Result<u64, Fault> {
+        let control = shared.current_or_new(&self.connect).await?;
         if control.standby {
             return Err(read_only());
         }
@@ -123,7 +124,6 @@ impl DeadLetterTable {
         let privileges =
             needed.chain(["SELECT", "INSERT", "UPDATE"].map(granted("_relay"))).collect::<Vec<_>>().join(" AND ");
         let granted = control.row("check the privileges", &format!("SELECT {privileges} AS granted")).await?;
-        control.keep();
         if !flag(&granted, "granted") {
             return Err(self.not_granted());
         }
@@ -197,6 +197,7 @@ impl DeadLetterTable {
                 "pg_stat_activity shows what the server waits for: a lock, or a standby in synchronous_standby_names",
             ),
         })?;
+        session.note_idle();
         session.keep();
         Ok(result)
     }

@@ -16,7 +16,7 @@
 use std::collections::{HashMap, HashSet};
 
 use waljet_event::{Position, Timestamp};
-use waljet_fault::{Fault, Finding};
+use waljet_fault::{Check, Fault, Finding};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::error::DEAD_LETTERS_MISSING;
 use waljet_pipeline::journal::{Head, Limits};
@@ -24,8 +24,8 @@ use waljet_pipeline::recovery::{KeptSlot, KnownId, Missing, Remains, RowAge, Row
 use waljet_pipeline::{BrokerView, DeadLetters, EventIds, IdDigest, Selection, SurveyedEvent, Visible, survey};
 use waljet_postgres::slot::LONG_CREATE_WAIT;
 use waljet_postgres::{
-    RowOptions, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids, repeated_id,
-    reusable_ids, wait_for_writers,
+    RowOptions, SharedControl, end_of_wal, has_copied_rows, has_reusable_ids, ids_not_stored, may_reuse_xids,
+    repeated_id, reusable_ids, wait_for_writers,
 };
 
 use super::site::Servers;
@@ -80,10 +80,11 @@ impl<O> Servers<O> {
             }
         };
         let store = RelayDeadLetters::new(&self.config);
+        let is_warning = |check| matches!(check, Some(Check { finding: Finding::Warning { .. }, .. }));
         match Box::pin(store.list(scope, each)).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(()),
             // A role may lack the privileges for a table that was never used. The check of the store then only warns.
-            Err(_) if matches!(store.check().await.map(|check| check.finding), Some(Finding::Warning { .. })) => Ok(()),
+            Err(_) if is_warning(store.check(&SharedControl::default()).await) => Ok(()),
             listed => listed,
         }
     }

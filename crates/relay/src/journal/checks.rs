@@ -6,8 +6,8 @@ use waljet_fault::{Action, Check, Fault, hint, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
 use waljet_pipeline::journal::{Entry, Journal, JournaledStream, Origin, Originals, Page, Source, StreamState};
-use waljet_postgres::RowLookup;
 use waljet_postgres::error::PRIVILEGE;
+use waljet_postgres::{RowLookup, SharedConnection};
 
 use super::{Outbox, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
@@ -22,8 +22,8 @@ const SAMPLE_BYTES: usize = 512 * 1024;
 const MEASURED_BYTES: usize = 64 << 20;
 
 /// Warns if the relay lacks the tables of its journal, or the privileges for them.
-pub(crate) async fn check_access(config: &RelayOptions) -> Option<Check> {
-    let fault = table(config, None)?.head().await.err().filter(|fault| fault.action == Action::Halt)?;
+pub(crate) async fn check_access(config: &RelayOptions, shared: Option<SharedConnection>) -> Option<Check> {
+    let fault = table(config, shared)?.head().await.err().filter(|fault| fault.action == Action::Halt)?;
     let message = format!("{}: if NATS loses messages, the relay cannot refill the stream", fault.message);
     Some(Check::warning(NAME, message, fault.advice.unwrap_or_default()).asking_for(fault.remedy))
 }
@@ -34,7 +34,7 @@ pub fn checks(config: &RelayOptions) -> Call<'_, Vec<Check>> {
     Box::pin(async move {
         match config.against_journal() {
             Some(setting) => vec![off(setting)],
-            None if check_access(config).await.is_some() => Vec::new(),
+            None if check_access(config, None).await.is_some() => Vec::new(),
             None => of_stream(config).await.unwrap_or_default(),
         }
     })
