@@ -127,7 +127,7 @@ def test_the_mark_in_a_dump_neither_collides_nor_counts(shop: Installation, tabl
     assert problem_of_rows(shop, serve).startswith("20 rows")
 
 
-@pytest.mark.parametrize("shop", [pytest.param("slot", marks=pytest.mark.long), "polling"], indirect=True)
+@pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
 def test_early_events_come_first(shop: Installation) -> None:
     # A release repeats its steps.
     for _ in range(2):
