@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use waljet_testbed::{Rig, Workload, wait_for};
+use waljet_testbed::{Counters, Rig, Workload, wait_for};
 
 use crate::LIMIT;
 
@@ -40,7 +40,10 @@ pub async fn next_phase(rig: &Rig, workload: &Workload, transactions: u64) -> Re
     let continues = async || anyhow::Ok(rig.stored().await? > before + 20);
     wait_for("the relay to continue", LIMIT, continues).await.with_context(|| rig.log())?;
     workload.allow(transactions);
-    Ok(())
+    // The writers may have been waiting for this phase, and the fault has to hit them at work.
+    let committed = || Counters::get(&workload.counters().committed);
+    let under_way = committed() + transactions.min(10) / 2;
+    wait_for("the load to continue", LIMIT, async || committed() >= under_way).await
 }
 
 /// Waits until the relay is not ready for this reason.

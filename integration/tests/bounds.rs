@@ -28,6 +28,7 @@ async fn a_broker_that_is_frozen_costs_neither_the_replication_connection_nor_an
     wait_for("the first events", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > 100)).await?;
     let pid = walsender(&client).await?;
 
+    workload.allow(1_000 * frozen_for.as_secs());
     rig.nats.freeze().await?;
     let start = Instant::now();
     let reason = rig.not_ready(LIMIT).await?;

@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::DiscardPolicy;
 use waljet_integration::{
-    LIMIT, broker, commit_singly, edit_stream, load, newest, oldest, pause, progress, slot_free, sql_on, status, stored,
+    LIMIT, broker, commit_singly, edit_stream, load, newest, next_phase, oldest, pause, progress, slot_free, sql_on,
+    status, stored,
 };
 use waljet_testbed::{Rig, STREAM, Workload, connect, large_transaction, wait_for};
 
@@ -19,6 +20,9 @@ const OLD: u32 = 4_000;
 
 /// Events that are committed while no relay runs.
 const UNSTORED: u32 = 2_000;
+
+/// The transactions of the load during a fault and its catch-up.
+const PHASE: u64 = 2_000;
 
 /// What the log says at the beginning of a catch-up.
 const BEGUN: &str = "catching up from";
@@ -60,6 +64,7 @@ async fn killed(mut rig: Rig, store: &str) -> Result<(Rig, Workload)> {
     let writes = async || Ok::<_, anyhow::Error>(status(&rig).await?["checkpoint"]["writes"].as_u64().unwrap_or(0));
     let before = writes().await?;
     wait_for("checkpoints to be written", LIMIT, async || Ok::<_, anyhow::Error>(writes().await? > before + 2)).await?;
+    workload.allow(PHASE);
     rig.relay()?.kill()?;
     Ok((rig, workload))
 }
@@ -84,6 +89,7 @@ async fn slot_is_lost(mut rig: Rig, store: &str) -> Result<()> {
     sql_on(&rig, DROP_SLOT).await?;
     // These are in no slot at all.
     commit_singly(&client, UNSTORED / 2).await?;
+    workload.allow(PHASE);
     rig.start_relay()?;
     // The load continues, so only a count after the catch-up's snapshot includes all rows that it can have read.
     wait_for("the catch-up to begin", LIMIT, async || anyhow::Ok(rig.log().contains(BEGUN))).await?;
@@ -172,7 +178,7 @@ async fn a_slot_that_is_lost_under_a_running_relay_is_caught_up_without_a_restar
     rig.set("nats.duplicate_window", "1s")?;
     rig.up().await?;
     let workload = load(&rig, 200.0).await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, PHASE).await?;
     let pid = rig.relay()?.pid();
     let drop = "SELECT pg_terminate_backend(active_pid), pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
     wait_for("the slot to be free for a moment", LIMIT, async || {
@@ -180,7 +186,7 @@ async fn a_slot_that_is_lost_under_a_running_relay_is_caught_up_without_a_restar
     })
     .await?;
     wait_for("the catch-up", LIMIT, async || Ok::<_, anyhow::Error>(rig.log().contains(CAUGHT_UP))).await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 0).await?;
     ensure!(rig.relay()?.pid() == pid && rig.relay()?.ended()?.is_none(), "{}", rig.log());
     judge(&rig, workload).await
 }
@@ -201,6 +207,7 @@ async fn of_two_relays_that_find_the_slot_lost_one_makes_up_for_it() -> Result<(
     let (mut rig, workload) = killed(newest().await?, "postgres").await?;
     sql_on(&rig, DROP_SLOT).await?;
     large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
+    workload.allow(PHASE);
     let mut second = rig.second_relay()?;
     rig.start_relay()?;
     let both = || format!("{}\n{}", rig.log(), second.log());
@@ -227,6 +234,7 @@ async fn without_the_policy_the_operator_decides() -> Result<()> {
     let log = rig.log();
     ensure!(exit.code() == Some(4) && log.contains("[slot-missing]"), "{exit}: {log}");
     ensure!(log.contains("waljet repair --yes"), "the remedy is not named: {log}");
+    workload.allow(PHASE);
     rig.start_relay_with(&["run", "--catch-up"])?;
     rig.ready().await?;
     judge(&rig, workload).await
@@ -272,11 +280,12 @@ async fn rows_from_before(mut rig: Rig) -> Result<()> {
     sql_on(&rig, "TRUNCATE waljet.checkpoint").await?;
     large_transaction(&rig.postgres.url(), UNSTORED, 10).await?;
     let workload = load(&rig, 200.0).await?;
+    workload.allow(PHASE);
     let printed = backfill(&rig).await?;
     ensure!(printed.contains("backfill: "), "{printed}");
     rig.start_relay()?;
     rig.ready().await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 0).await?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
     let comparison = rig.compare().await?;
@@ -340,6 +349,7 @@ mod long {
         room_for(&rig, Some(u64::from(UNSTORED * 3))).await?;
         for _ in 0..6 {
             let before = rig.log().matches(BEGUN).count();
+            workload.allow(PHASE);
             rig.start_relay()?;
             let begun = async || Ok::<_, anyhow::Error>(rig.log().matches(BEGUN).count() > before);
             wait_for("the catch-up to begin", LIMIT, begun).await?;
@@ -372,6 +382,7 @@ mod long {
         large_transaction(&rig.postgres.url(), UNSTORED * 5, 10).await?;
         let before = rig.stored().await?;
         room_for(&rig, Some(2_000)).await?;
+        workload.allow(PHASE);
         rig.start_relay()?;
         wait_for("some of it", LIMIT, async || Ok::<_, anyhow::Error>(rig.stored().await? > before + 1000)).await?;
         rig.relay()?.signal(libc::SIGSTOP)?;

@@ -98,6 +98,7 @@ async fn a_disk_that_fills_up_and_is_freed_costs_nothing() -> Result<()> {
         Ok::<_, anyhow::Error>(last_ready.elapsed() > Duration::from_secs(1))
     })
     .await?;
+    workload.allow(500);
     let process = rig.relay()?.pid();
     std::fs::write(folder.join("grow"), "")?;
     let grown = async || Ok::<_, anyhow::Error>(folder.join("grown").exists());

@@ -136,6 +136,7 @@ async fn fast_mode_waits_for_a_stream_that_allows_batches() -> Result<()> {
     progress(&rig).await?;
     // If the setting is removed while the relay runs, it waits again.
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = false).await?;
+    workload.allow(400);
     not_ready_for(&rig, "stream-without-batches").await?;
     edit_stream(&rig.nats.url(), |config| config.allow_batch_publish = true).await?;
     rig.ready().await?;

@@ -79,6 +79,7 @@ async fn a_paused_relay_finishes_what_it_has_and_loses_nothing() -> Result<()> {
     .await?;
 
     // A restart ends a pause, and so does the action `resume`.
+    workload.allow(600);
     rig.relay()?.start_again()?;
     rig.ready().await?;
     act(&rig, "pause", json!({})).await?;

@@ -1,7 +1,7 @@
 //! Each event once and in the order of its aggregate, whatever writers and servers do.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, load, messages, not_ready_for, pause, progress, seed, sql_on, stored};
+use waljet_integration::{LIMIT, load, messages, next_phase, not_ready_for, pause, seed, sql_on, stored};
 use waljet_testbed::{Workload, WorkloadOptions, connect, wait_for};
 
 use super::{all_stored, count, done, events, init_for_role, polled, wait_for_count};
@@ -44,7 +44,7 @@ async fn asynchronous_commits_that_a_crash_undoes_are_never_published() -> Resul
         Workload::start(WorkloadOptions { rate: Some(200.0), seed, ..WorkloadOptions::new(rig.postgres.url()) })
             .await?;
     for round in 0..6 {
-        progress(&rig).await?;
+        next_phase(&rig, &workload, 400).await?;
         pause(&mut random, 300).await;
         if round % 3 != 0 {
             rig.postgres.kill().await?;
@@ -67,12 +67,12 @@ async fn a_frozen_owner_is_replaced_and_stands_by_when_it_wakes_up() -> Result<(
     let mut second = rig.second_relay()?;
     wait_for("the second relay to stand by", LIMIT, async || second.log().contains("slot-active")).await?;
     let workload = load(&rig, 50.0).await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 1_000).await?;
     rig.relay()?.signal(libc::SIGSTOP)?;
     wait_for("the second relay to poll", LIMIT, async || second.log().contains("polling started")).await?;
     rig.relay()?.signal(libc::SIGCONT)?;
     not_ready_for(&rig, "slot-active").await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 1_000).await?;
     second.kill()?;
     rig.ready().await?;
     workload.stop().await;

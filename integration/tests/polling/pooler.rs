@@ -1,7 +1,7 @@
 //! All commands through PgBouncer in transaction mode.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, fails, load, oldest, progress, sql_on, stored};
+use waljet_integration::{LIMIT, fails, load, next_phase, oldest, sql_on, stored};
 use waljet_testbed::{Pooler, Program, ProgramOptions, connect, wait_for};
 
 use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
@@ -88,11 +88,11 @@ async fn crashes_behind_a_pooler_lose_and_duplicate_nothing() -> Result<()> {
     let _second = rig.second_relay()?;
     let workload = load(&rig, 50.0).await?;
     for _ in 0..2 {
-        progress(&rig).await?;
+        next_phase(&rig, &workload, 200).await?;
         rig.postgres.kill().await?;
         rig.postgres.start_again().await?;
     }
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 200).await?;
     rig.relay()?.kill()?;
     workload.stop().await;
     all_stored(&rig).await

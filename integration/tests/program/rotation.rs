@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
 use tokio::task::JoinHandle;
-use waljet_integration::{LIMIT, options, progress, rig, run_cli, status};
+use waljet_integration::{LIMIT, next_phase, options, rig, run_cli, status};
 use waljet_testbed::{Authority, Operator, Pair, Rig, STREAM, Validity, Workload, WorkloadOptions, connect, wait_for};
 
 /// Passwords with everything that has to be escaped somewhere.
@@ -104,7 +104,7 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
     let workload = WorkloadOptions { rate: Some(200.0), ..WorkloadOptions::new(rig.postgres.url()) };
     let workload = Workload::start(workload).await?;
     for password in &PASSWORDS[1..] {
-        progress(&rig).await?;
+        next_phase(&rig, &workload, 1_000).await?;
         let next = certificates()?;
         set_password(password).await?;
         rig.postgres.put(next.files(&OF_SERVERS)?).await?;
@@ -117,7 +117,7 @@ async fn passwords_and_certificates_are_rotated_under_load_without_a_restart() -
         hand_out(&folder, &next, password)?;
         parts_are(&rig, true).await?;
     }
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 0).await?;
     workload.stop().await;
     rig.settle(LIMIT).await?;
     ensure!(rig.relay()?.ended()?.is_none(), "the relay ended:\n{}", rig.log());

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream::DiscardPolicy;
 use tokio_postgres::Client;
 use waljet_integration::{
-    LIMIT, commit_singly, confirmed, edit_stream, make_standby, newest, not_ready_for, progress, unrelated_wal,
+    LIMIT, commit_singly, confirmed, edit_stream, make_standby, newest, next_phase, not_ready_for, unrelated_wal,
     walsender,
 };
 use waljet_testbed::{
@@ -267,12 +267,13 @@ async fn a_primary_that_dies_under_load_leaves_nothing_behind_in_the_stream() ->
     rig.postgres.set(&[("synchronized_standby_slots", "standby")]).await?;
     let load = |url: String| Workload::start(WorkloadOptions { rate: Some(300.0), ..WorkloadOptions::new(url) });
     let workload = load(rig.postgres.url()).await?;
-    progress(&rig).await?;
+    next_phase(&rig, &workload, 600).await?;
     // The setting holds from the next connection on at the latest.
     let client = connect(&rig.postgres.url()).await?;
     client.execute("SELECT pg_terminate_backend($1)", &[&(walsender(&client).await? as i32)]).await?;
-    progress(&rig).await?;
-    progress(&rig).await?;
+    // The first of these events may still come from the old connection.
+    next_phase(&rig, &workload, 0).await?;
+    next_phase(&rig, &workload, 600).await?;
     let client = fail_over(&rig, &standby).await?;
     workload.stop().await;
     let before: i64 = client.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)?;

@@ -64,7 +64,12 @@ async fn whatever_happens(mode: &str, store: &str) -> Result<Comparison> {
         Bench::start_with(&Pair::newest()?, mode, WINDOW, random.u64(..), &[("dead_letter.store", store)]).await?;
     let mut schedule = Schedule::new(&[], all(soak, WINDOW + Duration::from_secs(4)));
     let (end, mut fixed) = (Instant::now() + length, 0);
-    while Instant::now() < end {
+    for round in (0_u64..).take_while(|_| Instant::now() < end) {
+        // Dead letters may hold up all aggregates, so only readiness shows that the relay works. Every third fault does
+        // not wait for that, so that it can hit the recovery from the last one.
+        if round % 3 != 2 {
+            bench.rig.ready().await?;
+        }
         // Each of these may fail because a server is unavailable.
         poison(&bench.rig, &mut random).await.ok();
         pause(&mut random, 1_500).await;
