@@ -3,3 +3,4 @@
 pub(crate) mod checkpoint;
 pub(crate) mod dead_letter;
 pub(crate) mod journal;
+mod locked;

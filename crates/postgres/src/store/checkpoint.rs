@@ -22,6 +22,7 @@ use crate::connect::shared_control::SharedControl;
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY};
 use crate::sql::quote_literal;
+use crate::store::locked::hint_at_lock;
 
 /// The table, which `migrations/0003` creates.
 pub const CHECKPOINT_TABLE: &str = "waljet.checkpoint";
@@ -177,7 +178,7 @@ impl CheckpointTable {
                 Some(found) => format!("{CHECKPOINT_TABLE} is at {}", found.confirmed.lsn),
                 None => format!("{CHECKPOINT_TABLE} has none for slot {:?} yet", self.slot),
             });
-            store_check("checkpoint", found)
+            store_check("checkpoint", found.map_err(|fault| hint_at_lock(fault, CHECKPOINT_TABLE)))
         })
     }
 

@@ -30,6 +30,7 @@ use crate::connect::server_error::ServerError;
 use crate::connect::shared_control::SharedControl;
 use crate::error::{READ, ROW_SECURITY, not_granted};
 use crate::sql::quote_literal;
+use crate::store::locked::hint_at_lock;
 
 /// The table, which `migrations/0004` creates.
 pub const DEAD_LETTER_TABLE: &str = "waljet.dead_letter";
@@ -105,7 +106,7 @@ impl DeadLetterTable {
                 Ok(open) => Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}")),
                 Err(fault) => Err(self.explain_unused(fault).await),
             };
-            let check = store_check("dead letters", found);
+            let check = store_check("dead letters", found.map_err(|fault| hint_at_lock(fault, DEAD_LETTER_TABLE)));
             Check { advice: advice.or(check.advice), ..check }
         })
     }

@@ -115,7 +115,10 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     rows.extend(read_back(sink));
     let Checkpoint { store, confirmed_lsn, fault } = &relay.checkpoint;
     rows.push(checkpoint(store, confirmed_lsn.as_ref(), fault.as_ref()));
-    rows.extend(dead_letters(&relay.dead_letter_store));
+    // A standby has not read them, so its count says nothing.
+    if source.fault.as_ref().is_none_or(|fault| fault.code != SLOT_ACTIVE.name()) {
+        rows.extend(dead_letters(&relay.dead_letter_store));
+    }
     rows.push(if relay.polling {
         ("source", "polling, without a slot".to_owned())
     } else {
@@ -256,8 +259,10 @@ slot          does not exist, or cannot be read
         {
             let json =
                 json!({ "ready": false, "source": { "fault": { "code": code, "attempts": 9, "seconds": 12.0 } } });
-            let rows = readiness(&RunningRelay::parse(&json.to_string()).unwrap());
-            assert_eq!(rows.last().unwrap().1, expected);
+            let relay = RunningRelay::parse(&json.to_string()).unwrap();
+            assert_eq!(readiness(&relay).last().unwrap().1, expected);
+            let counts_dead_letters = details(&relay.details).iter().any(|(title, _)| *title == "dead letters");
+            assert_eq!(counts_dead_letters, code != "slot-active");
         }
     }
 
