@@ -48,7 +48,8 @@ impl Recorder {
     /// Writes what the passes have left out, since no checkpoint may be ahead of the journal.
     pub(crate) async fn finish_catch_up(&self, last: u64) -> Result<(), Fault> {
         self.attach(Mismatch::IsAccepted).await?;
-        self.write_up_to(last).await
+        // If the stream has refused the last events, they are still in the plan. The next start would take them for lost.
+        if self.planned_to() > last { self.plan(last, None).await } else { self.write_up_to(last).await }
     }
 }
 

@@ -58,8 +58,11 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
 
 fn report(refilled: &Refilled) {
     let Refilled { ref stream, events, missing, different, .. } = *refilled;
-    if refilled.has_changed {
+    if events > 0 {
         info!(stream, events, "the stream is refilled: {events} events have their sequences again");
+    } else if refilled.has_changed && missing == 0 {
+        // For example, the journal had planned a sequence for a dead letter, and the stream has refused it again.
+        info!(stream, "the stream is compared with its journal: no event has to be stored again");
     }
     if missing > 0 {
         warn!(

@@ -1,7 +1,9 @@
 //! `waljet init --backfill --where`.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, fails, found, repair, run_cli, run_cli_with, run_ends, sql_on, until_true};
+use waljet_integration::{
+    LIMIT, edit_stream, fails, found, repair, run_cli, run_cli_with, run_ends, sql_on, until_true,
+};
 use waljet_testbed::connect;
 
 use super::{
@@ -17,6 +19,28 @@ async fn a_backfill_names_its_dead_letters() -> Result<()> {
     let printed = done(&rig, &BACKFILL).await?;
     ensure!(printed.contains("1 dead letter; for the reasons: waljet dead-letters list"), "{printed}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_the_stream_has_refused_does_not_count_as_lost() -> Result<()> {
+    let mut rig = team("").await?;
+    edit_stream(&rig.nats.url(), |stream| stream.max_message_size = 4096).await?;
+    write(&rig, 1..=3).await?;
+    sql_on(&rig, "INSERT INTO outbox (topic, payload) VALUES ('orders.placed', repeat('x', 5000))").await?;
+    done(&rig, &BACKFILL).await?;
+    run_for_a_moment(&mut rig).await?;
+    ensure!(rig.log().matches("replication started").count() == 1, "{}", rig.log());
+
+    // A retry gets a sequence in the journal before it is sent, and the next start finds that sequence unused.
+    rig.start_relay()?;
+    rig.ready().await?;
+    let retried = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
+    ensure!(retried.code == 1, "{}{}", retried.out, retried.err);
+    rig.relay()?.terminate(LIMIT)?;
+    write(&rig, 4..=4).await?;
+    run_for_a_moment(&mut rig).await?;
+    ensure!(!rig.log().contains("the stream is refilled"), "{}", rig.log());
+    has_published(&rig, 1..=4).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
