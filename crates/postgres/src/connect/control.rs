@@ -28,7 +28,7 @@ use crate::connect::primary::{self, Access, IS_READ_ONLY, Primary};
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::{ServerError, from_client};
 use crate::connect::session_cache::SessionCache;
-use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options};
+use crate::connect::settings::{ALLOW_POLICIES, first_query, see_all_rows, session_options, undo};
 use crate::connect::silent_hosts::silent_last;
 use crate::connect::steps::Steps;
 use crate::connect::wal_functions::{PROBE, WalFunctions};
@@ -403,8 +403,7 @@ impl Control {
             local.set(settings);
             return Ok(());
         }
-        // The first query has turned `jit` off, and a reset would turn it on.
-        self.changed().extend(settings.iter().map(|(name, _)| *name).filter(|name| *name != "jit"));
+        self.changed().extend(settings.iter().map(|(name, _)| *name));
         let sql: String =
             settings.iter().map(|(name, value)| format!("SET {name} = {};", quote_literal(value))).collect();
         self.rows("change the settings of the session", &sql).await.map(drop)
@@ -412,7 +411,7 @@ impl Control {
 
     /// Returns to the settings of the login. It does nothing where a pooler may be in between.
     pub(crate) async fn reset(&self) -> Result<(), Fault> {
-        let sql: String = std::mem::take(&mut *self.changed()).iter().map(|name| format!("RESET {name};")).collect();
+        let sql: String = std::mem::take(&mut *self.changed()).into_iter().map(undo).collect();
         if sql.is_empty() { Ok(()) } else { self.rows("reset the settings of the session", &sql).await.map(drop) }
     }
 

@@ -88,6 +88,13 @@ pub(crate) fn first_query() -> String {
     )
 }
 
+/// Returns the statement that gives a setting its value after the [first query](first_query). A `RESET` alone would
+/// return to the value before that query.
+pub(crate) fn undo(name: &str) -> String {
+    let is_unset_at_first = SINCE.iter().chain([&JIT]).any(|(_, unset)| *unset == name);
+    if is_unset_at_first { format!("SET {name} = 0;") } else { format!("RESET {name};") }
+}
+
 /// Returns the statements that a replication session needs for this server. A database with the encoding `SQL_ASCII`
 /// may contain any bytes, and the server cannot convert all of them to UTF-8.
 pub(crate) fn of_server(version: &str, encoding: &str) -> String {

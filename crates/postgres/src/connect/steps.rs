@@ -1,8 +1,9 @@
 //! Lets the steps of a command, or of the setup of a process, use one session after each other.
 //!
 //! A step that drops its `Control` leaves the session to the next one, unless it has left a lock, a request or a
-//! transaction open. At most one session waits like this, and each login closes it first. So a command never has more connections
-//! than if each step logged in. Running parts get no such session: they log in to find out which server answers now.
+//! transaction open. At most one session waits like this, and each login closes it first. So a command never has more
+//! connections than if each step logged in. Running parts get no such session: they log in to find out which server
+//! answers now.
 
 use std::any::Any;
 use std::cell::RefCell;
