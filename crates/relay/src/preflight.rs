@@ -35,7 +35,10 @@ impl Preflight {
         Box::pin(async move {
             let postgres = waljet_postgres::check_with(&config.source, control, |shared| in_database(config, shared));
             let nats = waljet_jetstream::check(&config.nats, &config.stream);
-            let in_broker = check_stores(config, End::Broker, control);
+            let in_broker = async {
+                let (checkpoint, letters) = check_stores(config, End::Broker, control).await;
+                checkpoint.into_iter().chain(letters)
+            };
             let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
             let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
             let (mut postgres, mut nats, in_broker, clean_up) =
@@ -133,13 +136,13 @@ impl Preflight {
 
 /// Checks the stores that are in the database, over the `shared` connection.
 async fn in_database(config: &RelayOptions, shared: SharedControl) -> Vec<Check> {
-    let (mut checks, journal) = tokio::join!(
+    let ((checkpoint, letters), journal) = tokio::join!(
         Box::pin(check_stores(config, End::Database, &shared)),
         Box::pin(journal::check_access(config, Some(SharedConnection::Control(shared.clone())))),
     );
-    // The journal is created and granted with the checkpoint, which comes first. One cause gives one message.
-    checks.extend(journal.filter(|_| matches!(checks.first(), Some(Check { finding: Finding::Good(_), .. }))));
-    checks
+    // The journal is created and granted with the checkpoint. One cause gives one message.
+    let journal = journal.filter(|_| matches!(checkpoint, Some(Check { finding: Finding::Good(_), .. })));
+    [checkpoint, letters, journal].into_iter().flatten().collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -149,7 +152,7 @@ enum End {
 }
 
 /// Checks the checkpoint and the dead letters, as far as they are stored at this end.
-async fn check_stores(config: &RelayOptions, end: End, shared: &SharedControl) -> Vec<Check> {
+async fn check_stores(config: &RelayOptions, end: End, shared: &SharedControl) -> (Option<Check>, Option<Check>) {
     let is_here = |is_in_broker: bool| is_in_broker == (end == End::Broker);
     let checkpoint = async {
         let store = Store::new(config, shared.clone());
@@ -159,8 +162,7 @@ async fn check_stores(config: &RelayOptions, end: End, shared: &SharedControl) -
         let store = RelayDeadLetters::new(config);
         if is_here(config.dead_letter_store == DeadLetterStore::Nats) { store.check(shared).await } else { None }
     };
-    let (checkpoint, letters) = tokio::join!(checkpoint, letters);
-    checkpoint.into_iter().chain(letters).collect()
+    tokio::join!(checkpoint, letters)
 }
 
 /// Without the table, no SQL statement can create its publication. So the hint is `waljet init`, which creates both.
