@@ -153,6 +153,21 @@ impl DeadLetter {
     }
 }
 
+/// Says what a store has, for a check. Parked events are in the store, too, but nothing is wrong with them.
+#[must_use]
+pub fn describe_store(store: &str, dead: usize, parked: usize) -> String {
+    let dead = match dead {
+        0 => "no open dead letters".to_owned(),
+        1 => "1 open dead letter".to_owned(),
+        _ => format!("{dead} open dead letters"),
+    };
+    match parked {
+        0 => format!("{dead} in {store}"),
+        1 => format!("{dead} in {store}, and 1 later event waits"),
+        _ => format!("{dead} in {store}, and {parked} later events wait"),
+    }
+}
+
 /// A dead letter that is not settled, without its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDeadLetter {

@@ -243,7 +243,7 @@ impl Report {
             (self.rows.stored, "stored"),
             (self.rows.replayed, "stored as replayed copies"),
             (self.rows.in_flight, "in flight"),
-            (self.rows.dead_letters, "dead letters"),
+            (self.rows.dead_letters, "dead letters or parked"),
             (self.rows.dropped, "dropped by a rule"),
             (self.rows.expired, "expired"),
             (self.rows.unknown, "unknown"),

@@ -8,6 +8,7 @@ mod unanswered;
 
 use anyhow::{Context, Result, ensure};
 use waljet_integration::{LIMIT, insert, newest, not_ready, oldest, run_cli, sql_on};
+use waljet_testbed::wait_for;
 
 use crate::common::dead_letters::{REFUSED, fix_and_retry, other, stored};
 pub(crate) use crate::common::dead_letters::{does, list, wait_for_dead_letters};
@@ -160,6 +161,25 @@ async fn whatever_a_producer_writes_fits_into_each_store_and_stops_nobody_else()
         rig.ready().await?;
         does(&rig, &["discard", "--all", "--yes", "--reason", "a test"]).await?;
         wait_for_dead_letters(&rig, 0, 0).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_and_the_log_do_not_count_parked_events_as_dead_letters() -> Result<()> {
+    for (store, place) in [("postgres", "waljet.dead_letter"), ("nats", "bucket \"waljet_dead_letters\"")] {
+        let mut rig = newest().await?;
+        rig.set("dead_letter.store", store)?;
+        rig.up().await?;
+        sql_on(&rig, REFUSED).await?;
+        insert(&rig, 3..=5).await?;
+        wait_for_dead_letters(&rig, 1, 3).await?;
+        let checked = run_cli(&rig, &["check"]).await?.out;
+        ensure!(checked.contains(&format!("1 open dead letter in {place}, and 3 later events wait")), "{checked}");
+        rig.relay()?.terminate(LIMIT)?;
+        rig.start_relay()?;
+        wait_for("the count in the log", LIMIT, async || rig.log().contains("there are dead letters")).await?;
+        ensure!(rig.log().contains(r#""dead_letters":1,"parked":3"#), "{}", rig.log());
     }
     Ok(())
 }

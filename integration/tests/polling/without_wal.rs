@@ -50,7 +50,7 @@ async fn all_commands_work_without_the_functions_and_when_they_come_and_go() -> 
     sql_on(&rig, &format!("{large}; {}", events("1", 13, 13))).await?;
     wait_for_count(&rig, "waljet.checkpoint, outbox WHERE pg_visible_in_snapshot(xid, snapshot::pg_snapshot)", 14)
         .await?;
-    ensure!(done(&rig, &["verify"]).await?.contains("13 stored, 1 dead letters"));
+    ensure!(done(&rig, &["verify"]).await?.contains("13 stored, 1 dead letters or parked"));
     done(&rig, &["replay", "--aggregate", "order/1", "--yes"]).await?;
     stored(&rig, 26).await?;
     done(&rig, &["retention", "--yes"]).await?;

@@ -29,7 +29,7 @@ use tokio::sync::Mutex;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault};
-use waljet_pipeline::dead_letter::{Counted, Place};
+use waljet_pipeline::dead_letter::{Counted, Place, describe_store};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
 use waljet_pipeline::{
     DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome, StreamMark,
@@ -93,8 +93,10 @@ impl DeadLetterBucket {
 
     /// Checks whether the bucket can be read.
     pub async fn check(&self) -> Check {
-        let open = self.records(|_, record| record.open.then_some(())).await;
-        let found = open.map(|(open, _)| format!("{} open dead letters in bucket {DEAD_LETTER_BUCKET:?}", open.len()));
+        let found = self.records(|_, record| record.open.then_some(record.state)).await.map(|(open, _)| {
+            let parked = open.values().filter(|state| **state == DeadLetterState::Parked).count();
+            describe_store(&format!("bucket {DEAD_LETTER_BUCKET:?}"), open.len() - parked, parked)
+        });
         store_check("dead letters", found)
     }
 

@@ -18,14 +18,16 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};
-use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
+use waljet_pipeline::dead_letter::{
+    DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome, describe_store,
+};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, store_check};
 
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::reopening::{Reopening, Turn};
-use crate::connect::row::{flag, text};
+use crate::connect::row::{flag, parsed, text};
 use crate::connect::server_error::ServerError;
 use crate::connect::shared_control::SharedControl;
 use crate::error::{READ, ROW_SECURITY, not_granted};
@@ -100,10 +102,9 @@ impl DeadLetterTable {
     pub fn check<'a>(&'a self, shared: &'a SharedControl) -> BoxFuture<'a, Check> {
         Box::pin(async move {
             let open = self.count_open(shared).await;
-            let advice = matches!(open, Ok(1..)).then(|| command("dead-letters list"));
+            let advice = matches!(open, Ok((1.., _) | (_, 1..))).then(|| command("dead-letters list"));
             let found = match open {
-                Ok(0) => Ok(format!("no open dead letters in {DEAD_LETTER_TABLE}")),
-                Ok(open) => Ok(format!("{open} open dead letters in {DEAD_LETTER_TABLE}")),
+                Ok((dead, parked)) => Ok(describe_store(DEAD_LETTER_TABLE, dead, parked)),
                 Err(fault) => Err(self.explain_unused(fault).await),
             };
             let check = store_check("dead letters", found.map_err(|fault| hint_at_lock(fault, DEAD_LETTER_TABLE)));
@@ -111,13 +112,17 @@ impl DeadLetterTable {
         })
     }
 
-    async fn count_open(&self, shared: &SharedControl) -> Result<u64, Fault> {
+    /// Returns the numbers of the open dead letters, and of the events that are parked behind them.
+    async fn count_open(&self, shared: &SharedControl) -> Result<(usize, usize), Fault> {
         let control = shared.current_or_new(&self.connect).await?;
         if control.standby {
             return Err(read_only());
         }
         let slot = quote_literal(&self.slot);
-        let sql = format!("SELECT count(*) AS waiting FROM {DEAD_LETTER_TABLE} WHERE open AND slot = {slot}");
+        let sql = format!(
+            "SELECT count(*) FILTER (WHERE state <> 'parked') AS dead, count(*) FILTER (WHERE state = 'parked') AS parked \
+             FROM {DEAD_LETTER_TABLE} WHERE open AND slot = {slot}"
+        );
         let row = control.row("count the dead letters", &sql).await.map_err(|fault| self.explain(fault))?;
         let granted =
             |table| move |privilege| format!("has_table_privilege('{DEAD_LETTER_TABLE}{table}', '{privilege}')");
@@ -128,7 +133,7 @@ impl DeadLetterTable {
         if !flag(&granted, "granted") {
             return Err(self.not_granted());
         }
-        Ok(text(&row, "waiting").parse().unwrap_or(0))
+        Ok((parsed(&row, "dead")?, parsed(&row, "parked")?))
     }
 
     /// Makes an error of the server about the tables more precise.

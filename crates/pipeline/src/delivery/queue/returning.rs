@@ -74,8 +74,10 @@ impl Queue {
                 Ok((published, mut known)) => {
                     let open = std::mem::take(&mut known.open);
                     if !open.is_empty() {
+                        let parked = open.iter().filter(|letter| letter.state == DeadLetterState::Parked).count();
                         info!(
-                            dead_letters = open.len(),
+                            dead_letters = open.len() - parked,
+                            parked,
                             "there are dead letters: {}",
                             command("dead-letters list").printed()
                         );
