@@ -46,10 +46,11 @@ impl Recorder {
     }
 
     /// Writes what the passes have left out, since no checkpoint may be ahead of the journal.
+    ///
+    /// Their last plan stays. If a pass could not save its end, only that plan shows that the stream has lost its events.
     pub(crate) async fn finish_catch_up(&self, last: u64) -> Result<(), Fault> {
         self.attach(Mismatch::IsAccepted).await?;
-        // If the stream has refused the last events, they are still in the plan. The next start would take them for lost.
-        if self.planned_to() > last { self.plan(last, None).await } else { self.write_up_to(last).await }
+        self.write_up_to(last).await
     }
 }
 

@@ -61,7 +61,7 @@ fn report(refilled: &Refilled) {
     if events > 0 {
         info!(stream, events, "the stream is refilled: {events} events have their sequences again");
     } else if refilled.has_changed && missing == 0 {
-        // For example, the journal had planned a sequence for a dead letter, and the stream has refused it again.
+        // For example, the journal had planned a sequence for an event, and the stream has refused that event.
         info!(stream, "the stream is compared with its journal: no event has to be stored again");
     }
     if missing > 0 {

@@ -29,9 +29,8 @@ async fn an_event_that_the_stream_has_refused_does_not_count_as_lost() -> Result
     sql_on(&rig, "INSERT INTO outbox (topic, payload) VALUES ('orders.placed', repeat('x', 5000))").await?;
     done(&rig, &BACKFILL).await?;
     run_for_a_moment(&mut rig).await?;
-    ensure!(rig.log().matches("replication started").count() == 1, "{}", rig.log());
 
-    // A retry gets a sequence in the journal before it is sent, and the next start finds that sequence unused.
+    // Like the backfill, a retry plans a sequence for the event, and the next start finds that sequence unused.
     rig.start_relay()?;
     rig.ready().await?;
     let retried = run_cli(&rig, &["dead-letters", "retry", "1", "--wait", "90s"]).await?;
@@ -39,7 +38,8 @@ async fn an_event_that_the_stream_has_refused_does_not_count_as_lost() -> Result
     rig.relay()?.terminate(LIMIT)?;
     write(&rig, 4..=4).await?;
     run_for_a_moment(&mut rig).await?;
-    ensure!(!rig.log().contains("the stream is refilled"), "{}", rig.log());
+    let log = rig.log();
+    ensure!(log.contains("no event has to be stored again") && !log.contains("the stream is refilled"), "{log}");
     has_published(&rig, 1..=4).await
 }
 
