@@ -52,6 +52,10 @@ pub(super) struct Publisher<'a, K> {
     stream: &'a dyn JournaledStream,
     /// The last sequence that is stored or empty.
     reached: u64,
+    /// The messages that were acknowledged.
+    stored: u64,
+    /// The sequences that were left empty although nobody had deleted their messages.
+    pub(super) missing: u64,
     /// Whether the stream has no message yet.
     is_empty: bool,
     /// `None` while the sink has no generation that begins at the right sequence.
@@ -71,7 +75,12 @@ struct Generation {
 
 impl<'a, K: Sink> Publisher<'a, K> {
     pub(super) fn new(sink: &'a mut K, stream: &'a dyn JournaledStream, last: u64, is_empty: bool) -> Self {
-        Self { sink, stream, reached: last, is_empty, generation: None, journal: None }
+        Self { sink, stream, reached: last, stored: 0, missing: 0, is_empty, generation: None, journal: None }
+    }
+
+    /// Returns how many of its messages a stream has that ends at `last`. Some may have been in flight at an interruption.
+    pub(super) fn stored_up_to(&self, last: u64) -> u64 {
+        self.stored + last.saturating_sub(self.reached).min(self.in_flight() as u64)
     }
 
     /// Takes steps until no more come, and all are done. `on_progress` gets the last sequence that is done.
@@ -157,6 +166,7 @@ impl<'a, K: Sink> Publisher<'a, K> {
             self.stream.leave_empty(range).await?;
         }
         self.reached = last;
+        self.missing += missing;
         Ok(())
     }
 
@@ -184,6 +194,7 @@ impl<'a, K: Sink> Publisher<'a, K> {
         }
         for _ in self.reached..ack.sequence {
             generation.bytes -= generation.sizes.pop_front().unwrap_or_default();
+            self.stored += 1;
         }
         self.reached = ack.sequence;
         Ok(())

@@ -237,7 +237,13 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let mut publisher = Publisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
         publisher.journal = writes.then_some((self.journal, format!("not-refilled-{}", attempt.terms.confirmed)));
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
-        let (obstacle, ()) = tokio::try_join!(walked, publisher.run(taken, show))?;
+        let ended = tokio::try_join!(walked, publisher.run(taken, show));
+        if matches!(ended, Err(Interruption::NotStored | Interruption::TooLarge(..))) {
+            // The walk is ahead of the stream, and the next attempt counts only from the stream's end.
+            refilled.events += publisher.stored_up_to(self.stream.state().await?.last);
+            refilled.missing += publisher.missing;
+        }
+        let (obstacle, ()) = ended?;
         refilled.events += walk.counts.events;
         refilled.missing += walk.counts.missing;
         refilled.different += walk.counts.different;

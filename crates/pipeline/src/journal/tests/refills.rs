@@ -291,6 +291,20 @@ async fn a_planned_message_that_does_not_fit_is_left_to_the_relay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refill_counts_what_it_did_before_a_message_was_refused() {
+    for is_too_large in [false, true] {
+        let servers = Servers::after_loss().await;
+        servers.change(Change::Plan(Some(page(7..=7)))).await;
+        if is_too_large {
+            servers.broker.too_large(["7".into()]);
+        } else {
+            servers.broker.refuse(["7".into()]);
+        }
+        assert_eq!((servers.counts(6, Consent::Given, &[4]).await, servers.stream()), (Ok((3, 1)), "123-56".into()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refill_gives_up_if_the_stream_takes_nothing() {
     let servers = Servers::after_loss().await;
     // The server accepts each request, but its stream stays as it is.
