@@ -51,6 +51,8 @@ def standby_instance(scene: Scene) -> None:
 def nats_leader(scene: Scene) -> None:
     _replace(scene, scene.site.brokers.leader())
     scene.site.brokers.wait_until_healthy()
+    # Until the former leader has learned of its successor, it answers with the stream as it was before the cut.
+    scene.site.brokers.leader()
 
 
 def link_from_leader_to_postgres(scene: Scene) -> None:

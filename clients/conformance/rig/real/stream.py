@@ -20,7 +20,10 @@ def info(url: str, name: str = NAME, *, tls: ssl.SSLContext | None = None) -> St
     async def ask() -> StreamInfo | None:
         async with await nats.connect(url.split(","), tls=tls) as client:
             with contextlib.suppress(nats.errors.Error):
-                return await client.jetstream().stream_info(name)
+                answer = await client.jetstream().stream_info(name)
+                # A replica that knows no leader answers, too, with its own state. That can lack the newest messages.
+                if not answer.cluster or answer.cluster.leader:
+                    return answer
         return None
 
     return wait_for("the state of the stream", lambda: asyncio.run(ask()))
