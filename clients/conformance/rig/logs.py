@@ -15,11 +15,11 @@ MOST_LINES = 20
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     if report.failed:
-        # Tests share servers, so the logs that were written last are taken.
-        logs = sorted((log for log in LOGS if log.exists()), key=lambda log: log.stat().st_mtime)
+        # Tests share servers, so the logs that were written last are taken. They come first, since CI cuts long reports.
+        logs = sorted((log for log in LOGS if log.exists()), key=lambda log: log.stat().st_mtime, reverse=True)
         if kept := keep_logs(logs):
             (kept / "failure.txt").write_text(report.longreprtext, errors="backslashreplace")
-        for log in logs[-MOST_LOGS:]:
+        for log in logs[:MOST_LOGS]:
             lines = log.read_text(errors="replace").splitlines()[-MOST_LINES:]
             report.sections.append((f"the last lines of {log.name}", "\n".join(lines)))
     # Some tests log half characters on purpose, and pytest-xdist cannot send those to its main process.
