@@ -81,6 +81,19 @@ def test_events_since_the_reset_take_effect_and_dropped_ones_do_not(shop: Instal
     assert shop.count("pg_replication_slots WHERE slot_name = 'waljet'") == 1
 
 
+def test_a_consumer_that_stops_before_its_relay_is_not_behind_after_a_reset(shop: Installation) -> None:
+    # With this interval, the relay writes the end of its journal only when it stops. The trigger lets it come second.
+    serve = work(shop, WALJET_CHECKPOINT__INTERVAL="1m")
+    shop.sql(
+        """CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.3); RETURN NULL; END';
+        CREATE TRIGGER slow BEFORE INSERT ON waljet.journal_page EXECUTE FUNCTION slow()"""
+    )
+    stop(shop, serve)
+    assert shop.sql("SELECT done_to FROM waljet.consumer_position") == [(10,)]
+    shop.sql(RESETS["schema public"])
+    work(shop)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("shop", ["slot", "polling"], indirect=True)
 def test_resets_follow_each_other_also_after_events_have_expired(shop: Installation) -> None:

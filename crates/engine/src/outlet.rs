@@ -47,6 +47,11 @@ pub trait Outlet: Send {
         flow.running() == 0
     }
 
+    /// Returns whether the relay of a built-in store may be stopping, too. The owner then waits for its journal.
+    fn may_stop_with_relay(&self) -> bool {
+        true
+    }
+
     /// Returns whether it should get another message.
     fn wants_message(&self, _flow: &Flow<Event>) -> bool {
         true

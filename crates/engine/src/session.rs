@@ -13,6 +13,7 @@
 //! 4. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
 mod holes;
+mod last_position;
 mod quick_retries;
 mod search;
 
@@ -235,25 +236,6 @@ impl<O: Outlet> Session<O> {
                 }
             }
         }
-    }
-
-    /// Moves the position on once more, so that the next start has less to read.
-    async fn finish(&mut self, service: &Service) -> End {
-        let progress = self.progress();
-        let answer = Box::pin(service.broker.inspect_ahead(progress.finished, self.reading.checked(), progress.read));
-        let Ok(seen) = timeout(TICK, answer).await else { return End::Stopped };
-        if let Err(end) = self.verify(service, progress, seen) {
-            return end;
-        }
-        let end = timeout(TICK, service.keeper.clone().perform(self.journal_job(service))).await;
-        if let Ok(Ok(Reply::JournalEnd(end))) = end {
-            // On a shared server, the finished messages beyond the journal's end may expire before the next start.
-            self.journaled.advance(end.filter(|end| end.is_built_in), self.now());
-        }
-        let job = self.heartbeat();
-        // If it fails, the next owner skips what is finished.
-        let _ = timeout(TICK, service.keeper.clone().perform(job)).await;
-        End::Stopped
     }
 
     /// Returns whether something is still to be written before a stop, such as the time that a handler has asked for.

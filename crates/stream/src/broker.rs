@@ -293,6 +293,12 @@ impl Broker {
         self.obstacles.lock().unwrap_or_else(PoisonError::into_inner).iter().find_map(Weak::upgrade)
     }
 
+    /// Returns `false` if a request would have to wait for a new connection to NATS.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.store.is_connected()
+    }
+
     /// Shows this as the [obstacle](Self::obstacle) until the result is dropped.
     #[must_use]
     pub fn report(&self, reason: String) -> Arc<String> {

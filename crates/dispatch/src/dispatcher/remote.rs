@@ -353,6 +353,11 @@ impl Outlet for &mut RemoteWorkers {
         self.rules.is_drained()
     }
 
+    fn may_stop_with_relay(&self) -> bool {
+        // After the loss of its lease, a process must not wait: the journal then grows with the events of another store.
+        *self.stop_reason.borrow() != Stop::Alone
+    }
+
     fn wants_message(&self, flow: &Flow<Event>) -> bool {
         self.rules.wants_message(flow)
     }

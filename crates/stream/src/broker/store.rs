@@ -27,6 +27,11 @@ pub(super) trait Store: Debug + Send + Sync {
         no_cursor()
     }
 
+    /// Returns `false` if a request would have to wait for a new connection.
+    fn is_connected(&self) -> bool {
+        true
+    }
+
     /// Returns whether it is a real store.
     fn is_nats(&self) -> bool {
         true
@@ -44,6 +49,10 @@ impl Store for Requests {
 
     fn cursor<'a>(&'a self, selection: Selection<'a>, batch: u64) -> Answer<'a, Cursor> {
         Box::pin(Cursor::open(self, selection, batch))
+    }
+
+    fn is_connected(&self) -> bool {
+        self.client.connection_state() == async_nats::connection::State::Connected
     }
 }
 
