@@ -15,7 +15,7 @@ MOST_LINES = 20
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     if report.failed:
-        # Tests share servers, so the logs that were written last are taken. They come first, since CI cuts long reports.
+        # Tests share servers, so the newest logs are taken. They come first, since CI cuts long reports.
         logs = sorted((log for log in LOGS if log.exists()), key=lambda log: log.stat().st_mtime, reverse=True)
         if kept := keep_logs(logs):
             (kept / "failure.txt").write_text(report.longreprtext, errors="backslashreplace")
