@@ -71,6 +71,7 @@ pub(super) fn build(values: &Effective) -> Config {
                 "serial" => ModeChoice::Serial,
                 _ => ModeChoice::Auto,
             },
+            shared: values.bool("publisher.shared"),
             window: values.size("window.max_events"),
             ack_timeout: values.duration("publisher.ack_timeout"),
             ..LaneOptions::default()
@@ -216,6 +217,7 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
     let source = SourceOptions {
         messages: outbox.message_prefix.clone().map_or(Messages::Off, Messages::On),
         streaming: values.bool("postgres.streaming"),
+        wait_until_visible: values.bool("postgres.wait_until_visible"),
         heartbeat: values.duration("postgres.heartbeat"),
         // A standby takes over as soon as with polling. With a window, each needless reconnect would decode all of it.
         default_sender_timeout: values.duration("replay.window").is_zero().then_some(LEASE),

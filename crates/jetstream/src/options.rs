@@ -252,6 +252,8 @@ impl Default for StreamOptions {
 pub struct LaneOptions {
     /// How messages are kept in order.
     pub mode: ModeChoice,
+    /// Whether the stream belongs to a team that also uses it for other things (`publisher.shared`).
+    pub shared: bool,
     /// The maximum number of unacknowledged messages in fast and chain mode; from 1 to [`MAX_WINDOW`].
     pub window: usize,
     /// How long the oldest unacknowledged message may wait after it was sent.
@@ -287,6 +289,7 @@ impl Default for LaneOptions {
     fn default() -> Self {
         Self {
             mode: ModeChoice::Auto,
+            shared: false,
             window: DEFAULT_WINDOW,
             ack_timeout: DEFAULT_ACK_TIMEOUT,
             matching: Matching::Position,

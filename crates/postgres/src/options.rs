@@ -40,6 +40,8 @@ pub struct SourceOptions {
     pub messages: Messages,
     /// Whether the server should stream large transactions before their commit.
     pub streaming: bool,
+    /// Whether to hold a transaction back until other sessions can see it.
+    pub wait_until_visible: bool,
     /// The longest time between two standby statuses.
     pub feedback_interval: Duration,
     /// How long the server may be silent; `None` for its `wal_sender_timeout`.
@@ -144,6 +146,7 @@ impl SourceOptions {
             tables,
             messages: Messages::Off,
             streaming: true,
+            wait_until_visible: true,
             feedback_interval: DEFAULT_FEEDBACK_INTERVAL,
             dead_after: None,
             longest_sender_timeout: None,

@@ -89,11 +89,18 @@ pub(super) const KEYS: &[Key] = &[
          stall events. Events, their order and their positions are the same either way. Polling ignores this key.",
     ),
     key(
+        "postgres.wait_until_visible",
+        Kind::Bool,
+        "true",
+        "Publishes an event only after other sessions can see its transaction, so that a consumer which queries the \
+         primary finds the rows that the event describes. Polling ignores this key, because it only reads visible rows.",
+    ),
+    key(
         "postgres.heartbeat",
         Kind::Duration { min: "0s", max: "1h" },
         "30s",
-        "Only for a slot that standbys copy. If the slot has not moved for this long, the relay writes an empty \
-         logical message, because a standby keeps its copy only if the slot moves. 0s turns this off.",
+        "Only for a slot that standbys copy. If the slot has not moved for this long, the relay commits an empty \
+         transaction, because a standby keeps its copy only if the slot moves. 0s turns this off.",
     ),
     key(
         "postgres.on_gap",

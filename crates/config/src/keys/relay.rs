@@ -82,6 +82,13 @@ pub(super) const KEYS: &[Key] = &[
          `atomic` stores [all events of a transaction at once](publisher-modes.md#whole-transactions).",
     ),
     key(
+        "publisher.shared",
+        Kind::Bool,
+        "false",
+        "Set this if other publishers write to the stream, or if consumers copy its messages. The relay then sends no \
+         `Nats-Expected-…` headers. [Publisher modes](publisher-modes.md) describes the effect on order and throughput.",
+    ),
+    key(
         "publisher.ack_timeout",
         Kind::Duration { min: "100ms", max: "10m" },
         "5s",
