@@ -1,6 +1,7 @@
 //! Checks combinations of keys, and values that have a syntax of their own.
 
 mod bounds;
+mod filter_tree;
 mod polling;
 
 use std::collections::HashSet;

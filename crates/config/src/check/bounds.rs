@@ -5,6 +5,7 @@ use waljet_event::filter::overlap;
 use waljet_fault::Fault;
 use waljet_pipeline::{Template, check_subject_filter};
 
+use super::filter_tree::FilterTree;
 use crate::resolve::Effective;
 
 pub(super) const KEY: &str = "route.subjects";
@@ -40,14 +41,17 @@ pub(super) fn template_key(values: &Effective, section: &str) -> Option<String> 
 /// The filters can be the subjects of a stream.
 fn filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>) {
     let inboxes = values.text_if("nats.inbox_prefix").map(|prefix| format!("{prefix}.>"));
-    for (index, filter) in filters.iter().enumerate() {
+    let mut earlier = FilterTree::default();
+    for filter in filters {
         if let Err(why) = check_subject_filter(filter) {
             faults.push(values.wrong(KEY, &format!("expected a filter such as orders.>, found {filter:?}")).cause(why));
         } else if inboxes.as_ref().is_some_and(|inboxes| overlap(inboxes, filter)) {
             faults.push(values.conflict_text(KEY, &format!("{filter:?} includes the replies to nats.inbox_prefix")));
-        } else if let Some(other) = filters.iter().take(index).find(|other| overlap(other, filter)) {
+        } else if let Some(other) = earlier.find_overlap(filter) {
             let what = format!("expected filters that do not overlap, found {other:?} and {filter:?}");
             faults.push(values.wrong(KEY, &what));
+        } else {
+            earlier.insert(filter);
         }
     }
 }
