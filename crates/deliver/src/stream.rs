@@ -34,7 +34,7 @@ const SKIPPED: u64 = 1000;
 #[derive(Clone, Debug)]
 pub struct Source {
     pub(crate) context: Context,
-    requests: Requests,
+    requests: Requests<async_nats::Client>,
     pub(crate) stream: String,
     subjects: SubjectSpace,
 }

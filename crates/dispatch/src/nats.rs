@@ -19,7 +19,7 @@ const LIMIT_VALID_FOR: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Nats {
-    pub(crate) requests: Requests,
+    pub(crate) requests: Requests<async_nats::Client>,
     /// The largest message that the server takes from this user. The limit of an account can be below the server's, and
     /// the client of async-nats knows only the latter.
     pub(crate) max_payload: watch::Receiver<usize>,

@@ -32,7 +32,7 @@ pub fn open_stream<'a>(
     after: u64,
 ) -> BoxFuture<'a, Result<Stream, Fault>> {
     let requests = Requests::new(client.clone(), &nats.js_prefix()).with_archive(archive);
-    Stream::observe(Access::Nats(requests, stream), space, after, failed)
+    Stream::observe_with(Access::Nats(requests, stream), space, after, failed)
 }
 
 /// Gives a failure of the shared reader the code that it has in this crate. One of the archive keeps its own.

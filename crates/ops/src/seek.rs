@@ -103,12 +103,14 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             };
             request.effect.confirm(&format!("consumer {name:?} {what}, and its clients would have to bind again"))
         });
-        if confirmed.is_ok() {
+        let filter_warning = if confirmed.is_ok() {
             let subjects = request.subject.as_deref().map_or_else(|| space.clone(), Into::into);
-            waljet_jetstream::place_consumer(&client, nats, (stream, &subjects), &name, before.as_ref(), to).await?;
-        }
+            waljet_jetstream::place_consumer(&client, nats, (stream, &subjects), &name, before.as_ref(), to).await?
+        } else {
+            None
+        };
         place.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
-        Ok(Outcome::of(place).remarks(warning).and(confirmed))
+        Ok(Outcome::of(place).remarks(warning.into_iter().chain(filter_warning)).and(confirmed))
     })
 }
 

@@ -80,7 +80,7 @@ impl Streams {
             Some(client) => Access::Nats(self.requests(client), name),
             None => Access::Archive(self.only_archive(name)?, &self.space),
         };
-        Stream::observe(access, space, after, waljet_jetstream::failed).await
+        Stream::observe_with(access, space, after, waljet_jetstream::failed).await
     }
 
     /// Finds a stream, to see it as the owner of a consumer with these subjects does.
@@ -109,7 +109,7 @@ impl Streams {
         Ok(DurableConsumers { last_sequence: times.bounds.last, consumers, times })
     }
 
-    fn requests(&self, client: &Client) -> Requests {
+    fn requests(&self, client: &Client) -> Requests<Client> {
         let requests = Requests::new(client.clone(), &self.nats.js_prefix());
         requests.with_journal(self.journal.clone()).with_archive(self.archive.clone())
     }

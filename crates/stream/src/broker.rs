@@ -179,7 +179,8 @@ impl Broker {
     /// # Errors
     ///
     /// There is none, or it cannot be read by position.
-    pub async fn find(requests: Requests, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
+    pub async fn find<C>(requests: Requests<C>, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
+        let requests = requests.erased();
         let mut broker = Self::new(Arc::new(requests.clone()), stream.unwrap_or_default(), subjects);
         broker.journal.clone_from(&requests.journal);
         if broker.stream.is_empty() {

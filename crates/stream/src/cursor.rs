@@ -1,24 +1,25 @@
 //! A consumer without acknowledgements, which changes nothing in the stream.
 
-use std::sync::atomic::Ordering;
+use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
-use async_nats::Subscriber;
 use futures_util::{FutureExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use waljet_event::filter::covers;
 
-use crate::{Message, PackedHeaders, Receipt, Refused, Requests, Selection};
+use crate::connection::{Inbox, PullResponse};
+use crate::{Message, Receipt, Refused, Requests, Selection};
 
 /// How long the server keeps a request for messages, and how much later its answer may come.
 const EXPIRES: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(3);
 /// How often the connection is checked while nothing arrives.
 const CHECK: Duration = Duration::from_millis(250);
-/// A message of the relay has no more headers, unless its row adds many.
-const USUAL_HEADERS: usize = 16;
+/// After this many unwanted messages in a row, it is cheaper to ask the leader for the next wanted one.
+const MAX_SKIPPED: u64 = 1024;
 /// The answers to a request that found nothing in its time.
 const NOTHING_YET: [u16; 2] = [404, 408];
 /// How a request ends that limits its bytes.
@@ -40,16 +41,28 @@ struct Limits {
     max_batch: u64,
 }
 
+/// The cause of a [`Refused::Failed`] if the client has reconnected while a cursor was waiting. It also does so when it
+/// cannot parse the headers of a message.
+#[derive(Debug)]
+pub struct ConnectionLost;
+
+impl fmt::Display for ConnectionLost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the connection was lost")
+    }
+}
+
+impl Error for ConnectionLost {}
+
 /// Reads messages in order and without omitting one, or fails. It may run on a replica that is behind.
 #[derive(Debug)]
 pub struct Cursor {
-    requests: Requests,
+    requests: Requests<()>,
     /// Stream and consumer, as in the subjects of requests.
     name: String,
     filters: Vec<String>,
     from: u64,
-    inbox: String,
-    answers: Subscriber,
+    inbox: Inbox,
     batch: u64,
     /// The most bytes of a request; 0 for any number.
     max_bytes: u64,
@@ -61,18 +74,15 @@ pub struct Cursor {
     connects: u64,
 }
 
-fn connects(requests: &Requests) -> u64 {
-    requests.client.statistics().connects.load(Ordering::Relaxed)
-}
-
 impl Cursor {
     /// Creates the consumer. At most `batch` messages are on their way at a time.
     ///
     /// # Errors
     ///
     /// [`Refused::Answered`] if the stream or the account allows no such consumer, or any fault of a request.
-    pub async fn open(requests: &Requests, selection: Selection<'_>, batch: u64) -> Result<Self, Refused> {
-        let (stream, connects) = (selection.stream, connects(requests));
+    pub async fn open<C>(requests: &Requests<C>, selection: Selection<'_>, batch: u64) -> Result<Self, Refused> {
+        let requests = requests.erased();
+        let (stream, connects) = (selection.stream, requests.connection.connects());
         let subject = format!("CONSUMER.CREATE.{stream}");
         let mut body = json!({ "stream_name": stream, "config": selection.consumer() });
         let mut created = requests.send::<Description>(&subject, &body).await;
@@ -82,10 +92,9 @@ impl Cursor {
             created = requests.send(&subject, &body).await;
         }
         let Description { name, num_pending, config } = created?;
-        let inbox = requests.client.new_inbox();
+        let inbox = requests.connection.open_inbox().await?;
         Ok(Self {
-            answers: requests.client.subscribe(inbox.clone()).await.map_err(Refused::failed)?,
-            requests: requests.clone(),
+            requests,
             name: format!("{stream}.{name}"),
             filters: selection.filters.to_vec(),
             from: selection.from,
@@ -109,7 +118,8 @@ impl Cursor {
         self.left == 0
     }
 
-    /// Returns how many more messages the consumer's replica had at its last answer.
+    /// Returns how many more messages the consumer's replica had at its last answer. With several filters, that
+    /// includes the messages on other subjects.
     #[must_use]
     pub fn pending(&self) -> u64 {
         self.pending
@@ -121,56 +131,64 @@ impl Cursor {
     ///
     /// A message may have been lost. The cursor must not be used any more, and neither after a cancelled call.
     pub async fn next(&mut self) -> Result<Option<Message>, Refused> {
+        self.next_wanted(None).await
+    }
+
+    /// Like [`next`](Self::next), for a reader that stops at sequence `last`. It also returns `None`, without waiting,
+    /// once it has skipped many unwanted messages, or all that are left. The leader then has to be asked.
+    pub async fn next_up_to(&mut self, last: u64) -> Result<Option<Message>, Refused> {
+        self.next_wanted(Some(last)).await
+    }
+
+    pub(crate) async fn next_wanted(&mut self, last: Option<u64>) -> Result<Option<Message>, Refused> {
+        let mut skipped = 0;
         loop {
             if self.will_ask() {
                 let subject = format!("{}.CONSUMER.MSG.NEXT.{}", self.requests.prefix, self.name);
                 let expires = EXPIRES.as_nanos() as u64;
                 let body = json!({ "batch": self.batch, "max_bytes": self.max_bytes, "expires": expires }).to_string();
-                let sent = self.requests.client.publish_with_reply(subject, self.inbox.clone(), body.into());
-                sent.await.map_err(Refused::failed)?;
+                self.requests.connection.pull(subject, &self.inbox, body.into()).await?;
                 self.left = self.batch;
             }
-            let answer = self.answer().await?;
-            let Some(receipt) = answer.reply.as_deref().and_then(|reply| Receipt::parse(reply.as_bytes())) else {
-                let (status, text) = (answer.status.map_or(0, |status| status.as_u16()), answer.description);
-                if NOTHING_YET.contains(&status) {
+            match self.response().await? {
+                PullResponse::Status(status, _) if NOTHING_YET.contains(&status) => {
                     self.left = 0;
                     return Ok(None);
                 }
-                match text.unwrap_or_default().as_str() {
+                PullResponse::Status(status, text) => match text.as_str() {
                     // It is about a request whose messages have all arrived.
                     COMPLETED => {}
                     TOO_LARGE if self.left == self.batch => (self.max_bytes, self.left) = (2 * self.max_bytes, 0),
                     TOO_LARGE => self.left = 0,
                     text => return Err(Refused::failed(format!("the consumer ended with {status} {text}"))),
+                },
+                PullResponse::Message { receipt, subject, headers, payload } => {
+                    (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, receipt.pending);
+                    check(receipt, self.delivered, self.from)?;
+                    // The server applies a single filter; see `Selection::consumer`.
+                    if self.filters.len() <= 1 || self.filters.iter().any(|filter| covers(filter, &subject)) {
+                        return Ok(Some(Message::new(receipt.position, subject, headers, payload)));
+                    }
+                    skipped += 1;
+                    let sequence = receipt.position.sequence;
+                    if last.is_some_and(|last| sequence >= last || self.pending == 0 || skipped == MAX_SKIPPED) {
+                        return Ok(None);
+                    }
                 }
-                continue;
-            };
-            (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, receipt.pending);
-            check(receipt, self.delivered, self.from)?;
-            if self.filters.len() > 1 && !self.filters.iter().any(|filter| covers(filter, &answer.subject)) {
-                continue;
             }
-            let mut pairs = Vec::with_capacity(USUAL_HEADERS);
-            for (name, values) in answer.headers.iter().flat_map(async_nats::HeaderMap::iter) {
-                pairs.extend(values.iter().map(|value| (name, value)));
-            }
-            let (subject, headers) = (answer.subject.as_str().to_owned(), PackedHeaders::new(&pairs));
-            return Ok(Some(Message::new(receipt.position, subject, headers, answer.payload)));
         }
     }
 
-    async fn answer(&mut self) -> Result<async_nats::Message, Refused> {
-        if let Some(Some(answer)) = self.answers.next().now_or_never() {
-            return Ok(answer);
+    async fn response(&mut self) -> Result<PullResponse, Refused> {
+        if let Some(Some(response)) = self.inbox.responses.next().now_or_never() {
+            return Ok(response);
         }
         let began = Instant::now();
         loop {
-            match timeout(CHECK, self.answers.next()).await {
-                Ok(answer) => return answer.ok_or_else(|| Refused::failed("the connection was closed")),
-                // The client also connects again if it cannot parse the headers of a message.
-                Err(_) if connects(&self.requests) != self.connects => {
-                    return Err(Refused::failed("the connection was lost"));
+            match timeout(CHECK, self.inbox.responses.next()).await {
+                Ok(response) => return response.ok_or_else(|| Refused::failed("the connection was closed")),
+                Err(_) if self.requests.connection.connects() != self.connects => {
+                    return Err(Refused::failed(ConnectionLost));
                 }
                 Err(_) if began.elapsed() > EXPIRES + LATE => {
                     return Err(Refused::failed("the consumer does not answer"));
@@ -182,8 +200,8 @@ impl Cursor {
 
     /// Removes the consumer. It would go by itself, but a stream may allow only a few at once.
     pub async fn close(self) {
-        let Self { requests, name, answers, .. } = self;
-        drop(answers);
+        let Self { requests, name, inbox, .. } = self;
+        drop(inbox);
         let _ = timeout(LATE, requests.send::<Value>(&format!("CONSUMER.DELETE.{name}"), &Value::Null)).await;
     }
 }
@@ -200,9 +218,18 @@ fn check(receipt: Receipt, number: u64, from: u64) -> Result<(), Refused> {
     Ok(())
 }
 
-impl Requests {
+impl<C> Requests<C> {
     /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
     pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        // One consumer for several filters would first send all the messages on other subjects.
+        if selection.filters.len() > 1 {
+            self.earliest(selection, true).await
+        } else {
+            self.peek_single(selection).await
+        }
+    }
+
+    pub(crate) async fn peek_single(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         let mut cursor = match Cursor::open(self, selection, 1).await {
             Ok(cursor) => cursor,
             Err(Refused::Answered(..)) => return Ok(None),
@@ -215,12 +242,7 @@ impl Requests {
 
     /// Reads the first message of a selection. `None` is the leader's answer that there is none.
     pub async fn first(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
-        if self.is_remote()
-            && let Some(found) = Box::pin(self.peek(selection)).await?
-        {
-            return Ok(Some(found));
-        }
-        self.first_of_leader(selection).await
+        self.earliest(selection, self.is_remote()).await
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! | way | fails if |
 //! | --- | --- |
-//! | a consumer ([`Cursor`]) | the account or the stream allows none; its replica is behind; a header is not UTF-8 |
+//! | a consumer ([`Cursor`]) | the account or the stream allows none; its replica is behind; a header is malformed |
 //! | a request to the leader | the answer, a third larger than the message, is too large for a leaf node's connection |
 //!
 //! So a [`Broker`] reads with a consumer, and asks the leader when that brings nothing. Only the leader decides that
@@ -24,6 +24,7 @@ mod absences;
 pub mod answer;
 mod archive;
 mod broker;
+mod connection;
 mod copies;
 mod cursor;
 mod event;
@@ -47,7 +48,7 @@ pub use absences::{Absences, Journal};
 pub use archive::{Archive, Excerpt, Extent};
 pub use broker::Broker;
 pub use copies::{Copies, note_copies};
-pub use cursor::Cursor;
+pub use cursor::{ConnectionLost, Cursor};
 pub use event::{Event, EventKey, StoredHead, WrittenRow};
 pub use journaled::{JournalEnd, Journaled};
 pub use message::{Message, Receipt, StreamPosition};

@@ -64,7 +64,7 @@ impl Stream {
     /// # Errors
     ///
     /// There is none, or it cannot be read by position.
-    pub async fn open(requests: Requests, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
+    pub async fn open<C>(requests: Requests<C>, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
         Self::inspecting(Broker::find(requests, Some(name.to_owned()), subjects.into().filters().to_vec()).await?).await
     }
 

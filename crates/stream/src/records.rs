@@ -160,14 +160,15 @@ impl Reader {
             self.source = Source::Archive(evicted);
             return Ok(Step::Nothing);
         }
-        match self.broker.cursor(from, self.plan.detail.part(), self.plan.batch.min(self.last() - self.after)).await {
+        let (start, found_nothing) = self.skip_other_subjects(from).await?;
+        match self.broker.cursor(start, self.plan.detail.part(), self.plan.batch.min(self.last() - self.after)).await {
             Ok(mut cursor) => {
                 if self.plan.detail == Detail::Whole {
                     cursor.limit_bytes(BATCH_BYTES);
                 }
                 let is_empty = cursor.pending() == 0;
                 (self.cursor, self.source, self.is_behind) = (Some(cursor), Source::Consumer, false);
-                if is_empty && matches!(self.broker.first(from, Part::Headers).await, Ok(None)) {
+                if found_nothing || is_empty && matches!(self.broker.first(from, Part::Headers).await, Ok(None)) {
                     return Ok(Step::CaughtUp);
                 }
             }
@@ -177,6 +178,20 @@ impl Reader {
             Err(refused) => return Err(refused),
         }
         Ok(Step::Nothing)
+    }
+
+    /// Returns where a new consumer starts, and whether the leader has said that there is no wanted message yet.
+    ///
+    /// A consumer for several filters sends all subjects. If it started right after the last wanted message, each new
+    /// one would read the same unwanted messages again, and might fail at the same malformed header.
+    async fn skip_other_subjects(&self, from: u64) -> Result<(u64, bool), Refused> {
+        if self.broker.subjects.len() <= 1 {
+            return Ok((from, false));
+        }
+        // The end is read first, so that the search covers everything before it.
+        let end = self.broker.sequences().await?.end;
+        let first = self.broker.first(from, Part::Headers).await?;
+        Ok(first.map_or((from.max(end), true), |message| (message.position.sequence, false)))
     }
 
     async fn read_archive(&mut self, mut evicted: Evicted) -> Result<Step, Refused> {
@@ -213,7 +228,7 @@ impl Reader {
         // The consumer's replica may be behind, so only the leader says that a range has no more messages.
         let is_of_use = |cursor: &&mut Cursor| self.plan.last.is_none() || cursor.pending() > 0;
         let Some(cursor) = self.cursor.as_mut().filter(is_of_use) else { return Ok(Step::Interrupted) };
-        let message = cursor.next().await?;
+        let message = cursor.next_wanted(self.plan.last).await?;
         let is_next = message.as_ref().is_some_and(|message| message.position.sequence == self.after + 1);
         if !is_next && self.is_next_evicted().await? {
             return Ok(Step::Interrupted);

@@ -5,7 +5,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Client, RequestErrorKind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -16,6 +15,7 @@ use waljet_fault::{Code, Fault, hint};
 
 use crate::answer::{self, AnswerError, NO_STREAM};
 use crate::archive::SharedArchive;
+use crate::connection::{Connection, DefaultClient};
 use crate::{Archive, Journal, Message, PackedHeaders, Selection, StreamPosition, headers};
 
 /// The NATS server could not be reached at the start, or gave an unexpected answer.
@@ -97,19 +97,35 @@ pub(crate) fn micros(time: &str) -> i64 {
 }
 
 /// The JetStream API of one account.
+///
+/// `C` is the `Client` of async-nats 0.53 or 0.51. Prefer 0.53: version 0.51 panics if a message has a carriage return
+/// in a header.
 #[derive(Clone, Debug)]
-pub struct Requests {
-    pub(crate) client: Client,
+pub struct Requests<C = DefaultClient> {
+    client: C,
+    /// The same client, for the code that does not depend on its type.
+    pub(crate) connection: Arc<dyn Connection>,
     pub(crate) prefix: String,
     pub(crate) journal: Option<Arc<dyn Journal>>,
     pub(crate) archive: Option<Arc<SharedArchive>>,
 }
 
-impl Requests {
+impl<C> Requests<C> {
     /// Takes a connection. The prefix is usually `$JS.API`.
     #[must_use]
-    pub fn new(client: Client, prefix: &str) -> Self {
-        Self { client, prefix: prefix.trim_end_matches('.').to_owned(), journal: None, archive: None }
+    pub fn new(client: C, prefix: &str) -> Self
+    where
+        C: Connection + Clone,
+    {
+        let (connection, prefix) = (Arc::new(client.clone()), prefix.trim_end_matches('.').to_owned());
+        Self { client, connection, prefix, journal: None, archive: None }
+    }
+
+    /// Returns the same API without the type of its client, so that the readers need not be generic.
+    pub(crate) fn erased(&self) -> Requests<()> {
+        let Self { connection, prefix, journal, archive, .. } = self;
+        let (connection, prefix) = (Arc::clone(connection), prefix.clone());
+        Requests { client: (), connection, prefix, journal: journal.clone(), archive: archive.clone() }
     }
 
     /// Lets its readers ask a journal why a sequence is empty.
@@ -126,7 +142,7 @@ impl Requests {
 
     /// Returns the connection.
     #[must_use]
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &C {
         &self.client
     }
 
@@ -134,9 +150,9 @@ impl Requests {
     /// all services that share it.
     #[must_use]
     pub fn is_remote(&self) -> bool {
-        let server = self.client.server_info();
+        let server = self.connection.server();
         let is_own_domain = server.domain.is_some_and(|domain| self.prefix == format!("$JS.{domain}.API"));
-        !server.jetstream || (self.prefix != "$JS.API" && !is_own_domain)
+        !server.has_jetstream || (self.prefix != "$JS.API" && !is_own_domain)
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T, Refused> {
@@ -146,13 +162,8 @@ impl Requests {
     async fn send_raw(&self, request: &str, body: &Value) -> Result<Bytes, Refused> {
         let subject = format!("{}.{request}", self.prefix);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let answer = timeout(TIMEOUT, self.client.request(subject.clone(), body.into())).await;
-        match answer {
-            Ok(Ok(answer)) => Ok(answer.payload),
-            Ok(Err(error)) if error.kind() != RequestErrorKind::TimedOut => Err(Refused::failed(error)),
-            // The client may have a time limit of its own.
-            _ => Err(Refused::failed(Silence(subject))),
-        }
+        let response = timeout(TIMEOUT, self.connection.call(&subject, body.into())).await;
+        response.unwrap_or_else(|_| Err(Refused::failed(Silence(subject))))
     }
 
     /// Asks the stream's leader for the first message of a filter, at or after a sequence.
@@ -167,6 +178,16 @@ impl Requests {
     /// Reads the first message of a selection without a consumer, which would count as a real one in a stream that
     /// removes consumed messages.
     pub async fn first_of_leader(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
+        self.earliest(selection, false).await
+    }
+
+    /// Looks up each filter on its own, and returns the earliest result. With `try_consumer`, the leader is only asked
+    /// about the filters for which a consumer finds nothing.
+    pub(crate) async fn earliest(
+        &self,
+        selection: Selection<'_>,
+        try_consumer: bool,
+    ) -> Result<Option<Message>, Refused> {
         let mut found = Vec::new();
         // A message for an earlier filter may arrive while a later one is asked for. So those are asked for again.
         let again = selection.filters.split_last().map_or(&[][..], |(_, earlier)| earlier);
@@ -174,7 +195,12 @@ impl Requests {
             if index == selection.filters.len() && found.is_empty() {
                 break;
             }
-            found.extend(self.ask_leader(selection.stream, filter, selection.from.max(1)).await?);
+            let single = Selection { filters: std::slice::from_ref(filter), ..selection };
+            if try_consumer && let Some(message) = Box::pin(self.peek_single(single)).await? {
+                found.push(message);
+            } else {
+                found.extend(self.ask_leader(selection.stream, filter, selection.from.max(1)).await?);
+            }
         }
         Ok(found.into_iter().min_by_key(|message| message.position.sequence))
     }

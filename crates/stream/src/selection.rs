@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use waljet_event::filter::overlap;
 
 /// The server removes a consumer that nobody reads after this.
 const LIFE: Duration = Duration::from_secs(60);
@@ -49,8 +48,10 @@ pub struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Returns the settings of a consumer for these messages. It may send others, too: nats-server 2.9 ignores a list
-    /// of filters, and later versions refuse filters that overlap.
+    /// Returns the settings of a consumer for these messages.
+    ///
+    /// With several filters, the consumer sends all subjects, and its reader has to filter them. A list of filters is
+    /// never sent: nats-server 2.9 ignores it, and several later versions skip messages for such a consumer.
     #[must_use]
     pub fn consumer(&self) -> Value {
         let mut config = json!({
@@ -58,14 +59,26 @@ impl Selection<'_> {
             "replay_policy": "instant", "headers_only": self.part == Part::Headers, "mem_storage": true,
             "num_replicas": 1, "inactive_threshold": LIFE.as_nanos() as u64,
         });
-        let overlaps = |(index, a): (usize, &String)| self.filters.iter().take(index).any(|b| overlap(a, b));
-        match self.filters {
-            // The server is faster without a filter.
-            [all] if all == ">" => {}
-            [filter] => config["filter_subject"] = json!(filter),
-            filters if filters.iter().enumerate().any(overlaps) => {}
-            filters => config["filter_subjects"] = json!(filters),
+        // The server is faster without a filter than with `>`.
+        if let [filter] = self.filters
+            && filter != ">"
+        {
+            config["filter_subject"] = json!(filter);
         }
         config
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_consumer_has_one_filter_or_none() {
+        for (filters, expected) in [("a.*", Some("a.*")), (">", None), ("a.* a.b.*", None), ("a.> a.b", None)] {
+            let filters: Vec<_> = filters.split(' ').map(str::to_owned).collect();
+            let config = Selection { stream: "S", filters: &filters, from: 1, part: Part::Whole }.consumer();
+            assert_eq!((config["filter_subject"].as_str(), config.get("filter_subjects")), (expected, None));
+        }
     }
 }

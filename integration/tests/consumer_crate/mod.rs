@@ -3,7 +3,9 @@
 mod cleanup;
 mod commands;
 mod drivers;
+mod earlier_client;
 mod failures;
+mod filters;
 mod gaps;
 mod handlers;
 mod monitoring;

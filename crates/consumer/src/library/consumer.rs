@@ -11,6 +11,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::Client;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -57,7 +58,7 @@ pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<
 /// [`call`](Self::call) or [`events`](Self::events).
 #[must_use = "it begins with `run`, `run_batches`, `call` or `events`"]
 pub struct Consumer<P> {
-    requests: Requests,
+    requests: Requests<Client>,
     pool: P,
     timeout: Duration,
     name: String,
@@ -93,7 +94,7 @@ impl<P> fmt::Debug for Consumer<P> {
 }
 
 impl<P: Pool + Clone> Consumer<P> {
-    fn new(requests: Requests, pool: P) -> Self {
+    fn new(requests: Requests<Client>, pool: P) -> Self {
         let retries = Retries::default();
         Self {
             requests,

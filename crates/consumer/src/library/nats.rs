@@ -108,7 +108,7 @@ impl Nats {
         self
     }
 
-    pub(crate) async fn connect(self) -> Result<Requests, Fault> {
+    pub(crate) async fn connect(self) -> Result<Requests<Client>, Fault> {
         let failed = |cause: Box<dyn StdError + Send + Sync>| {
             Fault::new(BROKER, "could not connect to the NATS server")
                 .hint("check its URL and the credentials")
@@ -122,9 +122,10 @@ impl Nats {
         if let Some(seed) = self.nkey {
             options = options.nkey(seed.trim().to_owned());
         }
-        if self.tls_first {
-            options = options.tls_first();
-        }
+        // Without `tls_optional`, the TLS configuration alone would make TLS mandatory.
+        options = if self.tls_first { options.tls_first() } else { options.tls_optional() };
+        // A cluster announces IP addresses, which the certificates of its servers may contain instead of a common name.
+        options = options.verify_discovered_servers_by_ip();
         if let Some(prefix) = self.inbox_prefix {
             options = options.custom_inbox_prefix(prefix.trim_end_matches('.'));
         }
@@ -140,7 +141,7 @@ impl Nats {
             None => options,
         };
         // Anybody on the network can write addresses into a greeting that comes before TLS. The client would log in to
-        // them in plain text. If one begins with `ws://`, it does so even with `require_tls`.
+        // them in plain text.
         let expects_tls = has_certificates || urls.iter().any(ServerAddr::tls_required);
         let distrusts_greeting = expects_tls && !self.tls_first && !urls.iter().any(ServerAddr::is_websocket);
         if distrusts_greeting {

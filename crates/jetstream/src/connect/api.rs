@@ -148,13 +148,13 @@ impl Api {
     }
 
     /// Returns the way to the shared reader.
-    pub(crate) fn requests(&self) -> Requests {
+    pub(crate) fn requests(&self) -> Requests<Client> {
         Requests::new(self.client.clone(), &self.prefix)
     }
 
     /// The same for a consumer. The client drops its connection at a header that is not UTF-8, and a lane must not lose
     /// its own. So it gets another one, if the server allows that.
-    pub(crate) async fn requests_apart(&self) -> Requests {
+    pub(crate) async fn requests_apart(&self) -> Requests<Client> {
         self.apart().await.requests()
     }
 

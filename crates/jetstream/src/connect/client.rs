@@ -111,8 +111,8 @@ impl Connection {
             if reconnect == Reconnect::Once {
                 connect = connect.max_reconnects(servers.len().max(1));
             }
-            // The library would log in to announced servers in plain text. If an address begins with `ws://`, it does
-            // so even with `require_tls`. A greeting inside of TLS can be trusted.
+            // While TLS is optional, the library would log in to announced servers in plain text. A greeting inside of
+            // TLS can be trusted.
             let distrusts_greeting = encryption::is_expected(options, &servers) && !options.tls.first;
             if distrusts_greeting {
                 connect = connect.ignore_discovered_servers();
@@ -215,9 +215,14 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
         .request_timeout(Some(options.connect_timeout))
         .ping_interval(options.ping_interval)
         .require_tls(options.tls.required)
+        // Our verifier also accepts the configured names for an announced address; see `tls_session`.
+        .verify_discovered_servers_by_ip()
         .tls_client_config(config);
     if options.tls.first {
         connect = connect.tls_first();
+    } else if !options.tls.required {
+        // Otherwise the TLS configuration alone would make TLS mandatory.
+        connect = connect.tls_optional();
     }
     if let Some(prefix) = &options.inbox_prefix {
         connect = connect.custom_inbox_prefix(prefix);
@@ -257,7 +262,7 @@ fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectErro
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => unauthorized(options, error),
         ConnectErrorKind::Tls => tls(options, error),
         ConnectErrorKind::TimedOut => silent(options),
-        ConnectErrorKind::ServerParse => {
+        ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
             Fault::new(error::OPTIONS, format!("could not parse the server addresses {}", options.describe()))
                 .cause(error)
         }

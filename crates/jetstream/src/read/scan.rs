@@ -244,7 +244,7 @@ impl<'a> Scan<'a> {
         take: &mut TakeHead<'_>,
     ) -> ControlFlow<()> {
         while cursor.pending() > 0
-            && let Ok(Some(message)) = cursor.next().await
+            && let Ok(Some(message)) = cursor.next_up_to(end).await
         {
             let sequence = message.position.sequence;
             // Another publisher may have continued to write.

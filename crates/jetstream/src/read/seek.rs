@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::hint::command;
-use waljet_fault::{Fault, hint, shell_word};
+use waljet_fault::{Fault, Hint, hint, shell_word};
 use waljet_pipeline::IdDigest;
 use waljet_stream::places;
 
@@ -28,6 +28,10 @@ const CONSUMER_MISSING: u64 = 10014;
 const ATTEMPTS: u32 = 3;
 /// The first version that can move a consumer.
 const RESET_SINCE: Version = (2, 14, 0);
+/// The first version that applies a list of filters. Earlier ones ignore it.
+const FILTER_LISTS_SINCE: Version = (2, 10, 0);
+/// The first version that is not known to skip messages for a consumer with a list of filters.
+const RELIABLE_FILTER_LISTS_SINCE: Version = (2, 14, 7);
 
 /// Reads the ids of all events at or past a position in the WAL. Each takes 32 bytes of memory.
 pub async fn ids_since(
@@ -105,6 +109,8 @@ pub async fn consumer(
 /// If the server cannot move an existing one, it is deleted and created again. Only the start in its configuration then
 /// changes. Its readers get an error, and must bind to it again.
 ///
+/// Returns a warning if the consumer needs several filters, and the server does not apply them reliably.
+///
 /// # Errors
 ///
 /// The stream removes consumed messages, so that the consumer could not read them again; any fault of a request.
@@ -117,7 +123,7 @@ pub async fn place_consumer(
     name: &str,
     before: Option<&Consumer>,
     sequence: u64,
-) -> Result<(), Fault> {
+) -> Result<Option<Hint>, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
     if info.removes_consumed() {
@@ -133,13 +139,16 @@ pub async fn place_consumer(
         let what = format!("consumer {name:?} is not durable, and could not be created again as it is");
         return Err(Fault::new(CONSUMER_RETENTION, what).hint("let its reader create it with the new start sequence"));
     }
-    if before.is_some() && version(&client.server_info().version).is_some_and(|version| version >= RESET_SINCE) {
+    let filters = places(space, info.config.subject_transform.as_ref());
+    let count = before.map_or(filters.len(), |before| before.config["filter_subjects"].as_array().map_or(0, Vec::len));
+    let server = client.server_info().version;
+    let warning = filter_warning(name, count, &server);
+    if before.is_some() && version(&server).is_some_and(|version| version >= RESET_SINCE) {
         // The server refuses a sequence before the start in the configuration, and a user may lack the permission.
         if api.reset_consumer(stream, name, sequence.max(1)).await.is_ok() {
-            return Ok(());
+            return Ok(warning);
         }
     }
-    let filters = places(space, info.config.subject_transform.as_ref());
     let start = Some(sequence).filter(|sequence| *sequence > info.state.first_seq.max(1));
     let config = placed(name, &filters, before.map(|before| &before.config), start);
     if before.is_some() {
@@ -155,7 +164,7 @@ pub async fn place_consumer(
     let mut attempt = 1;
     loop {
         let error = match api.create_durable(stream, name, &config).await {
-            Ok(()) => return Ok(()),
+            Ok(()) => return Ok(warning),
             Err(error) => error,
         };
         if attempt < ATTEMPTS && before.is_some() {
@@ -173,6 +182,21 @@ pub async fn place_consumer(
             shell_word(name)
         )));
     }
+}
+
+/// Returns a warning for a consumer with this number of filters, if the server's version needs one.
+fn filter_warning(name: &str, filters: usize, server: &str) -> Option<Hint> {
+    let version = version(server).filter(|version| filters > 1 && *version < RELIABLE_FILTER_LISTS_SINCE)?;
+    let problem = if version < FILTER_LISTS_SINCE {
+        format!("supports only one filter per consumer, so consumer {name:?} has none, and receives all subjects")
+    } else {
+        format!("can skip messages for a consumer with several filters, and consumer {name:?} has {filters}")
+    };
+    Some(hint!(
+        "warning: nats-server {server} {problem}; upgrade the server to 2.14.7 or later, or create one consumer for each \
+         filter: {}",
+        command("seek --time TIME --consumer NAME --subject FILTER")
+    ))
 }
 
 /// Returns the configuration of a consumer that starts at a sequence, or with the first message of the stream.
@@ -211,6 +235,18 @@ mod tests {
             "opt_start_seq": 42, "max_deliver": 5, "something_new": [1, 2],
         });
         assert_eq!(config, expected);
+    }
+
+    #[test]
+    fn several_filters_cause_a_warning_on_the_affected_servers() {
+        let warning =
+            |filters, server| filter_warning("orders", filters, server).map(|hint| hint.printed().to_string());
+        assert!(warning(2, "2.9.25").is_some_and(|text| text.contains("receives all subjects")));
+        for server in ["2.10.27", "2.11.11", "2.12.3", "2.14.6"] {
+            assert!(warning(2, server).is_some_and(|text| text.contains("can skip messages")), "{server}");
+            assert_eq!(warning(1, server), None);
+        }
+        assert_eq!((warning(2, "2.14.7"), warning(2, "2.15.1")), (None, None));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use waljet_jetstream::error::{SILENCE_HINT, STREAM_MISSING};
 use waljet_jetstream::{Client, NatsOptions, check_for_readers, open_stream};
 use waljet_postgres::installation::original_streams;
 use waljet_postgres::{ConnectOptions, Duty};
-use waljet_stream::{Broker, Cursor, Part, Refused, Requests, STREAM, Selection};
+use waljet_stream::{Broker, ConnectionLost, Cursor, Part, Refused, Requests, STREAM, Selection};
 
 use crate::consumers::reading::connect;
 
@@ -97,7 +97,11 @@ async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Resul
             // In an empty stream, the request would wait for seconds.
             let read = if times.bounds.first <= times.bounds.last { cursor.next().await.map(drop) } else { Ok(()) };
             cursor.close().await;
-            read
+            match read {
+                // The client reconnects when it receives a message with malformed headers. Readers then ask the leader.
+                Err(Refused::Failed(cause)) if cause.is::<ConnectionLost>() => Ok(()),
+                read => read,
+            }
         }
         // The user has the permission. A limit for consumers may be reached only now, while the dispatcher reads.
         Err(Refused::Answered(..)) => Ok(()),

@@ -43,7 +43,7 @@ impl Bounds {
 
 impl Broker {
     pub(crate) async fn observe(
-        requests: &Requests,
+        requests: &Requests<()>,
         name: &str,
         space: &SubjectSpace,
         after: u64,

@@ -64,12 +64,19 @@ impl Broker {
     /// Reads the headers of a range, and returns the sequences that have no message.
     async fn read_for_empty(&self, (mut next, to): (u64, u64)) -> Result<Vec<u64>, Refused> {
         let (all, mut empty) = ([">".to_owned()], Vec::new());
-        let selection = Selection { filters: &all, ..self.selection(next, Part::Headers) };
-        let mut cursor = self.store.cursor(selection, BATCH).await?;
+        let open = |from| self.store.cursor(Selection { filters: &all, ..self.selection(from, Part::Headers) }, BATCH);
+        let mut cursor = open(next).await?;
         while next <= to {
-            let found = match cursor.next().await? {
-                None => self.first_of_all(next, Part::Headers).await?,
-                found => found,
+            let found = match cursor.next().await {
+                Ok(Some(message)) => Some(message),
+                Ok(None) => self.first_of_all(next, Part::Headers).await?,
+                // A consumer cannot get past a message with malformed headers, but the leader can.
+                Err(_) => {
+                    cursor.close().await;
+                    let found = self.first_of_all(next, Part::Headers).await?;
+                    cursor = open(found.as_ref().map_or(next, |message| message.position.sequence + 1)).await?;
+                    found
+                }
             };
             let present = found.map_or(to + 1, |message| message.position.sequence);
             empty.extend(next..present);

@@ -38,7 +38,7 @@ pub(super) trait Store: Debug + Send + Sync {
     }
 }
 
-impl Store for Requests {
+impl Store for Requests<()> {
     fn info<'a>(&'a self, stream: &'a str, options: Value) -> Answer<'a, Info> {
         Box::pin(async move { self.send(&format!("STREAM.INFO.{stream}"), &options).await })
     }
@@ -52,14 +52,14 @@ impl Store for Requests {
     }
 
     fn is_connected(&self) -> bool {
-        self.client.connection_state() == async_nats::connection::State::Connected
+        self.connection.is_connected()
     }
 }
 
 /// The store of a command, which has to read any stream without changing it.
 #[derive(Debug)]
 pub(super) struct Observed {
-    requests: Requests,
+    requests: Requests<()>,
     /// A stream that removes consumed messages refuses our consumer, or counts it as a real one.
     is_queue: bool,
     /// Whether none of its messages was too large for a leaf node's connection. Half of the limit is safe.
@@ -67,10 +67,10 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    pub(super) async fn open(requests: Requests, stream: &str) -> Result<(Self, Info), Refused> {
+    pub(super) async fn open(requests: Requests<()>, stream: &str) -> Result<(Self, Info), Refused> {
         let info = requests.info(stream, Value::Null).await?;
         let is_queue = !matches!(info.config.retention.as_str(), "" | "limits");
-        let was_small = info.state.bytes < requests.client.server_info().max_payload as u64 / 2;
+        let was_small = info.state.bytes < requests.connection.server().max_payload as u64 / 2;
         Ok((Self { requests, is_queue, was_small }, info))
     }
 }

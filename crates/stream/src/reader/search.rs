@@ -9,6 +9,7 @@ use waljet_fault::Fault;
 
 use super::{Explain, Stream};
 use crate::broker::Bounds;
+use crate::connection::DefaultClient;
 use crate::gap::{Gap, Seen, can_begin};
 use crate::selection::Detail;
 use crate::{Archive, Broker, Message, Refused, Requests, StreamPosition};
@@ -17,9 +18,9 @@ type Answer<'a, T> = BoxFuture<'a, Result<T, Fault>>;
 
 /// Where a command reads a stream.
 #[derive(Debug)]
-pub enum Access<'a> {
+pub enum Access<'a, C = DefaultClient> {
     /// In NATS under this name, and in the archive of the requests.
-    Nats(Requests, &'a str),
+    Nats(Requests<C>, &'a str),
     /// Without NATS, in an archive whose messages have these subjects.
     Archive(Arc<dyn Archive>, &'a SubjectSpace),
 }
@@ -37,7 +38,21 @@ impl Stream {
         after: u64,
         explain: Explain,
     ) -> Answer<'_, Self> {
+        Self::observe_with(access, space, after, explain)
+    }
+
+    /// Like [`observe`](Self::observe), for any type of client.
+    pub fn observe_with<C>(
+        access: Access<'_, C>,
+        space: impl Into<SubjectSpace>,
+        after: u64,
+        explain: Explain,
+    ) -> Answer<'_, Self> {
         let space = space.into();
+        let access = match access {
+            Access::Nats(requests, name) => Access::Nats(requests.erased(), name),
+            Access::Archive(archive, all) => Access::Archive(archive, all),
+        };
         Box::pin(async move {
             let (name, opened) = match &access {
                 Access::Nats(requests, name) => (*name, Broker::observe(requests, name, &space, after).await),
