@@ -13,6 +13,8 @@
 #                         only that tool, such as WALJET_NEXTEST
 #   ./tools.sh --postgres 14
 #                         only WALJET_PG_BIN, in that version, and not from a third party
+#   ./tools.sh --nats 2.10
+#                         only WALJET_NATS_SERVER, in that version: 2.9 to 2.12, 2.14 or 2.15
 #   ./tools.sh --unpack PACKAGE
 #                         WALJET_UNPACKED, the folder with the programs of that package of the system
 #   ./tools.sh --install-browser
@@ -97,6 +99,7 @@ case $* in
 --pairs) pairs preferably ;;
 --exact | '--exact 1'[4-9] | '--pairs 1'[4-9]) pairs exactly "${2:-}" ;;
 '--postgres 1'[4-9]) (required WALJET_PG_BIN trusted_postgres "$2" "$2") || die "no trusted source has PostgreSQL $2 here" ;;
+'--nats 2.9' | '--nats 2.1'[01245]) required WALJET_NATS_SERVER exactly nats "${2#2.}" "${2#2.}" ;;
 '--unpack '[a-z]*) required WALJET_UNPACKED get_package "$2" ;;
 --matrix) matrix ;;
 --nextest) required WALJET_NEXTEST get_nextest ;;

@@ -1,0 +1,1 @@
+"""Two services and a foreign publisher that share one stream."""
