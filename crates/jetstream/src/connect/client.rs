@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::connection::State;
-use async_nats::{AuthError, Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError};
+use async_nats::{
+    AuthError, Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError, rustls,
+};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_fault::Fault;
@@ -255,7 +257,11 @@ pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> R
 
 /// Converts an error of a connection attempt.
 fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectError) -> Fault {
-    if let Some(fault) = explainer.explain(&options.describe(), &error) {
+    // The library starts no handshake if the greeting offers no TLS. Our own connection does, and gets this error.
+    let plain_text = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
+    let offers_no_tls = error.kind() == ConnectErrorKind::Tls && source_contains(&error, "does not offer it");
+    let reason: &(dyn Error + 'static) = if offers_no_tls { &plain_text } else { &error };
+    if let Some(fault) = explainer.explain(&options.describe(), reason) {
         return fault.cause(error);
     }
     match error.kind() {
