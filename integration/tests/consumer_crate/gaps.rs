@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, bail, ensure};
 use waljet_consumer::error::{Code, EVENTS_EXPIRED, STREAM_RECREATED, STREAM_WENT_BACK};
 use waljet_consumer::{Consumer, Database};
-use waljet_integration::{change_creation_time, copy};
-use waljet_testbed::Pair;
+use waljet_integration::{LIMIT, change_creation_time, copy};
+use waljet_testbed::{Pair, wait_for};
 
 use super::world::{STREAM, World, record};
 
@@ -85,7 +85,10 @@ async fn a_stream_that_only_reports_another_creation_time_is_read_on() -> Result
         world.publish(5).await?;
         let changed = async {
             world.effects(effects).await?;
-            change_creation_time(&world.nats).await
+            change_creation_time(&world.nats).await?;
+            // A consumer that stops while it reconnects stores no position, and needs one to recognize the stream.
+            let position = "SELECT done_to FROM waljet.consumer_position";
+            wait_for("the position", LIMIT, async || anyhow::Ok(world.number(position).await? == effects)).await
         };
         world.run_until(world.consumer().await?, async |tx, event| record(tx, event).await, Box::pin(changed)).await?;
     }

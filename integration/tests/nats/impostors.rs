@@ -127,11 +127,13 @@ async fn a_large_message_is_refused_before_the_login() -> Result<()> {
     Ok(())
 }
 
-/// Waits for this many attempts to connect, and returns whether all began with TLS.
-async fn gets_only_handshakes(mut first_bytes: mpsc::Receiver<u8>, attempts: usize) -> Result<bool> {
+/// Waits for this many attempts to connect, and returns whether each one began with TLS or sent nothing. The client
+/// library hangs up on a server that offers no TLS.
+async fn gets_only_handshakes(mut first_bytes: mpsc::Receiver<Option<u8>>, attempts: usize) -> Result<bool> {
     const HANDSHAKE: u8 = 22;
     for _ in 0..attempts {
-        if timeout(LIMIT, first_bytes.recv()).await.context("the announced server is not tried")? != Some(HANDSHAKE) {
+        let first_byte = timeout(LIMIT, first_bytes.recv()).await.context("the announced server is not tried")?;
+        if !matches!(first_byte, Some(None | Some(HANDSHAKE))) {
             return Ok(false);
         }
     }
@@ -162,14 +164,14 @@ impl Mock {
         .await
     }
 
-    /// Greets without asking for TLS, and reports the first byte of each client.
-    async fn without_tls() -> Result<(Self, mpsc::Receiver<u8>)> {
+    /// Greets without asking for TLS, and reports the first byte of each client, if it sends one.
+    async fn without_tls() -> Result<(Self, mpsc::Receiver<Option<u8>>)> {
         let (sender, first_bytes) = mpsc::channel(64);
         let mock = Self::start(move |mut client| {
             let sender = sender.clone();
             async move {
                 client.write_all(GREETING).await?;
-                Ok(sender.send(client.read_u8().await?).await?)
+                Ok(sender.send(client.read_u8().await.ok()).await?)
             }
         });
         Ok((mock.await?, first_bytes))
