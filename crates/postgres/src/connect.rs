@@ -4,6 +4,7 @@
 mod access_tests;
 mod as_owner;
 mod channel_binding;
+mod client_stream;
 pub(crate) mod commands;
 mod common;
 pub(crate) mod conninfo;

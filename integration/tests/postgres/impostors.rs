@@ -80,6 +80,47 @@ async fn a_large_message_is_refused_before_the_login() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_sql_connection_reads_only_a_limited_amount_before_the_login() -> Result<()> {
+    let mut rig = newest().await?;
+    let large_message = [&b"R\x20\0\0\0"[..], &[0; 1 << 20]].concat();
+    let notice = b"N\0\0\0\x17SNOTICE\0C00000\0Mm\0\0";
+    let many_notices = [request(0, ""), notice.repeat(50_000)].concat();
+    for flood in [large_message, many_notices] {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        rig.set("postgres.url", &format!("postgres://postgres@{}/postgres?sslmode=disable", listener.local_addr()?))?;
+        let mut mock = JoinSet::new();
+        mock.spawn(async move {
+            let mut clients = Vec::new();
+            while let Ok((mut client, _)) = listener.accept().await {
+                // The client closes the connection before it has read everything.
+                let _ = client.write_all(&flood).await;
+                clients.push(client);
+            }
+        });
+        let out = run_cli(&rig, &["check"]).await?.out;
+        ensure!(out.contains("the server sent more than 256 KiB before the login was complete"), "{out}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_root_certificate_without_effect_works_with_a_warning() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    let authority = Authority::create()?;
+    let (ca, url) = (authority.path("ca.crt").display().to_string(), rig.postgres.url());
+    let separator = if url.contains('?') { '&' } else { '?' };
+    for (mode, warns) in [("", true), ("&sslmode=prefer", true), ("&sslmode=allow", true), ("&sslmode=disable", false)]
+    {
+        rig.set("postgres.url", &format!("{url}{separator}sslrootcert={ca}{mode}"))?;
+        let checked = run_cli(&rig, &["check"]).await?;
+        let has_warning = checked.out.contains("sslrootcert has no effect");
+        ensure!(checked.code == 0 && has_warning == warns, "{mode}: {}{}", checked.out, checked.err);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tls_that_verifies_less_than_libpq_works_with_a_warning() -> Result<()> {
     const WARNINGS: [&str; 3] = ["anybody's public certificate", "~/.postgresql/root.crt", "confirmed with ALPN"];
     let mut rig = newest().await?;

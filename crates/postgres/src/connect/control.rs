@@ -14,10 +14,10 @@ use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
-use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream, Transaction};
 use waljet_fault::{Action, Fault};
 
+use crate::connect::client_stream::{ClientStream, Established};
 use crate::connect::dial::{HANDSHAKE_TIMEOUT, Stream, open_session, resolve};
 use crate::connect::fence::INCARNATION;
 use crate::connect::keepalives::{self, NO_USER_TIMEOUT, Reading};
@@ -40,7 +40,7 @@ use crate::sql::{quote_ident, quote_literal};
 /// The SQLSTATE of a write on a read-only server.
 const READ_ONLY: &str = "25006";
 /// How long to wait for an answer. Longer than the server's own limit, so that the server's error arrives first.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 const HAS_CLIENT: &str = "only the end of a session takes its client";
 
@@ -202,7 +202,7 @@ impl Control {
         };
         let context = format!("connect to {endpoint}");
         let endpoint = endpoint.at(stream.address());
-        let (client, mut connection) = timeout(HANDSHAKE_TIMEOUT, config.connect_raw(stream, Established))
+        let (client, mut connection) = timeout(HANDSHAKE_TIMEOUT, ClientStream::new(stream).log_in(&config))
             .await
             .map_err(|_| error::timed_out(&context, HANDSHAKE_TIMEOUT))?
             .map_err(|error| hint_connect(from_login(&context, &login, error), options.dbname(), &login.user))?;
@@ -605,7 +605,7 @@ impl Drop for Control {
 /// is written to a pair of sockets within this process.
 async fn announced_pid(client: &Client) -> Option<i32> {
     let (writer, mut reader) = UnixStream::pair().ok()?;
-    client.cancel_token().cancel_query_raw(Stream::Unix(writer), Established).await.ok()?;
+    client.cancel_token().cancel_query_raw(ClientStream::new(Stream::Unix(writer)), Established).await.ok()?;
     let _length_and_code = reader.read_u64().await.ok()?;
     reader.read_i32().await.ok()
 }
@@ -617,23 +617,4 @@ fn hint_connect(fault: Fault, database: &str, role: &str) -> Fault {
     }
     let grant = format!("GRANT CONNECT ON DATABASE {} TO {};", quote_ident(database), quote_ident(role));
     error::hint_for(error::PRIVILEGE, fault, grant)
-}
-
-/// Gives the client a connection on which TLS has already started.
-struct Established;
-
-impl TlsConnect<Stream> for Established {
-    type Stream = Stream;
-    type Error = std::io::Error;
-    type Future = std::future::Ready<std::io::Result<Stream>>;
-
-    fn connect(self, stream: Stream) -> Self::Future {
-        std::future::ready(Ok(stream))
-    }
-}
-
-impl TlsStream for Stream {
-    fn channel_binding(&self) -> ChannelBinding {
-        self.server_end_point().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
-    }
 }

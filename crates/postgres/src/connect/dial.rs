@@ -180,6 +180,7 @@ async fn dial(
     // PostgreSQL does not support TLS on Unix sockets.
     let Stream::Tcp(tcp) = stream else { return Ok((stream, None)) };
     set_socket_options(&tcp, options).map_err(|error| unreachable().cause(error))?;
+    tls::warn_of_unused_root_cert(options, &endpoint.host());
     if encryption == Encryption::Never {
         return Ok((Stream::Tcp(tcp), None));
     }

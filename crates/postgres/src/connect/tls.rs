@@ -70,14 +70,25 @@ impl ConnectOptions {
     }
 }
 
+/// Warns if `sslrootcert` is set but has no effect. That does not depend on whether the server offers TLS.
+pub(crate) fn warn_of_unused_root_cert(options: &ConnectOptions, host: &str) {
+    if options.ssl_root_cert.is_some() && matches!(options.ssl_mode, SslMode::Prefer | SslMode::Allow) {
+        warn(
+            format!("the certificate of {host} is not verified: sslrootcert has no effect unless sslmode requires TLS"),
+            "set sslmode=verify-full",
+        );
+    }
+}
+
+fn warn(message: String, hint: &'static str) {
+    let weakness = Weakness { end: "postgres", message, hint };
+    if weakness.record() {
+        tracing::warn!(hint = weakness.hint, "{}", weakness.message);
+    }
+}
+
 /// Warns of a session that libpq would have refused, or verified more strictly.
 fn warn_of_weaknesses(options: &ConnectOptions, host: &str, stream: &Encrypted) {
-    let warn = |message: String, hint| {
-        let weakness = Weakness { end: "postgres", message, hint };
-        if weakness.record() {
-            tracing::warn!(hint = weakness.hint, "{}", weakness.message);
-        }
-    };
     let has_libpq_root = || std::env::home_dir().is_some_and(|home| home.join(".postgresql/root.crt").exists());
     match (options.ssl_mode, &options.ssl_root_cert) {
         (SslMode::VerifyCa, None) => warn(
