@@ -70,6 +70,8 @@ pub const SLOT_DATABASE: Code = Code::halt("slot-database");
 pub const SLOT_TWO_PHASE: Code = Code::halt("slot-two-phase");
 /// The server waits for a standby before it sends events.
 pub const SLOT_WAITS: Code = Code::retry("slot-waits-for-standby");
+/// A committed transaction is not visible yet, so its events wait.
+pub const TRANSACTION_NOT_VISIBLE: Code = Code::retry("transaction-not-visible");
 /// An old transaction delays the creation of the slot.
 pub const SLOT_BLOCKED: Code = Code::retry("slot-blocked");
 /// A slot cannot be moved back.
@@ -274,6 +276,14 @@ pub const CODES: &[(Code, &str)] = &[
          standby, and nobody reads that slot. Start the standby, or remove its slot from the setting. The reason for \
          the wait: if the relay's slot is copied to standbys, PostgreSQL sends an event only after this standby has \
          received it. So a failover loses no published event.",
+    ),
+    (
+        TRANSACTION_NOT_VISIBLE,
+        "PostgreSQL has sent a commit, but other sessions cannot see the transaction yet. The relay holds its events \
+         and all later ones back, so that consumers find the rows that were committed with them. The commit is usually \
+         waiting for a synchronous standby: `pg_stat_activity` then shows the wait event `SyncRep` for the session with \
+         this `backend_xid`. Start the standby, or remove it from `synchronous_standby_names`. To publish without \
+         waiting, set `postgres.wait_until_visible = false`.",
     ),
     (
         SLOT_BLOCKED,

@@ -78,9 +78,12 @@ pub use setup::{existing_slot, presence, provision, publication, risks, slot, st
 pub use source::catch_up_lock::CatchUpLock;
 pub use source::polling::PolledDatabase;
 pub use source::repair_lock::RepairLock;
-pub use source::replay::{ReplaySource, end_of_wal, provoke_checkpoint, publication_of, server_time};
+pub use source::replay::{
+    ReplaySource, checkpoint_target, end_of_wal, provoke_checkpoint, publication_of, server_time,
+};
 pub use source::replay_lock::{HeldReplayLock, ReplayLock};
 pub use source::replication::ReplicationSource;
+pub use source::replication::visibility::InvisibleTransaction;
 pub use source::replication::watch::{PublicationState, SourceState};
 pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
 pub use source::unread::unread_events;

@@ -20,7 +20,7 @@ use waljet_pipeline::{
     Pipeline, PipelineOptions, ReplayWindow, Republish, Source, Status,
 };
 use waljet_postgres::error::{CATCH_UP, SILENT, SLOT_ACTIVE};
-use waljet_postgres::{PublicationState, SharedConnection, SlotState, SourceState};
+use waljet_postgres::{InvisibleTransaction, PublicationState, SharedConnection, SlotState, SourceState};
 
 use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
@@ -585,7 +585,8 @@ fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<St
     if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
         return Some(Stall { code, message, hint });
     }
-    if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up) {
+    let invisible = || source.invisible_transaction.map(InvisibleTransaction::fault);
+    if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up).or_else(invisible) {
         return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
     }
     let silent = now.saturating_duration_since(source.refreshed?);

@@ -93,7 +93,10 @@ lenient! {
     Checkpoint { store: String, confirmed_lsn: Option<String>, fault: Option<Retries> }
     DeadLetters { dead: u64, parked: u64, reasons: BTreeMap<String, Counts>, fault: Option<Retries> }
     Counts { dead: u64, parked: u64 }
-    Database { server_version: Option<String>, slot: Option<Slot>, held_back: Vec<WalHolder> }
+    Database {
+        server_version: Option<String>, slot: Option<Slot>, held_back: Vec<WalHolder>,
+        matching_standby_names: Option<String>
+    }
     Slot {
         name: String, active_pid: Option<i32>, confirmed_flush: Option<String>, retained_bytes: Option<u64>,
         safe_wal_size: Option<i64>, wal_status: Option<String>

@@ -12,7 +12,7 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::poll::POLLED;
 use waljet_pipeline::{Checkpoint, Checkpoints, DeadLetterState};
 use waljet_postgres::timers::Timers;
-use waljet_postgres::{PolledDatabase, SharedControl, SqlSession, slot};
+use waljet_postgres::{PolledDatabase, SharedControl, SqlSession, checkpoint_target, slot};
 use waljet_relay::checkpoint::Store;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
@@ -23,11 +23,6 @@ use crate::dev_locks::Held;
 use crate::overview::Part;
 use crate::problem::counted;
 use crate::streams::Streams;
-
-/// Returns a position that is after all earlier commits. An idle relay may take minutes to store its position, but does
-/// so at once when it has moved by 64 KiB. So this writes as much, as a logical message that no relay publishes.
-const POSITION: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()
-    ELSE pg_logical_emit_message(true, 'waljet-wait'::text, repeat(' ', 65536)::text) - 65536 END";
 
 /// Separates what was committed before a moment from what is committed later.
 pub(super) enum Mark {
@@ -91,13 +86,11 @@ impl<'a> Relay<'a> {
     }
 
     pub(super) async fn mark(&self) -> Result<Mark, Fault> {
-        let query = if self.options.polls() { "SELECT pg_current_snapshot()" } else { POSITION };
-        let found = self.database.first_column("note what is committed now", query).await?.concat();
-        if self.options.polls() {
-            return Ok(Mark::Snapshot(found));
+        if !self.options.polls() {
+            return checkpoint_target(self.database).await.map(Mark::Position);
         }
-        let position = found.parse().ok().map(Mark::Position);
-        position.ok_or_else(|| halt(CONFIG_CONFLICT, format!("the database has sent {found:?}, expected an LSN")))
+        let snapshot = self.database.first_column("note what is committed now", "SELECT pg_current_snapshot()").await?;
+        Ok(Mark::Snapshot(snapshot.concat()))
     }
 
     /// Returns what is not stored of all that was committed before a mark. If nothing waits, it sets the stream's `end`.

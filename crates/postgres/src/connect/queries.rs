@@ -135,7 +135,7 @@ impl SqlSession {
     }
 
     /// Waits for the connection. A new one may lead to another server, so it is checked again.
-    async fn turn(&self) -> Result<Turn<'_>, Fault> {
+    pub(crate) async fn turn(&self) -> Result<Turn<'_>, Fault> {
         static LOGGED: Once = Once::new();
         let control = self.connection.turn(Control::connect(&self.options)).await?;
         match self.purpose {

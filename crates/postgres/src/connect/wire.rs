@@ -57,6 +57,8 @@ pub(crate) struct Wire<S> {
     pub(crate) frames: Frames,
     /// The server's process.
     pub(crate) pid: i32,
+    /// The session's name as the server reports it: cut to 63 bytes, and with other characters than ASCII replaced.
+    pub(crate) application_name: String,
     /// Whether the answer to earlier statements must be read first.
     has_pending_answer: bool,
     /// Statements that are sent together with the next query, and that the server may refuse.
@@ -76,7 +78,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         limit: Duration,
     ) -> Result<Self, Fault> {
         let frames = Frames::before_login();
-        let mut wire = Self { stream, frames, pid: 0, has_pending_answer: false, wishes: Vec::new() };
+        let application_name = options.application_name().to_owned();
+        let mut wire = Self { stream, frames, pid: 0, application_name, has_pending_answer: false, wishes: Vec::new() };
         let login = Login::at(endpoint, options)?;
         let context = format!("connect to {endpoint}");
         let started = timeout(limit, wire.start_up(options, &login, &context, end_point)).await;
@@ -113,6 +116,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 PARAMETER_STATUS_TAG => match parameter(&message.payload) {
                     Some((b"server_version", value)) => version = value,
                     Some((b"server_encoding", value)) => encoding = value,
+                    Some((b"application_name", value)) => self.application_name = value,
                     _ => {}
                 },
                 BACKEND_KEY_DATA_TAG => self.pid = message.payload.first_chunk().copied().map_or(0, i32::from_be_bytes),

@@ -20,9 +20,10 @@ use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
 
 use crate::connect::commands;
 use crate::connect::commands::Values;
-use crate::connect::control::Control;
+use crate::connect::control::{ANSWER_TIMEOUT, Control};
 use crate::connect::dial::Stream;
 use crate::connect::options::ConnectOptions;
+use crate::connect::queries::SqlSession;
 use crate::connect::row::{parsed, text};
 use crate::connect::wire::Wire;
 use crate::error;
@@ -148,34 +149,51 @@ impl Source for ReplaySource {
 ///
 /// May be cancelled.
 pub fn end_of_wal(connect: &ConnectOptions) -> BoxFuture<'_, Result<Lsn, Fault>> {
+    Box::pin(async move { read_end_of_wal(&Control::connect(connect).await?).await })
+}
+
+async fn read_end_of_wal(control: &Control) -> Result<Lsn, Fault> {
+    // A transaction with an id writes a commit record, even if it is read-only. That record ends after this position,
+    // and the WAL writer flushes it within three times `wal_writer_delay`. A logical message would be flushed sooner, but
+    // the readers of other slots would receive it.
+    let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+               WHEN pg_current_xact_id() IS NOT NULL THEN pg_current_wal_insert_lsn() END AS lsn";
+    parsed(&control.row("find the end of the WAL", sql).await?, "lsn")
+}
+
+/// Like [`end_of_wal`], for a position that the relay's checkpoint soon reaches.
+pub fn checkpoint_target(session: &SqlSession) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(connect).await?;
-        // The end of the message's own transaction is after this position. It is flushed and sent at once.
-        let sql = if control.standby {
-            "SELECT pg_last_wal_replay_lsn() AS lsn"
-        } else {
-            "SELECT pg_logical_emit_message(true, 'waljet', '') AS lsn"
-        };
-        let row = control.row("find the end of the WAL", sql).await?;
-        text(&row, "lsn").parse().map_err(error::protocol)
+        let control = session.turn().await?;
+        advance_wal(&control).await.inspect(|_| control.keep())
     })
 }
 
-/// Like [`end_of_wal`], for a position that a running relay soon stores as its checkpoint. It is zero if that relay
-/// has confirmed the whole WAL already.
-///
-/// An idle relay may take minutes to store its position, but does so at once when that has moved by 64 KiB. So this
-/// writes as much, as a logical message that no relay publishes.
+/// Like [`checkpoint_target`], but zero if a running relay has already confirmed the whole WAL.
 pub fn provoke_checkpoint(options: &SourceOptions) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move {
+        let control = Control::connect(&options.connect).await?;
         let sql = format!(
-            "SELECT CASE WHEN EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = {} AND active \
-               AND confirmed_flush_lsn >= pg_current_wal_insert_lsn()) THEN '0/0' \
-             ELSE pg_logical_emit_message(true, 'waljet-wait'::text, repeat(' ', 65536)::text) - 65536 END AS lsn",
+            "SELECT FROM pg_replication_slots WHERE slot_name = {} AND active \
+             AND confirmed_flush_lsn >= pg_current_wal_insert_lsn()",
             quote_literal(&options.slot)
         );
-        parsed(&Control::connect(&options.connect).await?.row("note what is committed now", &sql).await?, "lsn")
+        if control.rows("read the slot", &sql).await?.is_empty() { advance_wal(&control).await } else { Ok(Lsn::ZERO) }
     })
+}
+
+/// Returns the end of the WAL, and then moves it by 64 KiB.
+///
+/// An idle relay may take minutes to store its position, but does so at once when that has moved so far. Commit records
+/// are the only WAL that every role can write without changing anything, and that no reader of a slot receives. An idle
+/// server needs about 1,400 of them. They are committed asynchronously, so this takes milliseconds.
+async fn advance_wal(control: &Control) -> Result<Lsn, Fault> {
+    const SQL: &str = "DO $$ DECLARE target pg_lsn; BEGIN \
+        IF pg_is_in_recovery() THEN RETURN; END IF; target := pg_current_wal_insert_lsn() + 65536; \
+        WHILE pg_current_wal_insert_lsn() < target LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
+    let end = read_end_of_wal(control).await?;
+    control.alone("make the relay store its position", SQL, ANSWER_TIMEOUT).await?;
+    Ok(end)
 }
 
 /// Returns the name of the publication whose fingerprint a checkpoint has.

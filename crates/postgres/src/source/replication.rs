@@ -9,8 +9,11 @@ mod reader;
 mod receive_buffer;
 pub(crate) mod relations;
 mod savepoints;
+mod server_position;
 pub(crate) mod session;
 mod slot_monitor;
+pub(crate) mod standby_names;
+pub(crate) mod visibility;
 mod walsender;
 pub(crate) mod watch;
 
@@ -35,11 +38,13 @@ use crate::options::{Messages, SourceOptions};
 use crate::setup::slot::{self, SlotState};
 use crate::source::replication::in_progress::Fallback;
 use crate::source::replication::relations::Relations;
+use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::session::{Limits, Session, SessionStart, WatcherReports};
 use crate::source::replication::slot_monitor::SlotMonitor;
+use crate::source::replication::visibility::{VisibilityGate, VisibilityProbe};
 use crate::source::replication::walsender::Walsender;
 use crate::source::replication::watch::{
-    Comparison, Evidence, LOOK_AGAIN, Proof, Reading, ServerPosition, SourceState, Watcher, warn_of_change,
+    Comparison, Evidence, LOOK_AGAIN, Proof, Reading, SourceState, Watcher, warn_of_change,
 };
 use crate::sql::quote_literal;
 
@@ -219,10 +224,21 @@ impl ReplicationSource {
         let (horizon_sender, horizon) = channel::channel(None);
         let (end_sender, end) = mpsc::channel(1);
         let replaced = control.replaced();
+        let gate = self.options.wait_until_visible.then(|| {
+            VisibilityGate::new(VisibilityProbe {
+                options: self.options.clone(),
+                control: self.control.clone(),
+                endpoint: control.endpoint.clone(),
+                server_started: control.started.clone(),
+                application_name: wire.application_name.clone(),
+                state: self.state.clone(),
+            })
+        });
         let watcher = Watcher {
             options: self.options.clone(),
             control: Some(control),
             shared: self.control.clone(),
+            application_name: wire.application_name.clone(),
             evidence: self.evidence.clone(),
             proof,
             state: self.state.clone(),
@@ -247,6 +263,7 @@ impl ReplicationSource {
             SessionStart { start, reported: self.reported, read_budget: self.options.read_budget, limits };
         Session::start(wire, start_options, self.relations.clone(), proof_receiver)
             .watched(watching, WatcherReports { horizon, end, state: self.watch() })
+            .gated(gate)
     }
 }
 

@@ -33,7 +33,9 @@ async fn a_slot_with_streaming_and_one_without_give_the_same_messages_at_the_sam
 }
 
 async fn run(mut random: Rng, rounds: usize) -> Result<()> {
-    let rig = Relays::servers().await?;
+    let mut rig = Relays::servers().await?;
+    // The savepoints of a commit that is not visible yet must be judged like any others.
+    rig.set_raw("postgres.wait_until_visible", "false")?;
     skip_to_end_of_epoch(&rig).await?;
     let mut relays = Relays::start_on(rig, "SELECT pg_replication_origin_create('other')").await?;
     // This transaction has savepoints in both epochs.

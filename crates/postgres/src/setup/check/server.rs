@@ -11,6 +11,7 @@ use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
 use crate::options::SourceOptions;
 use crate::setup::findings::result;
+use crate::source::replication::standby_names;
 use crate::sql::quote_ident;
 
 /// The oldest supported version. Since PostgreSQL 14, the server sends keepalives while it skips a large transaction.
@@ -72,7 +73,7 @@ pub(super) async fn check(
     checks.push(wal_level(control, &settings));
     checks.push(role);
     checks.push(sender_timeout(&settings));
-    checks.extend(synchronous(&settings, options));
+    checks.extend(synchronous(control, &settings, options));
     Ok(settings)
 }
 
@@ -180,25 +181,22 @@ fn sender_timeout(settings: &Settings) -> Check {
 
 /// Warns if the relay counts as a synchronous standby. Then each commit waits for the relay, even while the broker is
 /// not available.
-fn synchronous(settings: &Settings, options: &SourceOptions) -> Option<Check> {
+fn synchronous(control: &Control, settings: &Settings, options: &SourceOptions) -> Option<Check> {
     let names = settings.text("synchronous_standby_names");
     let ours = options.connect.application_name();
-    if !waits_for(names, ours) {
+    if !standby_names::matches(names, ours) {
         return None;
     }
+    let consequence = if options.wait_until_visible && !control.standby {
+        ", so it does not wait until transactions are visible, and an event can arrive before its rows"
+    } else {
+        ""
+    };
     Some(Check::warning(
         "synchronous_standby_names",
-        format!("{names:?} matches this relay's application_name {ours:?}: commits may wait for it"),
-        "name the standbys one by one, or set another application_name in the URL of the relay",
+        format!("{names:?} matches this relay's application_name {ours:?}: commits may wait for it{consequence}"),
+        standby_names::HINT,
     ))
-}
-
-fn waits_for(names: &str, ours: &str) -> bool {
-    let separators = |c: char| c == ',' || c == '(' || c == ')' || c.is_whitespace();
-    names
-        .split(separators)
-        .map(|name| name.trim_matches('"'))
-        .any(|name| name == "*" || name.eq_ignore_ascii_case(ours))
 }
 
 #[cfg(test)]
@@ -211,14 +209,5 @@ mod tests {
         assert!(matches!(judge_version(130_020, "13.20").finding, Finding::Fault(_)));
         assert!(matches!(judge_version(190_099, "19.99").finding, Finding::Good(_)));
         assert!(matches!(judge_version(200_000, "20.0").finding, Finding::Warning { .. }));
-    }
-
-    #[test]
-    fn a_synchronous_standby_name_that_means_the_relay_is_found() {
-        assert!(waits_for("*", "waljet"));
-        assert!(waits_for("FIRST 1 (s1, \"Waljet\")", "waljet"));
-        assert!(waits_for("ANY 2 (*)", "waljet"));
-        assert!(!waits_for("FIRST 1 (s1, s2)", "waljet"));
-        assert!(!waits_for("", "waljet"));
     }
 }

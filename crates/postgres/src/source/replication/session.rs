@@ -4,6 +4,7 @@ use std::future::{Future, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use waljet_event::Lsn;
@@ -23,6 +24,7 @@ use crate::source::replication::in_progress::{Fallback, InProgress, Outcome, Unv
 use crate::source::replication::reader::{Closing, Reader, ReaderChannels, ReaderOptions};
 use crate::source::replication::relations::Relations;
 use crate::source::replication::savepoints::SavepointCheck;
+use crate::source::replication::visibility::{VisibilityGate, VisibilityWait};
 use crate::source::replication::walsender::Walsender;
 use crate::source::replication::watch::{Proof, SourceState};
 
@@ -63,6 +65,9 @@ pub(crate) struct Session {
     /// A transaction that waits for the status of its savepoints. The rest of its batch waits with its frames, so that
     /// no later commit or keepalive moves the position past it.
     unverified: Option<(SavepointCheck, Unverified)>,
+    /// `None` in a replay, and if `wait_until_visible` is off.
+    gate: Option<VisibilityGate>,
+    held: Option<Box<HeldEvent>>,
     changes: Changes,
     start_options: SessionStart,
     proof: watch::Receiver<Proof>,
@@ -71,6 +76,15 @@ pub(crate) struct Session {
     walsender: Option<Walsender>,
     /// Ends all tasks when dropped.
     tasks: JoinSet<()>,
+}
+
+/// An event that waits until its transaction is visible.
+#[derive(Debug)]
+struct HeldEvent {
+    wait: VisibilityWait,
+    frame: Frame,
+    /// The rest of its batch. No later commit or keepalive may move the position past the event.
+    rest: std::vec::IntoIter<Received>,
 }
 
 /// The task that reads one connection. Dropping this closes the connection.
@@ -132,6 +146,8 @@ impl Session {
             reader: ReaderHandle::spawn(ready(Ok(wire)), start_options, proof.clone()),
             current: Vec::new().into_iter(),
             unverified: None,
+            gate: None,
+            held: None,
             changes: Changes::new(relations, start_options.start),
             start_options,
             proof,
@@ -164,6 +180,11 @@ impl Session {
         Self { reports: Some(reports), ..self.with(watcher) }
     }
 
+    /// Holds events back until their transaction is visible, if there is a gate.
+    pub(crate) fn gated(self, gate: Option<VisibilityGate>) -> Self {
+        Self { gate, ..self }
+    }
+
     /// Waits for the next frame. After a fault, the session cannot be used any more.
     ///
     /// # Cancel safety
@@ -173,6 +194,9 @@ impl Session {
         loop {
             if let Some(frame) = self.ready() {
                 return frame;
+            }
+            if let Some(frame) = self.release_held_event().await? {
+                return Ok(frame);
             }
             if let Some((check, transaction)) = &mut self.unverified {
                 let outcome = match check.answer().await {
@@ -231,6 +255,21 @@ impl Session {
         }
     }
 
+    /// Waits until the held event may be published, and returns it. Meanwhile, the reader keeps sending statuses.
+    async fn release_held_event(&mut self) -> Result<Option<Frame>, Fault> {
+        let (Some(held), Some(gate)) = (&mut self.held, &mut self.gate) else { return Ok(None) };
+        let ended = OptionFuture::from(self.reports.as_mut().map(|reports| reports.end.recv()));
+        tokio::select! {
+            biased;
+            finished = gate.finish(&mut held.wait) => finished?,
+            Some(Some(fault)) = ended => return Err(fault),
+        }
+        Ok(self.held.take().map(|held| {
+            self.current = held.rest;
+            held.frame
+        }))
+    }
+
     /// Returns the next frame of the current batch.
     #[inline]
     pub(crate) fn ready(&mut self) -> Option<Result<Frame, Fault>> {
@@ -254,6 +293,13 @@ impl Session {
                     Some(Ok(Frame::Keepalive { wal_end }))
                 }
             };
+            if let (Some(gate), Some(Ok(Frame::Change { change, .. }))) = (&mut self.gate, &frame)
+                && let Some(wait) = gate.check(change)
+                && let Some(Ok(frame)) = frame
+            {
+                self.held = Some(Box::new(HeldEvent { wait, frame, rest: std::mem::take(&mut self.current) }));
+                return None;
+            }
             if frame.is_some() {
                 return frame;
             }

@@ -7,8 +7,8 @@ use waljet_event::Lsn;
 use crate::setup::held_back::WalHolder;
 use crate::setup::slot::SlotState;
 
-/// Writes a logical message to the WAL that no relay publishes. It belongs to no transaction.
-pub(crate) const HEARTBEAT: &str = "SELECT pg_logical_emit_message(false, 'waljet', '')";
+/// Writes only a commit record to the WAL. Unlike a logical message, it is not sent to the readers of other slots.
+pub(crate) const HEARTBEAT: &str = "SELECT pg_current_xact_id()";
 
 /// If the server keeps more WAL than this, waljet looks for the reason.
 const MUCH_WAL: u64 = 64 * 1024 * 1024;

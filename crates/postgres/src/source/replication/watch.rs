@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
@@ -25,18 +25,18 @@ use waljet_pipeline::error::PUBLICATION_CHANGED;
 use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
 
 use crate::connect::control::Control;
-use crate::connect::row::text;
 use crate::connect::shared_control::SharedControl;
 use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
-use crate::setup::held_back::WalHolder;
+use crate::setup::held_back::{self, WalHolder};
 use crate::setup::publication::Published;
 use crate::setup::risks::child_tables::ChildTables;
 use crate::setup::slot::SlotState;
-use crate::setup::{held_back, slot};
 use crate::source::replication::child_monitor::ChildMonitor;
+use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::slot_monitor::{HEARTBEAT, SlotMonitor};
-use crate::sql::{SEPARATOR, quote_literal};
+use crate::source::replication::visibility::{InvisibleTransaction, note_standby_names};
+use crate::sql::quote_literal;
 
 /// How soon a first or a changed fingerprint is read again. Short, so that a start does not wait for its proof.
 const CONFIRM_AFTER: Duration = Duration::from_millis(200);
@@ -66,6 +66,12 @@ pub struct SourceState {
     /// The server skipped nothing before this position, as the catalogue proves.
     #[serde(serialize_with = "as_text")]
     pub proven: Option<Lsn>,
+    /// The transaction whose events have been waiting for several seconds, because other sessions cannot see it yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub invisible_transaction: Option<InvisibleTransaction>,
+    /// `synchronous_standby_names`, if it matches the relay and so keeps it from waiting until transactions are visible.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub matching_standby_names: Option<String>,
     /// Why there is no control connection.
     pub control_fault: Option<String>,
     /// When this was read, in seconds since 1970.
@@ -207,6 +213,8 @@ pub(crate) struct Watcher {
     pub(crate) options: Arc<SourceOptions>,
     pub(crate) control: Option<Arc<Control>>,
     pub(crate) shared: SharedControl,
+    /// The `application_name` of the replication connection.
+    pub(crate) application_name: String,
     pub(crate) evidence: watch::Sender<Evidence>,
     pub(crate) proof: watch::Sender<Proof>,
     pub(crate) state: watch::Sender<SourceState>,
@@ -265,8 +273,11 @@ impl Watcher {
         let Some(control) = &self.control else {
             return Err(crate::error::lost("watch the server", io::ErrorKind::NotConnected.into()));
         };
-        let ServerPosition { wal_end, snapshot, standby } =
+        let ServerPosition { wal_end, snapshot, standby, standby_names } =
             ServerPosition::read(control, &self.options, &self.state).await?;
+        if self.options.wait_until_visible {
+            note_standby_names(&self.state, &standby_names, &self.application_name);
+        }
         let (flushed, slot) = {
             let state = self.state.borrow();
             (state.wal_end, state.slot.clone())
@@ -288,7 +299,7 @@ impl Watcher {
                 }
             }
             if self.slot_monitor.needs_heartbeat(&slot, wal_end, Instant::now())
-                && let Err(fault) = control.rows("emit a heartbeat", HEARTBEAT).await
+                && let Err(fault) = control.rows("write a heartbeat", HEARTBEAT).await
                 && self.logged.should_log(fault.code)
             {
                 tracing::warn!(code = %fault.code, error = fault.summary(), "could not send a heartbeat: standbys may not keep their copy of the slot");
@@ -376,54 +387,6 @@ async fn is_decoding(control: &Control, slot: &str) -> Result<bool, Fault> {
         quote_literal(slot)
     );
     control.holds("check whether the server decodes", "", &condition).await
-}
-
-/// The current position of the server.
-pub(crate) struct ServerPosition {
-    /// The end of its WAL.
-    pub(crate) wal_end: Lsn,
-    /// The snapshot before that position was read.
-    snapshot: String,
-    /// Whether the server is a standby. It may have been promoted since the connection was made.
-    standby: bool,
-}
-
-impl ServerPosition {
-    /// Reads the snapshot, and then the WAL position and the slot.
-    pub(crate) async fn read(
-        control: &Control,
-        options: &SourceOptions,
-        state: &watch::Sender<SourceState>,
-    ) -> Result<Self, Fault> {
-        // The server does not send WAL before it is flushed.
-        let end = |at| {
-            format!("CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_{at}_lsn() END")
-        };
-        // The snapshot is that of the statement, so it is older than all other values.
-        let sql = format!(
-            "SELECT concat_ws('{SEPARATOR}', pg_current_snapshot(), concat({}), concat({}), pg_is_in_recovery(), ({})) AS state",
-            end("insert"),
-            end("flush"),
-            slot::packed(&options.slot),
-        );
-        let row = control.repeated_row("watch the server", &sql).await?;
-        let values: Vec<&str> = row.iter().flat_map(|row| text(row, "state").splitn(5, SEPARATOR)).collect();
-        let &[snapshot, wal_end, flushed, standby, ref slots @ ..] = values.as_slice() else {
-            return Err(crate::error::protocol("it sent too few values for the state of the server"));
-        };
-        let wal_end = wal_end.parse().map_err(crate::error::protocol)?;
-        let flushed = flushed.parse().map_err(crate::error::protocol)?;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        state.send_modify(|state| {
-            state.server_version = Some(control.version_text.clone());
-            state.wal_end = Some(flushed);
-            state.slot = slots.first().copied().map(SlotState::unpack);
-            state.control_fault = None;
-            state.refreshed_unix_seconds = Some(now);
-            state.refreshed = Some(Instant::now());
-        });
-        Ok(Self { wal_end, snapshot: snapshot.to_owned(), standby: standby == "t" })
-    }
 }
 
 impl Reading {

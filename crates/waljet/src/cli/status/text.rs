@@ -127,6 +127,10 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     rows.extend(
         postgres.held_back.iter().map(|holder| ("old WAL", format!("kept by {}: {}", holder.what, holder.remedy))),
     );
+    rows.extend(postgres.matching_standby_names.iter().map(|names| {
+        let why = format!("synchronous_standby_names = {names:?} can choose it as a synchronous standby");
+        ("visibility", format!("the relay does not wait until transactions are visible: {why}"))
+    }));
     let with_hint = |title, what: String, hint: &Hint| (title, format!("{what}; {}", hint.printed()));
     rows.extend(relay.clean_up_waits_for.iter().map(|hold| with_hint("cleanup", hold.describe(), &hold.hint())));
     rows.extend(relay.store_is_held_by.iter().map(|holder| with_hint("store", holder.describe(), &holder.hint())));

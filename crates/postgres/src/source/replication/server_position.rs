@@ -1,0 +1,66 @@
+//! Reads the server's snapshot, the end of its WAL and the slot in one query.
+
+use std::time::{Instant, SystemTime};
+
+use tokio::sync::watch;
+use waljet_event::Lsn;
+use waljet_fault::Fault;
+
+use crate::connect::control::Control;
+use crate::connect::row::text;
+use crate::error;
+use crate::options::SourceOptions;
+use crate::setup::slot::{self, SlotState};
+use crate::source::replication::watch::SourceState;
+use crate::sql::SEPARATOR;
+
+/// The current position of the server.
+pub(crate) struct ServerPosition {
+    /// The end of its WAL.
+    pub(crate) wal_end: Lsn,
+    /// The snapshot before that position was read.
+    pub(crate) snapshot: String,
+    /// Whether the server is a standby. It may have been promoted since the connection was made.
+    pub(crate) standby: bool,
+    /// `synchronous_standby_names`. It is empty on a standby, where the setting has no effect.
+    pub(crate) standby_names: String,
+}
+
+impl ServerPosition {
+    /// Reads the snapshot, and then the WAL position and the slot.
+    pub(crate) async fn read(
+        control: &Control,
+        options: &SourceOptions,
+        state: &watch::Sender<SourceState>,
+    ) -> Result<Self, Fault> {
+        // The server does not send WAL before it is flushed.
+        let end = |at| {
+            format!("CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_{at}_lsn() END")
+        };
+        // The snapshot is that of the statement, so it is older than all other values.
+        let sql = format!(
+            "SELECT concat_ws('{SEPARATOR}', pg_current_snapshot(), concat({}), concat({}), pg_is_in_recovery(), \
+             CASE WHEN pg_is_in_recovery() THEN '' ELSE current_setting('synchronous_standby_names') END, ({})) AS state",
+            end("insert"),
+            end("flush"),
+            slot::packed(&options.slot),
+        );
+        let row = control.repeated_row("watch the server", &sql).await?;
+        let values: Vec<&str> = row.iter().flat_map(|row| text(row, "state").splitn(6, SEPARATOR)).collect();
+        let &[snapshot, wal_end, flushed, standby, names, ref slots @ ..] = values.as_slice() else {
+            return Err(error::protocol("it sent too few values for the state of the server"));
+        };
+        let wal_end = wal_end.parse().map_err(error::protocol)?;
+        let flushed = flushed.parse().map_err(error::protocol)?;
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        state.send_modify(|state| {
+            state.server_version = Some(control.version_text.clone());
+            state.wal_end = Some(flushed);
+            state.slot = slots.first().copied().map(SlotState::unpack);
+            state.control_fault = None;
+            state.refreshed_unix_seconds = Some(now);
+            state.refreshed = Some(Instant::now());
+        });
+        Ok(Self { wal_end, snapshot: snapshot.to_owned(), standby: standby == "t", standby_names: names.to_owned() })
+    }
+}
