@@ -1,4 +1,4 @@
-//! What PostgreSQL does that a relay has to know: thirteen facts, each as a claim about the relay.
+//! What PostgreSQL does that a relay has to know: eleven facts, each as a claim about the relay.
 //!
 //! | fact | where |
 //! | --- | --- |
@@ -13,20 +13,16 @@
 //! | a dead peer looks like a silent one | [`liveness`] |
 //! | `verify-ca` and `verify-full` are two things | [`tls`] |
 //! | a failover slot is only copied while it moves | [`failover`] |
-//! | a commit is sent before other sessions can see it | [`visibility`] |
-//! | a logical message reaches the readers of all slots | [`other_readers`] |
 
 mod confirmations;
 mod connection;
 mod dropped;
 mod failover;
 mod liveness;
-mod other_readers;
 mod positions;
 mod publication;
 mod shutdown;
 mod tls;
-mod visibility;
 
 use anyhow::Result;
 use tokio_postgres::Client;

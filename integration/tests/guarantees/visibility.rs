@@ -5,11 +5,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 use waljet_integration::{
-    LIMIT, confirmed, found_warning, not_ready_for, options, run_cli, settings, sql_on, status, until_true, walsender,
+    LIMIT, confirmed, found_warning, not_ready_for, options, run_cli, settings, sql_on, status, stored, until_true,
+    walsender,
 };
 use waljet_testbed::{Pair, Rig, connect, wait_for};
-
-use super::stored;
 
 const EVENT: &str = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'created')";
 const NOT_WAITING: &str = "does not wait until transactions are visible";
