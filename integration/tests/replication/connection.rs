@@ -36,6 +36,8 @@ async fn neither_a_quiet_link_nor_a_giant_unrelated_transaction_costs_the_connec
 #[tokio::test(flavor = "multi_thread")]
 async fn status_updates_that_do_not_get_through_are_noticed() -> Result<()> {
     let mut rig = rig(|options| settings(options, &[("wal_sender_timeout", "5s")])).await?;
+    // The proxy stalls queries as well, and a failed one would end the session before the missing statuses do.
+    rig.set_raw("postgres.wait_until_visible", "false")?;
     let proxy = Proxy::start(rig.postgres.port())?;
     rig.set("postgres.url", &rig.postgres.url_at(proxy.port()))?;
     rig.up().await?;
