@@ -72,6 +72,7 @@ pub(super) fn build(values: &Effective) -> Config {
                 _ => ModeChoice::Auto,
             },
             shared: values.bool("publisher.shared"),
+            has_keys: outbox.tables.iter().all(|table| table.columns.aggregate_id != table.columns.id),
             window: values.size("window.max_events"),
             ack_timeout: values.duration("publisher.ack_timeout"),
             ..LaneOptions::default()

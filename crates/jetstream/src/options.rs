@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use waljet_event::SubjectSpace;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::PublisherMode;
 
 use crate::error;
 
@@ -263,14 +264,25 @@ impl Default for StreamOptions {
 pub struct LaneOptions {
     /// How messages are kept in order.
     pub mode: ModeChoice,
-    /// Whether the stream belongs to a team that also uses it for other things (`publisher.shared`).
+    /// Whether the stream belongs to a team that also uses it for other things (`publisher.shared`). No message
+    /// then has a `Nats-Expected-…` header, so `chain` becomes `serial`.
     pub shared: bool,
+    /// Whether each table has a column for the ordering key. Otherwise only the order of the whole stream is useful.
+    pub has_keys: bool,
     /// The maximum number of unacknowledged messages in fast and chain mode; from 1 to [`MAX_WINDOW`].
     pub window: usize,
     /// How long the oldest unacknowledged message may wait after it was sent.
     pub ack_timeout: Duration,
     /// How events are identified when the stream is read back.
     pub matching: Matching,
+}
+
+impl LaneOptions {
+    /// Returns the mode that `auto` chooses without batches, if the stream is declared as shared.
+    #[must_use]
+    pub fn shared_fallback(&self) -> Option<PublisherMode> {
+        self.shared.then_some(if self.has_keys { PublisherMode::Lanes } else { PublisherMode::Serial })
+    }
 }
 
 /// What identifies the message of an event.
@@ -301,6 +313,7 @@ impl Default for LaneOptions {
         Self {
             mode: ModeChoice::Auto,
             shared: false,
+            has_keys: true,
             window: DEFAULT_WINDOW,
             ack_timeout: DEFAULT_ACK_TIMEOUT,
             matching: Matching::Position,

@@ -26,6 +26,7 @@ use waljet_postgres::error::{COLUMN_MISSING, TABLE_MISSING};
 use waljet_postgres::existing_slot::{self, Configured};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, event_tables, outbox_tables};
+use waljet_relay::{RelayOptions, gap};
 
 use self::columns::Essentials;
 pub use self::mark::Mark;
@@ -60,10 +61,14 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         let mut settings = plan::plan(&tables, &streams);
         // A named stream is the team's, also if no column has its subjects.
         if given.is_given("nats.stream") && settings.iter().all(|setting| setting.key != "nats.stream") {
-            settings.extend(streams.iter().flat_map(plan::of_stream));
+            let of_stream =
+                Vec::from_iter(streams.iter().flat_map(|stream| plan::of_stream(stream, &tables, &settings)));
+            settings.extend(of_stream);
         }
         let stream = settings.iter().find(|setting| setting.key == "nats.stream").map(|found| found.value.clone());
-        let detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
+        let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
+        // Only the sections about messages are read back.
+        detected.relay.lane.shared = stream.is_some();
 
         add_servers(&mut settings, &given);
         let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
@@ -73,6 +78,18 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
             lines.push(format!("warning: the streams could not be read: {why}"));
             let doubt = "NATS could not be asked. If you have a stream, set NATS_URL and repeat the detection.";
             settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
+        }
+
+        if let Some(existing) = streams.iter().find(|found| stream.as_ref().is_some_and(|name| *name == found.name)) {
+            let mut proposed = RelayOptions { stream: detected.relay.stream.clone(), ..relay.clone() };
+            proposed.stream.stream.clone_from(&existing.name);
+            if let Some(conflict) = gap::other_clusters_events(&proposed).await {
+                let what = format!("{} [{}]", conflict.message, conflict.code);
+                lines.push(format!("warning: the relay would not start: {what}; give it subjects of its own"));
+                let doubt = format!("The relay would not start: {what}. Give it subjects that no other relay uses.");
+                settings.push(Setting::new("route.subjects", Value::Null).doubt(doubt));
+            }
+            lines.push(format!("note: {}", plan::order_and_speed(existing, detected.relay.lane.has_keys)));
         }
 
         let redaction = Redaction::of(&choice.config);

@@ -139,6 +139,12 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
         warnings.iter().for_each(|warning| reporter.warn(warning));
         if options.create_slot {
             record_existing_rows(relay, is_new_slot, reporter).await;
+            if !is_new_slot
+                && !relay.polls()
+                && let Some(warning) = takeover::warn_of_unread_history(relay, takeover::Unsent::InSlot).await
+            {
+                reporter.warn(&warning);
+            }
         }
         if !request.backfill {
             let other = roles.grant_to.as_ref().filter(|role| *role != options.connect.user());

@@ -27,6 +27,15 @@ impl IdDigest {
     pub fn at(self, commit_lsn: Lsn) -> Self {
         Self(self.0 ^ commit_lsn.0, self.1)
     }
+
+    /// Combines the id with a subject. On a shared stream, a message without a position is a copy of an event only if
+    /// both are the same.
+    #[must_use]
+    pub fn under(self, subject: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        subject.hash(&mut hasher);
+        Self(self.0, self.1 ^ hasher.finish())
+    }
 }
 
 /// What a catch-up knows about the rows that it reads, by the ids of their events.

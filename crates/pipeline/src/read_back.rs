@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
-use waljet_event::Position;
+use waljet_event::{Position, Timestamp};
 
 use crate::as_text;
 
@@ -27,6 +27,12 @@ pub struct ReadBack {
     /// The stream has removed all messages before this sequence.
     #[serde(skip)]
     pub first_sequence: u64,
+    /// If information is missing: the stream still has every message that it has stored since this time.
+    #[serde(skip)]
+    pub complete_since: Option<Timestamp>,
+    /// Whether others publish to the stream, so that a known id may be that of their message.
+    #[serde(skip)]
+    pub has_other_publishers: bool,
 }
 
 /// Why a stream does not show for every event past a position whether it was stored.

@@ -24,7 +24,8 @@ use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 ///   [`PublisherMode::Lanes`] this rule does not hold, and the caller keeps one message of a key in flight;
 /// - an acknowledgement of an ended generation is never returned;
 /// - a message that is in the stream already, by its id, counts as stored. It gets no sequence, so the messages that
-///   are in flight behind it may be refused. If there are none, the generation continues.
+///   are in flight behind it may be refused. If there are none, the generation continues;
+/// - if the sink finds that the message with that id is another publisher's, it rejects the event as a dead letter.
 ///
 /// After an error the caller opens a new generation and sends again from the first message that is not
 /// known to be stored.
@@ -146,7 +147,7 @@ pub struct Opened {
     pub mode: PublisherMode,
     /// The stream's last sequence.
     pub last_sequence: u64,
-    /// The last event of a relay in the stream; `None` if it contains none.
+    /// The relay's last event in the stream; `None` if it contains none.
     pub tail: Option<StoredEvent>,
     /// The events at or past the position that the generation was opened from.
     pub stored: StoredIds,
@@ -178,7 +179,7 @@ impl Placement {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredIds {
     /// The digests of their ids, combined [`with`](IdDigest::at) their transactions. A message without a position has
-    /// only the digest of its id.
+    /// only the digest of its id, on a shared stream [combined](IdDigest::under) with its subject.
     pub ids: HashSet<IdDigest>,
     /// Up to which position the stream was read. `None` if it was read completely. Otherwise, later events may be
     /// stored, too, and the next generation must be opened from the first of them.

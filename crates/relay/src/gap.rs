@@ -3,7 +3,7 @@
 use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault, Finding, hint};
+use waljet_fault::{Action, Check, Fault, Finding, Remedy, hint};
 use waljet_pipeline::error::{
     CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream, own_stream,
 };
@@ -177,6 +177,33 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
         now.stream, last.position
     );
     Some(Fault::new(STREAM_AHEAD, what).hint(hint).asking_for(remedy))
+}
+
+/// Detects that the last event on the relay's subjects comes from another PostgreSQL cluster. This also works before
+/// `waljet init`. `None` also if the servers do not say.
+pub fn other_clusters_events(config: &RelayOptions) -> Call<'_, Option<Fault>> {
+    Box::pin(async move {
+        let client = waljet_jetstream::connect(&config.nats).await.ok()?;
+        let now = waljet_jetstream::mark(&client, &config.nats, &config.stream).await.ok()?;
+        let last = now.event?;
+        let history = waljet_postgres::identify_preferring_sql(&config.source.connect).await.ok()?;
+        if history.system_id == last.position.history.system_id {
+            return None;
+        }
+        // The database has moved together with its checkpoint, or an operator has accepted these events.
+        match checkpoint::load_as_owner(config).await {
+            Ok(Some(stored)) if stored.confirmed.history.system_id != history.system_id => return None,
+            Ok(Some(Checkpoint { stream: Some(known), .. })) if known.includes(&now.created, last) => return None,
+            Err(fault) if fault.code != CHECKPOINT_MISSING || fault.remedy == Remedy::Grant => return None,
+            _ => {}
+        }
+        let what = format!(
+            "stream {:?} has events of another PostgreSQL cluster on the subjects {:?}: the last one is at {}, and this \
+             database's history is {history}",
+            now.stream, config.stream.subject_space, last.position
+        );
+        Some(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap))
+    })
 }
 
 /// What the servers have beyond the checkpoint of a relay that does not run, and has no [`pending`] gap.

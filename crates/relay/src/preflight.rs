@@ -34,7 +34,7 @@ impl Preflight {
     pub fn make<'a>(config: &'a RelayOptions, control: &'a SharedControl) -> Call<'a, Self> {
         Box::pin(async move {
             let postgres = waljet_postgres::check_with(&config.source, control, |shared| in_database(config, shared));
-            let nats = waljet_jetstream::check(&config.nats, &config.stream);
+            let nats = waljet_jetstream::check_with_lane(&config.nats, &config.stream, config.lane);
             let in_broker = async {
                 let (checkpoint, letters) = check_stores(config, End::Broker, control).await;
                 checkpoint.into_iter().chain(letters)
@@ -70,6 +70,8 @@ impl Preflight {
         }
         if let Some(fault) = gap::find(config).await {
             self.postgres.push(Check::fault("gap", fault));
+        } else if let Some(fault) = gap::other_clusters_events(config).await {
+            self.nats.push(Check::fault("stream events", fault));
         }
     }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use waljet_fault::Fault;
+use waljet_event::headers;
+use waljet_fault::{Fault, Hint, hint};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::halt;
 use waljet_pipeline::journal::{JournaledStream, StreamState};
@@ -11,7 +12,8 @@ use waljet_pipeline::{BrokerView, Checkpoint, Selection, SurveyedEvent, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recording, StreamBefore};
-use waljet_postgres::{ReplaySource, SharedControl, end_of_wal};
+use waljet_postgres::sql::{quote_ident, quote_literal};
+use waljet_postgres::{ReplaySource, SharedControl, SqlSession, end_of_wal};
 
 use crate::broker::Broker;
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint};
@@ -59,9 +61,58 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
     })
 }
 
+/// The rows that a takeover is about to publish.
+#[derive(Clone, Copy, Debug)]
+pub enum Unsent<'a> {
+    /// Those that meet the checked condition of a backfill.
+    Matching(&'a str),
+    /// Those that an existing slot will send.
+    InSlot,
+}
+
+/// Returns a warning if an unsent row may be older than the messages that a takeover reads from the stream. The relay
+/// that waljet replaces may have published that row already.
+pub fn warn_of_unread_history<'a>(config: &'a RelayOptions, unsent: Unsent<'a>) -> Call<'a, Option<Hint>> {
+    Box::pin(async move {
+        let (stream, space) = (&config.stream.stream, &config.stream.subject_space);
+        let client = waljet_jetstream::connect(&config.nats).await.ok()?;
+        let since = waljet_jetstream::read_tail(&client, &config.nats, stream, space).await.ok()?.unread_before()?;
+        let time = headers::commit_time(since)?;
+        let has_older = match unsent {
+            Unsent::Matching(condition) => has_row_before(config, condition, &time).await,
+            Unsent::InSlot => {
+                let mut has_older = false;
+                let each = |found: SurveyedEvent<'_>| {
+                    has_older |= matches!(found, SurveyedEvent::Event(message) if message.commit_time.0 < since.0);
+                };
+                read_slot(config, each).await.map(|()| has_older)
+            }
+        };
+        has_older.unwrap_or(true).then(|| {
+            hint!(
+                "waljet compares unsent rows only with the newest messages of stream {stream:?}, back to {time}; an \
+                 unsent row may be older than these, and may be published again if your previous relay has sent it"
+            )
+        })
+    })
+}
+
+/// Returns whether a row that meets a condition was written before a time. A row without a time counts.
+async fn has_row_before(config: &RelayOptions, condition: &str, time: &str) -> Result<bool, Fault> {
+    let (config, mut tests) = (config.fitted().await?, Vec::new());
+    for (table, name) in config.tables() {
+        let written = table.columns.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident);
+        let (table, time) = (name.quoted(), quote_literal(time));
+        // The line break ends a comment.
+        tests.push(format!(
+            "EXISTS (SELECT FROM {table} WHERE ({condition}\n) AND ({written} >= {time}::timestamptz) IS NOT TRUE)"
+        ));
+    }
+    SqlSession::read_only(&config.source.connect).await?.holds("look for old unsent rows", &tests.join(" OR ")).await
+}
+
 async fn ids_in_slot(config: &RelayOptions) -> Result<Vec<String>, Fault> {
-    let (to, mut ids) = (end_of_wal(&config.source.connect).await?, Vec::new());
-    let mut source = ReplaySource::new(config.source.clone(), None, to);
+    let mut ids = Vec::new();
     let each = |found: SurveyedEvent<'_>| match found {
         SurveyedEvent::Event(message) => ids.push(message.id.to_string()),
         SurveyedEvent::Dropped(id) => ids.push(id.to_owned()),
@@ -69,11 +120,19 @@ async fn ids_in_slot(config: &RelayOptions) -> Result<Vec<String>, Fault> {
             ids.extend(event.raw.id.as_deref().map(|id| String::from_utf8_lossy(id).into_owned()));
         }
     };
+    read_slot(config, each).await?;
+    Ok(ids)
+}
+
+/// Calls `each` for the events that the slot will send.
+async fn read_slot(config: &RelayOptions, each: impl FnMut(SurveyedEvent<'_>) + Send) -> Result<(), Fault> {
+    let to = end_of_wal(&config.source.connect).await?;
+    let mut source = ReplaySource::new(config.source.clone(), None, to);
     let everything = Selection { to, ..Selection::default() };
     let read = Box::pin(survey(&mut source, config.message_options(), &everything, each, |_| {}));
     let too_long = || halt(CATCH_UP, format!("slot {:?} has too much unread WAL", config.source.slot));
     timeout(READ_SLOT, read).await.map_err(|_| too_long())??;
-    Ok(ids)
+    Ok(())
 }
 
 /// What a backfill with a condition has recorded.

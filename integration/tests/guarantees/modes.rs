@@ -1,5 +1,8 @@
 //! The order holds in a stream that has other publishers, too.
 
+mod sharing;
+mod takeover;
+
 use anyhow::{Result, ensure};
 use async_nats::jetstream;
 use waljet_integration::{LIMIT, edit_stream, newest, next_phase};

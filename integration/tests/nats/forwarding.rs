@@ -55,6 +55,11 @@ async fn messages_have_only_the_documented_instructions_and_can_be_forwarded_wit
     let atomic = ["Nats-Batch-Commit", "Nats-Batch-Id", "Nats-Batch-Sequence", EXPECTED];
     forwards(&mut new, "fast", &[EXPECTED]).await?;
     forwards(&mut new, "atomic", &atomic).await?;
+    new.set_raw("publisher.shared", "true")?;
+    for (mode, instructions) in [("auto", &[][..]), ("chain", &[]), ("atomic", &atomic[..3])] {
+        forwards(&mut new, mode, instructions).await?;
+    }
+    new.set_raw("publisher.shared", "false")?;
     edit_stream(&new.nats.url(), |config| config.subjects.push("other".into())).await?;
     forwards(&mut new, "fast", &[]).await?;
     forwards(&mut new, "atomic", &atomic[..3]).await

@@ -24,6 +24,9 @@
 //! stream contains the last message as this batch has stored it: all others are before it in the log. A stream that
 //! removes consumed messages may no longer contain it. If this message would have to be read, each batch has only one
 //! message.
+//!
+//! The broker does not report the duplicates in a batch, and only the number of sequences reveals them. Messages of
+//! other publishers can hide that, so the [verifier](super::verifier) then reads the stream.
 
 use std::time::Duration;
 
@@ -105,6 +108,18 @@ impl Rules {
     }
 }
 
+/// How the relay finds out that a batch had no duplicate, if others publish to the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verification {
+    /// It need not: a duplicate of a replay's copy is that copy.
+    None,
+    /// It reads the stream.
+    ReadBack,
+    /// The stream may remove the messages before they are read. So only events with UUIDs, which no other event has,
+    /// are sent together.
+    Impossible,
+}
+
 /// The consequence of an answer.
 #[derive(Debug)]
 pub(crate) enum FastOutcome {
@@ -135,6 +150,11 @@ pub(crate) struct Batches {
     consumed: bool,
     /// Whether earlier copies of messages may still arrive in the stream.
     doubt: bool,
+    verification: Verification,
+    /// A sequence that the stream had reached before the next batch.
+    reached: u64,
+    /// The stream's last sequence before the latest batch, as far as it was known.
+    last_base: u64,
 }
 
 /// The batch in flight.
@@ -161,7 +181,34 @@ struct Batch {
 
 impl Batches {
     pub(crate) fn new(rules: Rules) -> Self {
-        Self { rules, next: 0, begun: 0, batch: None, other_publisher: false, consumed: false, doubt: false }
+        Self {
+            rules,
+            next: 0,
+            begun: 0,
+            batch: None,
+            other_publisher: false,
+            consumed: false,
+            doubt: false,
+            verification: Verification::None,
+            reached: 0,
+            last_base: 0,
+        }
+    }
+
+    pub(crate) fn verified_by(self, verification: Verification) -> Self {
+        Self { verification, ..self }
+    }
+
+    /// If the latest batch has to be read back: returns the sequence after which its messages are.
+    pub(crate) fn read_back_after(&self) -> Option<u64> {
+        (self.rules.shared && self.verification == Verification::ReadBack).then_some(self.last_base)
+    }
+
+    /// Notes a last sequence that the broker has reported. Other publishers move it while the relay is idle.
+    pub(crate) fn stream_reached(&mut self, sequence: u64) {
+        if self.rules.shared && self.batch.is_none() {
+            self.reached = sequence;
+        }
     }
 
     /// Returns the maximum length of a reply subject after the generation's prefix.
@@ -253,9 +300,15 @@ impl Batches {
     }
 
     fn begin(&mut self, messages: &InFlight, base: u64, now: Instant) {
-        let len = self.waiting(messages).min(self.most()) as u64;
+        let mut len = self.waiting(messages).min(self.most()) as u64;
+        if self.rules.shared && self.verification == Verification::Impossible {
+            let has_uuid = |token: &u64| messages.get(*token).is_some_and(|sent| is_uuid(&sent.message.id));
+            len = len.min((self.next..self.next + len).take_while(has_uuid).count().max(1) as u64);
+        }
         let last = len.checked_sub(1).and_then(|last| messages.get(self.next + last));
         let Some(Pending { message: last, .. }) = last else { return };
+        let base = base.max(self.reached);
+        self.last_base = base;
         self.batch = Some(Batch {
             first: self.next,
             len,
@@ -299,7 +352,7 @@ impl Batches {
         if number < self.begun || self.batch.is_none() {
             return FastOutcome::On;
         }
-        let replicated = self.rules.replicated;
+        let only_end_counts = self.rules.replicated || self.rules.shared && self.verification != Verification::None;
         let Some(batch) = self.batch.as_mut().filter(|batch| number == self.begun && n <= batch.len) else {
             return FastOutcome::Other(None, Answer::Unknown);
         };
@@ -309,7 +362,7 @@ impl Batches {
                     return FastOutcome::On;
                 }
                 (batch.count, batch.at) = (count, now);
-                if replicated {
+                if only_end_counts {
                     return FastOutcome::On;
                 }
                 // The answer names no sequence. This one is certainly stored.
@@ -387,6 +440,13 @@ impl Batches {
     fn id(&self) -> String {
         format!("{}-{}", self.rules.id, self.begun)
     }
+}
+
+/// Returns whether an id has the form of a UUID, perhaps after a prefix.
+fn is_uuid(id: &str) -> bool {
+    let fits =
+        |(at, byte): (usize, &u8)| if [8, 13, 18, 23].contains(&at) { *byte == b'-' } else { byte.is_ascii_hexdigit() };
+    id.as_bytes().last_chunk::<36>().is_some_and(|text| text.iter().enumerate().all(fits))
 }
 
 /// Creates the fault for a batch that ended before its last message.

@@ -1,5 +1,6 @@
 //! A generation: the messages in flight, their acknowledgements in order, and the reason for its end.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,6 +19,7 @@ use crate::publish::explain::{Explaining, Silence};
 use crate::publish::fast::{Batches, FastOutcome};
 use crate::publish::in_flight::{InFlight, Pending};
 use crate::publish::limits::Limits;
+use crate::publish::verifier::{Unverified, Verifier, incomplete_batch};
 use crate::publish::{ack, atomic};
 
 /// After the prefix: the subject on which the last message of a batch is received.
@@ -36,6 +38,10 @@ pub(crate) struct Generation {
     pub(crate) batches: Option<Batches>,
     /// The units in atomic mode.
     pub(crate) units: Option<Units>,
+    /// Verifies the acknowledgements of events if there are other publishers. The copies of a replay have none.
+    pub(crate) verifier: Option<Verifier>,
+    /// Whether other publishers were known or expected at the start.
+    pub(crate) has_other_publishers: bool,
     /// The stream's last sequence at the start.
     pub(crate) base: u64,
     /// In chain mode: the stream's last sequence if all sent messages are stored.
@@ -195,7 +201,13 @@ impl Generation {
         };
         match outcome {
             FastOutcome::On => {}
-            FastOutcome::Stored(ack) => return self.acknowledged(ack),
+            FastOutcome::Stored(ack) => {
+                let is_verified = self.verifier.is_some() && !batches.is_fenced();
+                if !(is_verified && ack.duplicate && ack.token > self.in_flight.first_token()) {
+                    return self.acknowledged(ack);
+                }
+                self.ending = Some(Ending::known(None, incomplete_batch(stream)));
+            }
             FastOutcome::Prove(sequence) => return Consequence::Prove(sequence),
             FastOutcome::Failed(fault) => self.ending = Some(Ending::known(None, fault)),
             FastOutcome::Other(token, answer) => self.ending = Some(self.ended(token, answer, stream)),
@@ -268,6 +280,7 @@ impl Generation {
         if self.mode != PublisherMode::Chain {
             self.remember(ack);
         }
+        self.verify(ack);
         let count = self.in_flight.acknowledge_through(ack.token);
         self.stored += if ack.duplicate { 0 } else { count };
         self.last_sequence = self.last_sequence.max(ack.sequence);
@@ -276,6 +289,28 @@ impl Generation {
             units.acknowledged(ack.token, Instant::now());
         }
         Consequence::Ack(ack)
+    }
+
+    /// Returns whether acknowledgements wait for their verification.
+    pub(crate) fn is_verifying(&self) -> bool {
+        self.verifier.as_ref().is_some_and(|verifier| !verifier.is_empty())
+    }
+
+    /// Passes an acknowledgement to the verifier, with what it leaves open. Its messages must still be in flight.
+    fn verify(&mut self, ack: Ack) {
+        let Some(verifier) = &mut self.verifier else { return };
+        let event = |token| self.in_flight.get(token).map(|sent| Arc::clone(&sent.message));
+        let (first, base) = (self.in_flight.first_token(), self.batches.as_ref().and_then(Batches::read_back_after));
+        let unverified = match base {
+            Some(base) if ack.token > first => {
+                Some(Unverified::Batch { base, events: (first..=ack.token).filter_map(event).collect() })
+            }
+            _ if ack.duplicate && (self.has_other_publishers || base.is_some()) => {
+                event(ack.token).map(Unverified::Duplicate)
+            }
+            _ => None,
+        };
+        verifier.push(ack, unverified);
     }
 
     /// Remembers the event of an acknowledgement, unless its message is too large to be read: the broker sends it as
@@ -293,6 +328,7 @@ impl Generation {
     /// Removes one stored message, whatever is before it.
     fn acknowledged_alone(&mut self, ack: Ack) -> Consequence {
         self.remember(ack);
+        self.verify(ack);
         if !self.in_flight.acknowledge(ack.token) {
             self.ending = Some(Ending::known(None, unexpected("a message was acknowledged twice")));
             return Consequence::Nothing;

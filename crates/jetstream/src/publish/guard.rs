@@ -181,6 +181,17 @@ impl Guard {
         self.held.pop_front()
     }
 
+    /// Returns whether [`proven`](Self::proven) has another acknowledgement.
+    pub(crate) fn has_proven(&self) -> bool {
+        self.proven > 0
+    }
+
+    /// Sets the pace of checks in lanes mode, where the next event of a key waits for the acknowledgement. A check
+    /// costs the broker as much as many messages, so it waits until half of the sent messages are acknowledged.
+    pub(crate) fn pace_lanes(&mut self, in_flight: usize) {
+        self.rules.together = if in_flight > self.held.len() - self.proven { TOGETHER } else { Duration::ZERO };
+    }
+
     /// Returns whether an acknowledgement was taken and not yet returned.
     pub(crate) fn holds_acks(&self) -> bool {
         !self.held.is_empty()

@@ -4,6 +4,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use waljet_event::Position;
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::IdDigest;
 
 use crate::connect::api::Api;
 use crate::connect::client::Connection;
@@ -41,8 +42,16 @@ pub struct JetStreamSink {
     pub(crate) known_servers: Vec<String>,
     /// Where the first generation began, for events that are identified by their id.
     pub(crate) first_from: Option<Position>,
-    /// The stream's last sequence when the first generation began, for the copies of a replay.
+    /// The stream's last sequence when the first generation began.
     pub(crate) first_sequence: Option<u64>,
+    /// Where read-backs begin at the earliest, after a takeover has left out the stream's history.
+    pub(crate) history_end: u64,
+    /// The unconfirmed events that an earlier process may have stored under other subjects, once they were read.
+    pub(crate) former_events: Option<Vec<(IdDigest, Position)>>,
+    /// The duplicates that have turned out to be their events, for the next read-back.
+    pub(crate) recognized: Vec<IdDigest>,
+    /// The sequence in the last acknowledgement, if that reported a duplicate.
+    pub(crate) last_duplicate: Option<u64>,
     pub(crate) generation: Option<Generation>,
     /// Checks that the stream is still the one that was opened.
     pub(crate) guard: Guard,
@@ -68,8 +77,10 @@ impl JetStreamSink {
     pub fn new(nats: NatsOptions, stream: StreamOptions, lane: LaneOptions) -> Self {
         let lane = LaneOptions { window: lane.window.clamp(1, MAX_WINDOW), ..lane };
         let (watch, _) = watch::channel(SinkWatch { stream: stream.stream.clone(), ..SinkWatch::default() });
+        let mut modes = ModeChooser::new(lane.mode);
+        modes.shared_fallback = lane.shared_fallback();
         Self {
-            modes: ModeChooser::new(lane.mode),
+            modes,
             nats,
             stream,
             lane,
@@ -80,6 +91,10 @@ impl JetStreamSink {
             known_servers: Vec::new(),
             first_from: None,
             first_sequence: None,
+            history_end: 0,
+            former_events: None,
+            recognized: Vec::new(),
+            last_duplicate: None,
             generation: None,
             guard: Guard::new(guard::Rules::default(), Instant::now()),
             markers: false,

@@ -47,6 +47,8 @@ pub(crate) struct ModeChooser {
     /// When automatic mode stopped using batches.
     slow_since: Option<Instant>,
     stream: Traits,
+    /// The mode without batches, if the stream is declared as shared. Chain mode is never used then.
+    pub(crate) shared_fallback: Option<PublisherMode>,
     /// Whether a replay publishes to the stream.
     pub(crate) replays: watch::Receiver<bool>,
 }
@@ -54,7 +56,7 @@ pub(crate) struct ModeChooser {
 /// The properties of the stream that determine the modes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Traits {
-    /// Whether it stores subjects of others, so that it is meant to have other publishers.
+    /// Whether it is declared as shared or stores subjects of others, so that it is meant to have other publishers.
     pub(crate) shared: bool,
     /// Whether it accepts batches.
     pub(crate) batches: bool,
@@ -71,6 +73,7 @@ impl ModeChooser {
             unclear: 0,
             slow_since: None,
             stream: Traits::default(),
+            shared_fallback: None,
             replays: watch::channel(false).1,
         }
     }
@@ -81,6 +84,7 @@ impl ModeChooser {
         match self.choice {
             ModeChoice::Atomic => PublisherMode::Atomic,
             ModeChoice::Fast => PublisherMode::Fast,
+            ModeChoice::Chain if self.shared_fallback.is_some() => PublisherMode::Serial,
             ModeChoice::Chain => PublisherMode::Chain,
             ModeChoice::Lanes => PublisherMode::Lanes,
             ModeChoice::Serial => PublisherMode::Serial,
@@ -88,7 +92,7 @@ impl ModeChooser {
                 self.slow_since = None;
                 PublisherMode::Fast
             }
-            ModeChoice::Auto if stream.shared => PublisherMode::Lanes,
+            ModeChoice::Auto if stream.shared => self.shared_fallback.unwrap_or(PublisherMode::Lanes),
             ModeChoice::Auto => {
                 self.follow_replays(now);
                 if self.is_clean(now) {
@@ -269,6 +273,23 @@ mod tests {
         let mut fast = ModeChooser::new(ModeChoice::Fast);
         (0..9).for_each(|_| fast.batches_ended(error::BATCH, 0, now));
         assert_eq!(fast.next(OWN, now), PublisherMode::Fast);
+    }
+
+    #[test]
+    fn a_stream_that_is_declared_as_shared_never_gets_a_chain() {
+        let now = Instant::now();
+        for (choice, fallback, batches, expected) in [
+            (ModeChoice::Auto, PublisherMode::Lanes, false, PublisherMode::Lanes),
+            (ModeChoice::Auto, PublisherMode::Serial, false, PublisherMode::Serial),
+            (ModeChoice::Auto, PublisherMode::Serial, true, PublisherMode::Fast),
+            (ModeChoice::Chain, PublisherMode::Lanes, true, PublisherMode::Serial),
+        ] {
+            let mut modes = ModeChooser { shared_fallback: Some(fallback), ..ModeChooser::new(choice) };
+            modes.other_publisher(now);
+            assert_eq!(modes.next(Traits { batches, ..SHARED }, now), expected);
+            (0..CLEAN_BEFORE_CHAIN).for_each(|_| modes.clean_ack());
+            assert_eq!(modes.wants(expected, now + QUIET), None);
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use async_nats::Client;
 use tokio::time::{Instant, timeout};
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::{Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
+use waljet_pipeline::{Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
 
 use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::client::{Connection, Reconnect, addresses};
@@ -15,15 +15,16 @@ use crate::connect::link::{self, Link};
 use crate::error;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, shown};
 use crate::publish::atomic::Units;
-use crate::publish::fast::{Batches, Rules};
+use crate::publish::fast::{Batches, Rules, Verification};
 use crate::publish::generation::Generation;
 use crate::publish::in_flight::InFlight;
 use crate::publish::lane::{JetStreamSink, no_generation};
 use crate::publish::limits::Limits;
 use crate::publish::mode::Traits;
 use crate::publish::snapshot::SinkWatch;
+use crate::publish::verifier::{SharedStream, Verifier};
 use crate::publish::{atomic, fast};
-use crate::read::readback::{read_back, read_copies};
+use crate::read::readback::{Scope, read_back_within, read_copies};
 use crate::read::removed::front_removed;
 use crate::read::tail;
 use crate::read::tail::Tail;
@@ -52,18 +53,40 @@ impl JetStreamSink {
             self.modes.copies(Instant::now());
         }
         let StreamOptions { stream, subject_space, .. } = &self.stream;
-        let (stored, read_back) = match self.lane.matching {
-            Matching::Position => {
-                read_back(&api, stream, subject_space, &info, &tail, from, Matching::Position).await?
+        let started_at = *self.first_sequence.get_or_insert(info.state.last_seq);
+        let seen = seen.filter(|seen| seen.stream == *stream);
+        let scope = Scope {
+            known: seen.and_then(|seen| seen.event),
+            // A stream that has lost messages gives their sequences to later events.
+            first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
+            compares_subjects: self.lane.shared && info.config.subject_transform.is_none(),
+        };
+        self.history_end = tail.history.as_ref().map_or(scope.first, |history| history.first);
+        let (mut stored, mut read_back) = match self.lane.matching {
+            matching @ (Matching::Position | Matching::Id) => {
+                let from = if matching == Matching::Id { &first_from } else { from };
+                read_back_within(&api, (stream, subject_space), (&info, &tail), (from, matching), scope).await?
             }
-            Matching::Id => read_back(&api, stream, subject_space, &info, &tail, &first_from, Matching::Id).await?,
-            Matching::Copies => {
-                let behind = *self.first_sequence.get_or_insert(info.state.last_seq);
-                read_copies(&api, stream, subject_space, &info, behind).await?
-            }
+            Matching::Copies => read_copies(&api, stream, subject_space, &info, started_at).await?,
             Matching::AllCopies => read_copies(&api, stream, subject_space, &info, 0).await?,
         };
-        let shared = copies || shared(&info, subject_space);
+        let shared = copies || self.lane.shared || shared(&info, subject_space);
+        let verified = SharedStream {
+            api: api.clone(),
+            name: stream.clone(),
+            info: info.clone(),
+            space: subject_space.clone(),
+            compares_subjects: scope.compares_subjects,
+            started_at,
+        };
+        if self.lane.matching == Matching::Position {
+            stored.ids.extend(Box::pin(self.former_events(&api, (&info, &tail), seen, from)).await?);
+        }
+        if !copies && read_back.missing != Some(Missing::Everything) && self.was_duplicate_consumed(&api, &info).await?
+        {
+            read_back.missing = Some(Missing::Between);
+        }
+        stored.ids.extend(self.recognized.drain(..));
         let mode = self.choose(&info, shared)?;
         let id = inbox.rsplit('.').next().unwrap_or_default();
         let others = shared || tail.copies || self.watch.borrow().foreign_publisher;
@@ -74,6 +97,11 @@ impl JetStreamSink {
                 replicated: info.config.num_replicas > 1,
                 shared: others,
                 duplicate_window: nanos(info.config.duplicate_window),
+            })
+            .verified_by(match copies {
+                true => Verification::None,
+                false if info.removes_consumed() || info.config.max_msgs_per_subject > 0 => Verification::Impossible,
+                false => Verification::ReadBack,
             })
         });
         let units = (mode == PublisherMode::Atomic).then(|| {
@@ -87,6 +115,8 @@ impl JetStreamSink {
             mode,
             batches,
             units,
+            verifier: (!copies).then(|| Verifier::new(verified, self.lane.window, Instant::now())),
+            has_other_publishers: others,
             base,
             expected: base,
             limits: Limits::of(max_payload, &info),
@@ -105,10 +135,26 @@ impl JetStreamSink {
             last_sequence: base,
             tail: tail.event(),
             stored,
-            read_back: ReadBack { took: began.elapsed(), ..read_back },
+            read_back: ReadBack { took: began.elapsed(), has_other_publishers: others, ..read_back },
             max_in_flight,
             max_batch: if mode == PublisherMode::Atomic { self.atomic.most } else { 1 },
         })
+    }
+
+    /// Returns whether consumers may have removed the message that has caused the last duplicate. They do so in any
+    /// order, and also during a read-back, so the events that it has found do not prove that no other one was stored.
+    async fn was_duplicate_consumed(&self, api: &Api, info: &StreamInfo) -> Result<bool, Fault> {
+        let Some(sequence) = self.last_duplicate.filter(|_| info.removes_consumed()) else { return Ok(false) };
+        let stream = &self.stream.stream;
+        if api.head(stream, sequence).await.map_err(|error| error.fault("read back the stream", stream))?.is_none() {
+            return Ok(true);
+        }
+        // The acknowledgement of a batch does not name the sequence of its duplicate.
+        if self.watch.borrow().mode != Some(PublisherMode::Fast) {
+            return Ok(false);
+        }
+        let now = api.state(stream).await?.state;
+        Ok(now.num_deleted > 0 || now.first_seq != info.state.first_seq)
     }
 
     /// Returns a working connection.
@@ -191,16 +237,18 @@ impl JetStreamSink {
     /// Reads the state and the tail, and compares them with the last known state.
     async fn read_state(&self, api: &Api, seen: Option<&StreamMark>) -> Result<(StreamInfo, Tail), Fault> {
         let (name, space) = (&self.stream.stream, &self.stream.subject_space);
-        let (mut info, mut tail) = tail::info_and_tail(api, name, space).await?;
         // If the last known state is of another stream, the configuration was changed, and there is nothing to compare.
-        if let Some(seen) = seen.filter(|seen| seen.stream == *name) {
+        let seen = seen.filter(|seen| seen.stream == *name);
+        let known = seen.and_then(|seen| seen.event);
+        let (mut info, mut tail) = tail::info_and_tail_since(api, name, space, known).await?;
+        if let Some(seen) = seen {
             for pause in StreamMark::PAUSES {
                 // Only a stream with replicas gets a new leader.
                 if info.config.num_replicas < 2 || !seen.is_ahead_of(&info.created, info.state.last_seq) {
                     break;
                 }
                 tokio::time::sleep(pause).await;
-                (info, tail) = tail::info_and_tail(api, name, space).await?;
+                (info, tail) = tail::info_and_tail_since(api, name, space, known).await?;
             }
             self.compare(api, seen, (&info, &tail)).await?;
         }
@@ -265,7 +313,7 @@ pub async fn works_with_other_publishers(
 
 /// Returns whether the stream also stores other subjects than ours. One that lacks ours says nothing about the mode that
 /// it needs once it is corrected, which can happen while it is opened.
-fn shared(info: &StreamInfo, space: &SubjectSpace) -> bool {
+pub(super) fn shared(info: &StreamInfo, space: &SubjectSpace) -> bool {
     let filters = &info.config.subjects;
     space.is_within(filters) && filters.iter().any(|filter| !space.covers(filter))
 }

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use tokio::time::{Instant, sleep_until};
 use waljet_event::Position;
 use waljet_fault::{Action, Fault, hint};
@@ -15,10 +16,11 @@ use crate::options::Matching;
 use crate::publish::atomic::Units;
 use crate::publish::explain::Silence;
 use crate::publish::fast::Batches;
-use crate::publish::generation::{Consequence, Ending, Generation, PROOF};
+use crate::publish::generation::{Consequence, Ending, PROOF};
 use crate::publish::guard::Guard;
 use crate::publish::lane::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
+use crate::publish::verifier::Verifier;
 use crate::read::readback;
 use crate::{error, subject};
 
@@ -69,6 +71,10 @@ impl Sink for JetStreamSink {
     async fn flush(&mut self) -> Result<(), Fault> {
         self.continue_sending();
         let Some(link) = self.link.as_mut().filter(|_| self.generation.is_some()) else { return Err(no_generation()) };
+        // In lanes mode, each of these acknowledgements releases one message. The wait after the last one writes them all.
+        if self.guard.has_proven() {
+            return Ok(());
+        }
         match link.flush().await {
             Ok(()) => Ok(()),
             Err(fault) => Err(self.fail(fault)),
@@ -91,6 +97,14 @@ impl Sink for JetStreamSink {
     }
 
     async fn ack(&mut self) -> Result<Ack, Rejection> {
+        let ack = self.next_ack().await?;
+        self.last_duplicate = ack.duplicate.then_some(ack.sequence);
+        Ok(ack)
+    }
+}
+
+impl JetStreamSink {
+    async fn next_ack(&mut self) -> Result<Ack, Rejection> {
         self.make_way();
         loop {
             self.continue_sending();
@@ -101,15 +115,25 @@ impl Sink for JetStreamSink {
                 return Err(self.end_reason().await);
             }
             if let Some(ack) = self.guard.proven() {
-                if !self.guard.holds_acks() {
+                if !self.guard.holds_acks() && !generation.is_verifying() {
                     generation.realign();
                 }
                 return Ok(ack);
             }
+            if generation.verifier.as_ref().is_some_and(Verifier::has_verified) {
+                // One check of the stream then confirms all of them.
+                while let Some(ack) = self.generation.as_mut().and_then(|open| open.verifier.as_mut()?.next_verified())
+                {
+                    if let Some(ack) = self.pass_to_guard(ack) {
+                        return Ok(ack);
+                    }
+                }
+                continue;
+            }
             // 1. Answers that were already received, without the cost of timers.
             let received = match link.take() {
                 Ok(None) => {
-                    let idle = generation.in_flight.is_empty() && !self.guard.wants();
+                    let idle = generation.in_flight.is_empty() && !self.guard.wants() && !generation.is_verifying();
                     if let Some(mode) = self.modes.wants(generation.mode, Instant::now()).filter(|_| idle) {
                         let what = format!("the reason against mode {mode} no longer exists: returning to it");
                         let fault = Fault::new(error::MODE_CHANGE, what);
@@ -142,22 +166,32 @@ impl Sink for JetStreamSink {
                 Consequence::Nothing => {}
                 Consequence::Prove(sequence) => self.request_message(sequence, PROOF),
                 Consequence::Ack(ack) => {
-                    let fenced = generation.is_fenced();
+                    let is_verifying = generation.is_verifying();
                     if generation.in_flight.is_empty() {
                         self.guard.set_idle(Instant::now());
                     }
                     self.acknowledged(&ack, before);
-                    if let Some(ack) = self.guard.take(ack, fenced) {
-                        self.generation.iter_mut().for_each(Generation::realign);
+                    if !is_verifying && let Some(ack) = self.pass_to_guard(ack) {
                         return Ok(ack);
                     }
                 }
             }
         }
     }
-}
 
-impl JetStreamSink {
+    /// Returns an acknowledgement unless it has to wait for a check of the stream.
+    fn pass_to_guard(&mut self, ack: Ack) -> Option<Ack> {
+        let generation = self.generation.as_mut()?;
+        let passed = self.guard.take(ack, generation.is_fenced());
+        if generation.mode == PublisherMode::Lanes {
+            self.guard.pace_lanes(generation.in_flight.len());
+        }
+        if passed.is_some() && !generation.is_verifying() {
+            generation.realign();
+        }
+        passed
+    }
+
     /// Ends a chain if a replay waits for that.
     fn make_way(&mut self) {
         if let Some(generation) = self.generation.as_mut().filter(|open| self.modes.hinders_replay(open.mode)) {
@@ -203,11 +237,11 @@ impl JetStreamSink {
         });
     }
 
-    /// Notes another publisher, and logs a warning the first time.
+    /// Notes another publisher, and logs a warning the first time, unless the stream is declared as shared.
     pub(crate) fn note_other_publisher(&mut self) {
         self.modes.other_publisher(Instant::now());
         let is_new = self.watch.send_if_modified(|watch| !std::mem::replace(&mut watch.foreign_publisher, true));
-        if is_new {
+        if is_new && !self.lane.shared {
             tracing::warn!(stream = %self.stream.stream, "another publisher writes to the stream");
         }
     }
@@ -228,11 +262,21 @@ impl JetStreamSink {
             .into_iter()
             .flatten()
             .fold(link.ping_at(), Instant::min);
+        let verification = OptionFuture::from(generation.verifier.as_mut().map(Verifier::verify));
         tokio::select! {
             biased;
             // 1. Answers come first: acknowledgements before the end of the generation count.
             received = link.next_or_room(rest) => return received,
-            // 2. The deadline of the oldest message, a request for progress, a check of the stream, or a ping.
+            // 2. The result of a verification.
+            Some(verified) = verification => {
+                match verified {
+                    // If events are identified by their ids, a duplicate causes no read-back.
+                    Ok(id) => self.recognized.extend(id.filter(|_| self.lane.matching == Matching::Position)),
+                    Err(Rejection { token, fault }) => generation.ending = Some(Ending::known(token, fault)),
+                }
+                return Ok(None);
+            }
+            // 3. The deadline of the oldest message, a request for progress, a check of the stream, or a ping.
             () = sleep_until(until) => {}
         }
         let now = Instant::now();

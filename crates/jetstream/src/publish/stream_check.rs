@@ -59,8 +59,7 @@ impl JetStreamSink {
             created: info.created,
             info_subject: format!("{}.STREAM.INFO.{stream}", self.nats.js_prefix()),
             limit: self.lane.ack_timeout,
-            // In lanes mode, the next event of the same key waits for the acknowledgement.
-            together: if generation.mode == PublisherMode::Lanes { Duration::ZERO } else { TOGETHER },
+            together: TOGETHER,
             copies: matches!(self.lane.matching, Matching::Copies | Matching::AllCopies),
         };
         self.guard = Guard::new(rules, now);
@@ -72,6 +71,9 @@ impl JetStreamSink {
         let Some(generation) = &mut self.generation else { return };
         let fenced = generation.is_fenced();
         let Some(reply) = answer.subject.strip_prefix(generation.prefix.as_str()) else { return };
+        if let Some((batches, sequence)) = generation.batches.as_mut().zip(last_sequence(&answer.payload)) {
+            batches.stream_reached(sequence);
+        }
         match self.guard.answered(reply, answer, fenced, Instant::now()) {
             Ok(CheckOutcome::Same) => {}
             Ok(CheckOutcome::Read { sequence, reply }) => self.request_message(sequence, &reply),
@@ -86,6 +88,14 @@ impl JetStreamSink {
             }
         }
     }
+}
+
+/// Finds the last sequence in the stream's information, without parsing all of it.
+fn last_sequence(info: &[u8]) -> Option<u64> {
+    const MEMBER: &[u8] = b",\"last_seq\":";
+    // The settings come first, and their metadata can have any names, but only strings as values.
+    let rest = info.get(memchr::memmem::rfind(info, MEMBER)? + MEMBER.len()..)?;
+    std::str::from_utf8(rest.get(..memchr::memchr(b',', rest)?)?).ok()?.parse().ok()
 }
 
 /// Requests the stream's information if a check is due.

@@ -7,30 +7,43 @@
 //! ```
 //!
 //! In lanes mode, only the events of one key are in order, so that up to a full window of later events may be before an
-//! event. The read range is extended at both ends accordingly.
+//! event. So the read range begins a full window of the relay's events earlier, however many messages of other
+//! publishers are between them.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use tokio::time::Instant;
-use waljet_event::{Position, SubjectSpace};
+use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
-use waljet_pipeline::{IdDigest, ReadBack, StoredIds};
+use waljet_pipeline::{IdDigest, Missing, ReadBack, StoredEvent, StoredIds};
+use waljet_stream::Message;
 
 use crate::connect::api::{Api, StreamInfo, nanos};
 use crate::connect::stored;
 use crate::options::StreamOptions;
 use crate::options::{MAX_WINDOW, Matching};
 use crate::read::scan::Scan;
-use crate::read::tail::Tail;
+use crate::read::tail::{Tail, search};
 
 /// The maximum number of ids that one read-back returns: 9 MB.
 const MOST: usize = 1 << 18;
 
 /// The maximum number of later events that may be stored before an event.
 pub(crate) const DISORDER: usize = MAX_WINDOW;
+
+/// What a sink knows about the stream beyond its tail.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Scope {
+    /// The last event that the stream is known to have acknowledged.
+    pub(crate) known: Option<StoredEvent>,
+    /// No message before this sequence is read: it is history that the takeover has left out.
+    pub(crate) first: u64,
+    /// Whether a message without a position is an event only if it has the event's subject.
+    pub(crate) compares_subjects: bool,
+}
 
 /// Reads which events at or past `from` are stored, up to the tail, and whether this is complete.
 ///
@@ -46,30 +59,57 @@ pub(crate) async fn read_back(
     from: &Position,
     matching: Matching,
 ) -> Result<(StoredIds, ReadBack), Fault> {
+    read_back_within(api, (stream, space), (info, tail), (from, matching), Scope::default()).await
+}
+
+/// Like [`read_back`], with what a sink knows.
+pub(crate) async fn read_back_within(
+    api: &Api,
+    (stream, space): (&str, &SubjectSpace),
+    (info, tail): (&StreamInfo, &Tail),
+    (from, matching): (&Position, Matching),
+    scope: Scope,
+) -> Result<(StoredIds, ReadBack), Fault> {
     let began = Instant::now();
     let mut scan = Scan::new(api, stream, space, info);
-    let mut collected = Collected { matching, ..Collected::new(*from) };
+    let empty = || Collected { matching, ..Collected::new(*from) };
+    let first = info.state.first_seq.max(scope.first).max(1);
+    let (mut collected, mut start) = (empty(), (tail.sequence + 1).max(first));
     // Positions of another history cannot be compared. In that case, the pipeline checks the tail first.
-    let past = tail.position.is_some_and(|position| from.at_or_before(&position));
-    if !past && tail.position.is_some() {
-        collected.before = Some(tail.sequence);
-    }
-    let start = if past {
-        let before = |message: &stored::StoredHeaders| message.position.is_some_and(|found| !from.at_or_before(&found));
-        let range = info.state.first_seq.max(1)..=tail.sequence;
-        scan.in_front(range, before).await?.saturating_sub(DISORDER as u64).max(1)
+    if tail.position.is_some_and(|position| from.at_or_before(&position)) {
+        // A message of another publisher shows no direction. If it leads to a start that is too late, that is
+        // corrected below. A catch-up usually needs all events, so it prefers an early start.
+        let by_position = matching == Matching::Position;
+        let before =
+            |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
+        let (low, mut reach) = (scan.in_front(first..=tail.sequence.max(first), before).await?, DISORDER as u64);
+        loop {
+            start = low.saturating_sub(reach).max(first);
+            collected.read(&mut scan, start..=tail.marked, scope).await?;
+            // So many messages of others before the relay's first one are the history from before a takeover.
+            let is_in_history = by_position
+                && collected.leading_foreign >= search::LIMIT
+                && scope.known.is_none_or(|known| start < known.sequence);
+            if start == first || collected.earlier >= DISORDER || is_in_history {
+                break;
+            }
+            (collected, reach) = (empty(), reach.saturating_mul(4));
+        }
+    } else if let Some(history) = &tail.history {
+        let digest = |(id, with_subject): &_| (if scope.compares_subjects { *with_subject } else { *id }, false);
+        collected.unplaced.extend(history.ids.iter().map(digest));
     } else {
-        (tail.sequence + 1).max(info.state.first_seq)
-    };
-    // A message with an id and an unreadable position may be an event of another version of the relay.
-    if past || tail.marked > tail.sequence {
-        scan.read(start..=tail.marked, &mut |message| {
-            collected.take(message);
-            if collected.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
-        .await?;
+        collected.before = tail.position.map(|_| tail.sequence);
+        // A message with an id and an unreadable position may be an event of another version of the relay.
+        if tail.marked > tail.sequence {
+            collected.read(&mut scan, start..=tail.marked, scope).await?;
+        }
     }
     let missing = collected.missing(api, stream, info).await?;
+    let complete_since = match missing {
+        Some(Missing::Everything | Missing::Before(_)) => complete_since(api, stream, info).await?,
+        _ => None,
+    };
     let stored = if collected.is_full() { collected.part() } else { collected.whole() };
     let read_back = ReadBack {
         messages: tail.messages_read + scan.messages(),
@@ -78,9 +118,20 @@ pub(crate) async fn read_back(
         missing,
         duplicate_window: nanos(info.config.duplicate_window),
         first_sequence: info.state.first_seq,
+        complete_since,
+        has_other_publishers: false,
     };
     tracing::debug!(%stream, from = start, to = tail.marked, complete = stored.through.is_none(), "stream read back");
     Ok((stored, read_back))
+}
+
+/// Returns when the stream stored its first message, if it has removed no later one.
+async fn complete_since(api: &Api, stream: &str, info: &StreamInfo) -> Result<Option<Timestamp>, Fault> {
+    if info.state.messages == 0 || info.state.num_deleted > 0 {
+        return Ok(None);
+    }
+    let first = api.head(stream, info.state.first_seq).await.map_err(|e| e.fault("read back the stream", stream))?;
+    Ok(first.map(|first| Timestamp(Message::from(first).position.stored_at)))
 }
 
 /// Reads which copies of replays are stored after a sequence.
@@ -171,6 +222,24 @@ pub(crate) async fn find_dead_letters(
     Ok(found)
 }
 
+/// Reads the events at or past `from` under all subjects, since the relay's subjects may have changed after it stored
+/// them. Each digest includes the transaction, so it does not match an event of another relay.
+pub(crate) async fn read_any_subject(
+    api: &Api,
+    (stream, info): (&str, &StreamInfo),
+    range: RangeInclusive<u64>,
+    from: &Position,
+) -> Result<Vec<(IdDigest, Position)>, Fault> {
+    let mut found = Vec::new();
+    let mut take = |message: &stored::StoredHeaders| {
+        let position = message.position.filter(|position| from.at_or_before(position));
+        found.extend(message.id.zip(position).map(|(id, position)| (id.at(position.commit_lsn), position)));
+        if found.len() < MOST { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    Scan::of_all_subjects(api, stream, info).read(range, &mut take).await?;
+    Ok(found)
+}
+
 /// The ids that were read so far, and up to which position they are complete.
 pub(crate) struct Collected {
     pub(crate) from: Position,
@@ -178,9 +247,9 @@ pub(crate) struct Collected {
     most: usize,
     disorder: usize,
     ids: HashSet<IdDigest>,
-    /// The last ids without a readable position: of other publishers, and of other versions of the relay.
-    unplaced: VecDeque<IdDigest>,
-    /// Whether some of these were dropped.
+    /// The last ids without a readable position: of other publishers, and (`true`) of other versions of the relay.
+    unplaced: VecDeque<(IdDigest, bool)>,
+    /// Whether some of the relay's were dropped.
     pub(crate) forgotten: bool,
     /// The latest positions, as many as may be out of order; the earliest one is on top.
     latest: BinaryHeap<Reverse<ByPosition>>,
@@ -188,6 +257,11 @@ pub(crate) struct Collected {
     pub(crate) before: Option<u64>,
     /// The first event past that position.
     pub(crate) first: Option<Position>,
+    /// How many events before that position were read.
+    earlier: usize,
+    /// How many messages of other publishers were read before the first one of a relay.
+    leading_foreign: u64,
+    has_relay_message: bool,
 }
 
 /// A position with an order.
@@ -219,21 +293,39 @@ impl Collected {
             latest: BinaryHeap::new(),
             before: None,
             first: None,
+            earlier: 0,
+            leading_foreign: 0,
+            has_relay_message: false,
         }
+    }
+
+    /// Reads a range of the stream, as far as there is space for its ids.
+    async fn read(&mut self, scan: &mut Scan<'_>, range: RangeInclusive<u64>, scope: Scope) -> Result<(), Fault> {
+        let mut take = |head| {
+            let message = Message::from(head);
+            let mut stored = stored::StoredHeaders::new(message.position.sequence, |name| message.headers.get(name));
+            if scope.compares_subjects && stored.position.is_none() && !stored.unreadable {
+                stored.id = stored.id.map(|id| id.under(&message.subject));
+            }
+            self.take(&stored);
+            if self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        scan.read_heads(range, &mut take).await
     }
 
     /// Takes one message. Events before the position where publishing resumes are ignored.
     pub(crate) fn take(&mut self, message: &stored::StoredHeaders) {
+        self.has_relay_message |= message.position.is_some() || message.unreadable || message.copy.is_some();
+        self.leading_foreign += u64::from(!self.has_relay_message);
         let Some(position) = message.position else {
             // A catch-up has nothing but the stream to tell that a dead letter was published.
             if self.matching == Matching::Id && message.late.is_some() {
                 self.ids.extend(message.id);
                 return;
             }
-            self.unplaced.extend(message.id);
+            self.unplaced.extend(message.id.map(|id| (id, message.unreadable)));
             if self.unplaced.len() > self.most {
-                self.unplaced.pop_front();
-                self.forgotten = true;
+                self.forgotten |= self.unplaced.pop_front().is_some_and(|(_, is_of_relay)| is_of_relay);
             }
             return;
         };
@@ -253,6 +345,8 @@ impl Collected {
             if self.latest.len() > self.disorder {
                 self.latest.pop();
             }
+        } else {
+            self.earlier += 1;
         }
     }
 
@@ -263,14 +357,14 @@ impl Collected {
 
     /// Returns the result if everything was read.
     fn whole(mut self) -> StoredIds {
-        self.ids.extend(self.unplaced);
+        self.ids.extend(self.unplaced.into_iter().map(|(id, _)| id));
         StoredIds { ids: self.ids, ..StoredIds::default() }
     }
 
     /// Returns the result if the stream contains more. An event that was not read may be after later ones, so only the
     /// positions before those that may be out of order are complete.
     fn part(mut self) -> StoredIds {
-        self.ids.extend(self.unplaced);
+        self.ids.extend(self.unplaced.into_iter().map(|(id, _)| id));
         let through = self.latest.peek().map(|Reverse(ByPosition(position))| *position);
         StoredIds { ids: self.ids, through, ..StoredIds::default() }
     }

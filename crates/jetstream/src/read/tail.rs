@@ -1,27 +1,32 @@
-//! The tail of the stream: the last event of a relay in it.
+//! The tail of the stream: the relay's last event in it.
+//!
+//! A message is the relay's if it has a position and is stored under one of the relay's subjects, or if the checkpoint
+//! names it. Events on other subjects are those of other relays, and their positions mean nothing to this one.
 
-use std::ops::ControlFlow;
+pub(crate) mod search;
+
+use std::sync::Arc;
 
 use async_nats::Client;
-use futures_util::future::BoxFuture;
-use waljet_event::{Position, SubjectSpace};
+use futures_util::future::{BoxFuture, try_join_all};
+use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::{Action, Fault, shell_word};
 use waljet_pipeline::{StoredEvent, StreamMark};
+use waljet_stream::places;
 
+use self::search::{ForeignHistory, search};
 use crate::connect::api::{Api, StreamInfo};
 use crate::connect::api_error::ApiError;
-use crate::connect::stored::StoredHeaders;
+use crate::connect::stored::{StoredHeaders, is_marker};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
 use crate::read::scan::Scan;
 
-/// How far the first step goes back if the last messages are from other publishers.
-const FIRST_STEP: u64 = 1024;
-/// The factor by which each further step is longer, down to the beginning of the stream.
-const STEP_FACTOR: u64 = 4;
+/// The maximum number of filters whose last messages are requested. With more, the search begins at the stream's end.
+const MAX_FILTERS: usize = 32;
 /// How often to repeat reading if the stream changes meanwhile.
 const ATTEMPTS: usize = 16;
 
-/// The last event of a relay in a stream.
+/// The relay's last event in a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
     /// Its position; `None` if there is none, or if it cannot be determined.
@@ -36,6 +41,8 @@ pub struct Tail {
     pub(crate) marked: u64,
     /// How many messages were read to find it.
     pub(crate) messages_read: u64,
+    /// If there is none: the newest messages of other publishers on the relay's subjects.
+    pub(crate) history: Option<Arc<ForeignHistory>>,
 }
 
 impl Tail {
@@ -43,6 +50,13 @@ impl Tail {
     #[must_use]
     pub fn event(&self) -> Option<StoredEvent> {
         self.position.map(|position| StoredEvent { sequence: self.sequence, position })
+    }
+
+    /// If the search has found no event and has left older messages unread: returns when the oldest message that it
+    /// read was stored.
+    #[must_use]
+    pub fn unread_before(&self) -> Option<Timestamp> {
+        self.history.as_ref()?.unread_before
     }
 }
 
@@ -138,12 +152,24 @@ pub fn stream_of<'a>(
 /// If the last sequence were older than the tail, the broker would refuse the first message, and the second one would
 /// take its sequence.
 pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &SubjectSpace) -> Result<(StreamInfo, Tail), Fault> {
+    info_and_tail_since(api, stream, space, None).await
+}
+
+/// Like [`info_and_tail`], for a relay that is `known` to have stored an event. The search goes back at least that far.
+pub(crate) async fn info_and_tail_since(
+    api: &Api,
+    stream: &str,
+    space: &SubjectSpace,
+    known: Option<StoredEvent>,
+) -> Result<(StreamInfo, Tail), Fault> {
     let mut attempt = 0;
     loop {
         attempt += 1;
         let info = api.state(stream).await?;
-        let tail = locate(api, stream, space, &info).await?;
-        if tail.marked <= info.state.last_seq {
+        let tail = locate(api, stream, space, &info, known).await?;
+        // Another publisher may never pause, and the relay predicts no sequences beside one.
+        let newest = if tail.other_publisher { tail.sequence } else { tail.marked };
+        if newest <= info.state.last_seq {
             return Ok((info, tail));
         }
         if attempt == ATTEMPTS {
@@ -153,51 +179,56 @@ pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &SubjectSpace)
     }
 }
 
-/// Finds the last message with a position.
-async fn locate(api: &Api, stream: &str, space: &SubjectSpace, info: &StreamInfo) -> Result<Tail, Fault> {
+/// Finds the relay's last message with a position.
+async fn locate(
+    api: &Api,
+    stream: &str,
+    space: &SubjectSpace,
+    info: &StreamInfo,
+    known: Option<StoredEvent>,
+) -> Result<Tail, Fault> {
     let state = &info.state;
     if state.messages == 0 || state.last_seq == 0 {
         return Ok(Tail::default());
     }
     let failed = |error: ApiError| error.fault("read the tail of the stream", stream);
-    let last = api.message(stream, state.last_seq).await.map_err(failed)?;
-    if let Some(tail) = last.as_ref().and_then(ours) {
-        return Ok(tail);
-    }
-    // A relay of another version is not another publisher.
-    let copies = last.as_ref().is_some_and(|last| last.copy.is_some());
-    let other_publisher = !copies && last.is_some_and(|last| !last.unreadable);
-    let below = match space.single_filter().filter(|_| !api.may_end_leaf_connection(info)) {
-        Some(filter) => api.last_message(stream, filter).await.map_err(failed)?,
-        None => None,
-    };
-    if let Some(tail) = below.as_ref().and_then(ours) {
-        return Ok(Tail { other_publisher, copies, ..tail });
-    }
-    // 2.9 finds nothing by subject after the last message was deleted, and another publisher may write below our
-    // subjects. So search back through the headers.
-    let mut tail = Tail { other_publisher, copies, ..Tail::default() };
-    let mut scan = Scan::new(api, stream, space, info);
-    let (mut high, mut step) = (below.as_ref().map_or(state.last_seq + 1, |below| below.sequence + 1), FIRST_STEP);
-    while high > state.first_seq && tail.position.is_none() {
-        let low = high.saturating_sub(step).max(state.first_seq);
-        // There may be no messages so far back.
-        let next = scan.next(low).await?.map(|next| next.sequence);
-        if let Some(start) = next.filter(|start| *start < high) {
-            scan.read(start..=high - 1, &mut |message| {
-                if message.id.is_some() || message.unreadable {
-                    tail.marked = tail.marked.max(message.sequence);
-                }
-                if message.position.is_some() {
-                    (tail.position, tail.sequence) = (message.position, message.sequence);
-                }
-                ControlFlow::Continue(())
-            })
-            .await?;
+    let subjects = SubjectSpace::from(places(space, info.config.subject_transform.as_ref()));
+    let (mut other_publisher, mut copies) = (false, false);
+    if let Some(last) = api.head(stream, state.last_seq).await.map_err(failed)? {
+        let stored = last.stored_headers();
+        let event = stored.position.or(stored.late).map(|position| StoredEvent { sequence: last.seq, position });
+        let may_be_ours = subjects.covers(&last.subject) || event.is_some() && event == known;
+        if let Some(tail) = ours(&stored).filter(|_| may_be_ours) {
+            return Ok(tail);
         }
-        (high, step) = (low, step.saturating_mul(STEP_FACTOR));
+        copies = stored.copy.is_some();
+        // A relay of another version is not another publisher.
+        other_publisher = !(copies || may_be_ours && stored.unreadable || is_marker(&last.headers));
     }
-    Ok(Tail { messages_read: scan.messages(), marked: tail.marked.max(tail.sequence), ..tail })
+    let mut newest = None;
+    if subjects.filters().len() <= MAX_FILTERS && !api.may_end_leaf_connection(info) {
+        let found = try_join_all(subjects.filters().iter().map(|filter| api.last_message(stream, filter))).await;
+        let found = found.map_err(failed)?;
+        let is_certain = found.iter().all(Option::is_some);
+        newest = found.into_iter().flatten().max_by_key(|message| message.sequence);
+        // 2.9 finds nothing by subject after the last message was deleted, although earlier ones may exist.
+        let after = newest.as_ref().map_or(state.first_seq, |newest| newest.sequence + 1);
+        if !is_certain {
+            match Scan::new(api, stream, space, info).next(after).await? {
+                Some(_) => newest = None,
+                None if newest.is_none() => return Ok(Tail { other_publisher, copies, ..Tail::default() }),
+                None => {}
+            }
+        }
+    }
+    let tail = match newest.as_ref().and_then(ours) {
+        Some(tail) => tail,
+        None => {
+            let last = newest.map_or(state.last_seq, |newest| newest.sequence);
+            Box::pin(search(api, (stream, space), info, last, known)).await?
+        }
+    };
+    Ok(Tail { other_publisher, copies, ..tail })
 }
 
 /// Returns the tail for a message, if it is from a relay.

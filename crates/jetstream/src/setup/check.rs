@@ -9,7 +9,7 @@ use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{Connection, Reconnect};
 use crate::connect::version::version;
-use crate::options::{DEFAULT_DUPLICATE_WINDOW, NatsOptions, StreamOptions};
+use crate::options::{DEFAULT_DUPLICATE_WINDOW, LaneOptions, ModeChoice, NatsOptions, StreamOptions};
 use crate::publish::{atomic, fast, limits};
 use crate::setup::permission;
 use crate::{error, subject};
@@ -17,8 +17,17 @@ use crate::{error, subject};
 /// The first version whose stream state and message requests work as the sink needs them.
 const OLDEST: (u64, u64, u64) = (2, 9, 0);
 
-/// Checks the broker. Stops after a fault that makes the other checks impossible.
+/// Like [`check_with_lane`], for the default options of a lane.
 pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Vec<Check>> {
+    check_with_lane(nats, options, LaneOptions::default())
+}
+
+/// Checks the broker. Stops after a fault that makes the other checks impossible.
+pub fn check_with_lane<'a>(
+    nats: &'a NatsOptions,
+    options: &'a StreamOptions,
+    lane: LaneOptions,
+) -> BoxFuture<'a, Vec<Check>> {
     Box::pin(async move {
         let mut checks = Vec::new();
         let connection = match Connection::open(nats, &[], Reconnect::Once).await {
@@ -60,7 +69,9 @@ pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture
         ));
         checks.extend(subjects(&info, options, nats.inbox_prefix.as_deref()));
         checks.extend(overlaps(&api, options).await);
-        checks.push(mode(&server.version, &info, options));
+        checks.push(
+            shared_mode(&server.version, &info, options, lane).unwrap_or_else(|| mode(&server.version, &info, options)),
+        );
         checks.extend(settings(&info, options));
         checks.extend(fullness(&info, &options.stream));
         if !info.config.no_ack && !info.config.sealed {
@@ -175,6 +186,35 @@ fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
             ),
             format!("{hint}; or {own}"),
         ),
+    }
+}
+
+/// Reports the mode on a stream that is declared as shared, where it differs from the usual one.
+fn shared_mode(server: &str, info: &StreamInfo, options: &StreamOptions, lane: LaneOptions) -> Option<Check> {
+    let (name, stream) = ("publisher mode", &options.stream);
+    let set_auto = "set publisher.mode to auto";
+    match lane.mode {
+        _ if !lane.shared => None,
+        ModeChoice::Atomic => atomic::unsupported(server, info, stream).is_none().then(|| {
+            let what = "atomic, one transaction at a time: its messages have Nats-Batch-… headers, with which NATS \
+                        rejects copies of them";
+            Check::warning(name, what, format!("remove these headers from the copies, or {set_auto}"))
+        }),
+        ModeChoice::Chain => {
+            Some(Check::warning(name, "serial: chain needs a header that publisher.shared turns off", set_auto))
+        }
+        ModeChoice::Lanes => Some(Check::good(name, "lanes: one event of each key at a time")),
+        ModeChoice::Serial => Some(Check::good(name, "serial: one event at a time")),
+        ModeChoice::Fast => None,
+        ModeChoice::Auto => {
+            let (why, hint) = fast::unsupported(server, info, stream)?;
+            Some(if lane.has_keys {
+                Check::good(name, format!("auto is lanes, which keeps the order of each key: {why}"))
+            } else {
+                let what = format!("auto is serial, one event at a time: a table has no ordering key, and {why}");
+                Check::warning(name, what, format!("{hint}; or set outbox.columns.aggregate_id"))
+            })
+        }
     }
 }
 

@@ -131,8 +131,8 @@ fn key(columns: &[SampledColumn], essentials: Essentials<'_>) -> Vec<Setting> {
     let key = keys.filter(|key| !essentials.has(key)).min_by_key(|key| texts(key).next().is_none());
     let Some(key) = key else {
         return vec![column("aggregate_id", essentials.id).doubt(
-            "No column says which events belong together. The stream has them in commit order, except in the mode \
-             lanes and after a dead letter; workers and webhooks take them in any order. For one order of all events, \
+            "No column says which events belong together. The stream has them in commit order, except after a dead \
+             letter; workers and webhooks take them in any order. For one order of all events, \
              set \"=all\".",
         )];
     };

@@ -7,7 +7,7 @@ use waljet_jetstream::ExistingStream;
 use waljet_pipeline::Columns;
 use waljet_postgres::TableSample;
 
-use super::columns;
+use super::columns::{self, Essentials};
 use super::names::{self, named, texts};
 use super::setting::Setting;
 use super::subjects::{self, Subjects};
@@ -33,7 +33,7 @@ pub(crate) fn plan(tables: &[TableSample], streams: &[ExistingStream]) -> Vec<Se
         all.push(template(tables, streams, &all));
     }
     all.extend(header_columns(tables));
-    all.extend(stream.into_iter().flat_map(of_stream));
+    all.extend(stream.map(|stream| of_stream(stream, tables, &all)).unwrap_or_default());
     all
 }
 
@@ -86,17 +86,40 @@ fn has_preset(table: &TableSample, preset: &str) -> bool {
     preset.required().chain(preset.sequence.as_deref()).all(|name| table.columns.iter().any(|found| found.name == name))
 }
 
-/// Returns the settings for a stream that exists.
-pub(super) fn of_stream(stream: &ExistingStream) -> Vec<Setting> {
+/// Returns the settings for a stream that exists. `columns` has those of the tables.
+pub(super) fn of_stream(stream: &ExistingStream, tables: &[TableSample], columns: &[Setting]) -> Vec<Setting> {
     let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
     // A service that sets up its stream at each start fails if the settings differ from its own.
     all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));
-    all.extend((!stream.takes_batches).then(|| {
-        Setting::new("publisher.mode", Value::Null).doubt(
-            "If others publish to the relay's subjects, it can change to the mode serial, which is several times \
-             slower. Two ways avoid that: allow_batched in the stream's settings (nats-server 2.14), or mode = \
-             \"lanes\", which keeps only the order of each key, and cannot refill the stream.",
-        )
-    }));
+    let column = |index, part: &str| {
+        let key = format!("{}.columns.{part}", section(index));
+        columns.iter().find(|setting| setting.key == key).map(|setting| &setting.value)
+    };
+    let has_keys = (0..tables.len()).all(|index| column(index, "aggregate_id") != column(index, "id"));
+    let result = format!("With this setting, {}.", order_and_speed(stream, has_keys));
+    all.push(Setting::new("publisher.shared", true).doubt_if(!stream.takes_batches, result));
+    if tables.iter().any(|table| Essentials::of(table).id.is_some_and(|id| id.type_name != "uuid")) {
+        all.push(Setting::new("outbox.id_prefix", Value::Null).doubt(
+            "NATS deduplicates across the whole stream, so an event whose id another publisher has used becomes a \
+             dead letter. If that can happen, set id_prefix, such as \"orders-\". It changes the ids that consumers \
+             see, and waljet then no longer recognizes the messages of your present relay.",
+        ));
+    }
     all
+}
+
+/// Describes the order and the throughput on a shared stream, and names the setting that improves them.
+pub(super) fn order_and_speed(stream: &ExistingStream, has_keys: bool) -> String {
+    let batches = format!("allow_batched on stream {:?} (nats-server 2.14 or later)", stream.name);
+    match (stream.takes_batches, has_keys) {
+        (true, _) => "the relay uses \"fast\" mode: all events are stored in commit order, at full speed".to_owned(),
+        (false, true) => format!(
+            "the relay uses \"lanes\" mode: the events of each key are stored in commit order, but those of different \
+             keys may not be, and full speed needs about 1,000 active keys; for commit order at full speed, set {batches}"
+        ),
+        (false, false) => format!(
+            "the relay uses \"serial\" mode, because a table has no key: all events are stored in commit order, one \
+             at a time, at about a tenth of full speed; for full speed, set {batches}"
+        ),
+    }
 }

@@ -49,13 +49,15 @@ pub struct Message {
 impl Preview {
     pub(super) fn of(table: &TableSample, detected: &Config, redaction: &Redaction) -> Result<Self, Fault> {
         let (mut messages, mut dead_letters, mut reason) = (Vec::new(), 0, None);
+        // The sink adds this header: to each message in chain mode, and to the first one of each batch in fast mode.
+        let of_sink = (!detected.relay.lane.shared).then_some("Nats-Expected-Last-Sequence");
         for step in table.steps(detected.relay.message_options())?.into_iter().rev() {
             match step {
                 Step::Event(message) if messages.len() < SHOWN => messages.push(Message {
                     subject: message.subject.to_string(),
                     id: message.id.to_string(),
                     key: redaction.header(AGGREGATE_ID, message.headers.get(AGGREGATE_ID).unwrap_or_default()),
-                    headers: message.headers.iter().map(|(name, _)| name.to_owned()).collect(),
+                    headers: message.headers.iter().map(|(name, _)| name).chain(of_sink).map(str::to_owned).collect(),
                 }),
                 Step::Refused(event) => {
                     dead_letters += 1;

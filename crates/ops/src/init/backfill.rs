@@ -16,6 +16,7 @@ use waljet_postgres::owner_below_superuser;
 use waljet_relay::catch_up::{self, NewSlot, Policy};
 use waljet_relay::drive::Ended;
 use waljet_relay::process_state::ProcessState;
+use waljet_relay::takeover::Unsent;
 use waljet_relay::{RelayOptions, checkpoint, takeover};
 
 use super::warnings::warn_of_unread_slot;
@@ -32,6 +33,10 @@ pub fn backfill<'a>(
 ) -> Job<'a, Exit> {
     Box::pin(async move {
         warn_of_superuser(relay, reporter).await?;
+        let unsent = Unsent::Matching(request.condition.as_deref().unwrap_or("true"));
+        if let Some(warning) = takeover::warn_of_unread_history(relay, unsent).await {
+            reporter.warn(&warning);
+        }
         let Some(condition) = request.condition.as_deref() else {
             check_no_slot(relay).await?;
             return Box::pin(publish(relay, (request, Compare::All), shutdown, reporter)).await;

@@ -31,6 +31,10 @@ pub(super) async fn check(
         Err(faults) => (Vec::new(), faults),
     };
     faults.extend(nats.and_then(Result::err));
+    // A backfill would stop at these events, after everything else has been created.
+    if request.backfill && !request.without_stream && faults.is_empty() {
+        faults.extend(gap::other_clusters_events(relay).await);
+    }
     if faults.is_empty() {
         return Ok(rows);
     }

@@ -63,7 +63,8 @@ impl Skipped {
     /// were committed at or after `others_end`.
     pub(crate) fn sent(&mut self, entry: &Entry, others_end: Lsn, now: impl FnOnce() -> Timestamp, monitor: &Monitor) {
         let (Some(missing), Some(message)) = (&self.read_back.missing, &entry.message) else { return };
-        let known = entry.attempts == 0 && entry.position.commit_lsn >= others_end;
+        let known = entry.attempts == 0 && entry.position.commit_lsn >= others_end
+            || self.read_back.complete_since.is_some_and(|since| message.commit_time.0 > since.0);
         let age = Duration::from_micros(now().0.saturating_sub(message.commit_time.0).max(0).unsigned_abs());
         // If it was stored since its commit, that was within the duplicate window, and the broker still knows its id.
         if known || !missing.concerns(&entry.position) || age < self.read_back.duplicate_window {

@@ -34,6 +34,7 @@ impl StoredIds {
         let commit_lsn = message.position.commit_lsn;
         self.ids.contains(&id.at(commit_lsn))
             || self.ids.contains(&id)
+            || self.ids.contains(&id.under(message.subject.as_str()))
             || trimmed(&message.id, commit_lsn).is_some_and(|id| self.ids.contains(&id))
     }
 

@@ -68,12 +68,20 @@ async fn the_printed_commands_publish_what_a_poller_has_left_in_a_partitioned_ta
     )
     .await?;
     let printed = detect(&rig, &[]).await?;
-    for part in ["orders.paid  id b  key 7", "not set \"publishedAt\"", "not wait for \"availableAt\""] {
+    for part in
+        ["orders.paid  id b  key 7", "not set \"publishedAt\"", "not wait for \"availableAt\"", "\"lanes\" mode"]
+    {
         assert!(printed.err.contains(part), "{part}: {}", printed.err);
     }
-    for part in ["notes = false", "allow_batched", "\"lanes\"", "others.>"] {
+    for part in ["notes = false", "shared = true", "allow_batched", "\"lanes\"", "others.>", "id_prefix"] {
         assert!(printed.out.contains(part), "{part}: {}", printed.out);
     }
+    assert!(
+        !printed.out.contains("\nid_prefix") && !printed.err.contains("Nats-Expected"),
+        "{}{}",
+        printed.out,
+        printed.err
+    );
     let mut stored = move_over(&rig, &printed, 2).await?;
     stored.sort_by_key(|message| message.subject.to_string());
     assert_eq!(subjects(&stored), ["orders.paid", "payments.taken"]);

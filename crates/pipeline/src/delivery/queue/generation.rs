@@ -22,6 +22,8 @@ pub(crate) struct Generation {
     pub(crate) stored: StoredIds,
     /// Which information about its past the stream no longer has.
     pub(super) missing: Option<Missing>,
+    /// Whether others publish to the stream.
+    pub(super) has_other_publishers: bool,
     /// The stream's last sequence at the start: everything that was stored up to there is known.
     pub(super) opened_at: u64,
     /// The stream's first sequence at the start.
@@ -83,6 +85,7 @@ impl Generation {
             max_in_flight: 0,
             stored: StoredIds::default(),
             missing: None,
+            has_other_publishers: false,
             opened_at: 0,
             first_sequence: 0,
             tail: None,
@@ -120,6 +123,7 @@ impl Generation {
             max_in_flight,
             stored,
             missing: read_back.missing,
+            has_other_publishers: read_back.has_other_publishers,
             opened_at: last_sequence,
             first_sequence: read_back.first_sequence,
             tail: tail.map(|tail| tail.position),

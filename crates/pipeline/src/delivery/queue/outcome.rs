@@ -183,7 +183,8 @@ impl Queue {
         }
         match (fault.action, token.and_then(|token| self.generation.in_flight.number(token))) {
             (Action::DeadLetter, Some(number)) => {
-                let again = Fault::acting(fault.code, Action::Retry, fault.message.clone());
+                let mut again = Fault::acting(fault.code, Action::Retry, fault.message.clone());
+                again.retry_within = fault.retry_within;
                 self.refuse(number, fault);
                 again
             }

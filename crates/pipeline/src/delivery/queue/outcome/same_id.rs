@@ -8,7 +8,8 @@
 //!
 //! A stream that removes messages, such as a work queue, may have neither of the two events. The event then counts as
 //! stored. After a restart, this can be so for every unconfirmed event. So the generation continues if its own
-//! read-back has already shown that.
+//! read-back has already shown that. But other publishers may use the same numbers as ids. Beside them, an event that
+//! no relay can have sent before becomes a dead letter, unless its id is a UUID.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use waljet_fault::{Action, Fault, hint};
 
 use crate::delivery::queue::Queue;
 use crate::delivery::queue::allowance::Allowance;
-use crate::delivery::window::KnownId;
+use crate::delivery::window::{Entry, KnownId};
+use crate::journal::page::uuid;
 use crate::{Ack, PublisherMode, error};
 
 /// A running batch reports its progress more often than this. It is a little less than the time after which the relay
@@ -72,6 +74,7 @@ impl Queue {
         let position = entry.position;
         let was_read_back = ack.sequence <= self.generation.opened_at;
         let is_removed = self.identifies_by_position()
+            && !self.is_id_of_another_publisher(entry)
             && (was_read_back && self.generation.still_may_be_removed(&position)
                 || may_be_repeated && self.generation.was_removed_out_of_order(ack.sequence));
         if is_removed {
@@ -115,11 +118,20 @@ impl Queue {
         let Some(entry) = self.window.get_mut(number) else { return false };
         entry.known_id = None;
         let position = entry.position;
-        if !self.generation.may_be_removed(&position) {
+        let is_taken = self.window.get(number).is_some_and(|entry| self.is_id_of_another_publisher(entry));
+        if is_taken || !self.generation.may_be_removed(&position) {
             return !self.refuse(number, same_id());
         }
         self.count_as_stored(number, position);
         false
+    }
+
+    /// Returns whether a duplicate cannot be the event itself, even if the stream no longer shows whose it was.
+    fn is_id_of_another_publisher(&self, entry: &Entry) -> bool {
+        self.generation.has_other_publishers
+            && entry.attempts == 1
+            && entry.position.commit_lsn >= self.takeover.wal_end
+            && entry.message.as_ref().is_some_and(|message| uuid(&message.id).is_none())
     }
 
     /// Lets an event leave the window whose id the broker knows, and whose message the stream may have removed.

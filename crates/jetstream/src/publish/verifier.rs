@@ -1,0 +1,316 @@
+//! Verifies acknowledgements on a stream with other publishers, whose messages can take the id of an event.
+//!
+//! NATS deduplicates across the whole stream, and two kinds of acknowledgements do not show that an event is stored:
+//!
+//! ```text
+//! acknowledgement        what it leaves open                               what is read
+//! a duplicate            whose message has the id                          the message at the reported sequence
+//! the end of a batch     whether the broker has skipped a duplicate:       the headers of the batch's sequences
+//!                        a foreign message can fill its sequence
+//! ```
+//!
+//! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order.
+//!
+//! Reading every header would halve the throughput of a backlog. So a long run of events counts as stored if it took
+//! exactly as many sequences as it has events, begins with its first event, and no other subject has a message among
+//! them. That proves nothing about publishers on the relay's own subjects, so it does not apply after one was seen.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, try_join_all};
+use tokio::time::Instant;
+use waljet_event::SubjectSpace;
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
+use waljet_pipeline::error::SAME_ID;
+use waljet_pipeline::{Ack, IdDigest, OutboundMessage, Rejection};
+
+use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api_error::ApiError;
+use crate::connect::stored::StoredHeaders;
+use crate::read::scan::Scan;
+
+/// The time between two verifications, unless a long run of events is waiting.
+const VERIFY_INTERVAL: Duration = Duration::from_millis(100);
+/// A run is long if it has this many events, or this many bytes of payload.
+const LONG_RUN: usize = 256;
+const LONG_RUN_BYTES: usize = 1024 * 1024;
+/// Up to this many sequences are requested one by one, which costs less than creating a consumer.
+const MAX_SINGLE_READS: u64 = 32;
+/// The maximum number of other subject filters that are searched for foreign messages.
+const MAX_PROBES: usize = 16;
+/// For how long all headers are read after a foreign message on the relay's subjects.
+const FULL_READ_PERIOD: Duration = Duration::from_secs(1);
+/// The longest pause after a taken id. Nothing has failed that would need time to recover.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The stream whose acknowledgements are verified.
+#[derive(Debug)]
+pub(crate) struct SharedStream {
+    pub(crate) api: Api,
+    pub(crate) name: String,
+    /// The stream at the start of the generation.
+    pub(crate) info: StreamInfo,
+    /// The subjects that the relay publishes to.
+    pub(crate) space: SubjectSpace,
+    /// Whether a message without a position is an event only if it has the event's subject.
+    pub(crate) compares_subjects: bool,
+    /// The stream's last sequence when this process first opened it. Earlier events may have other subjects.
+    pub(crate) started_at: u64,
+}
+
+/// What an acknowledgement leaves open.
+#[derive(Debug)]
+pub(crate) enum Unverified {
+    /// The broker already had the id of this event.
+    Duplicate(Arc<OutboundMessage>),
+    /// These events were sent in one batch, after this sequence.
+    Batch { base: u64, events: Vec<Arc<OutboundMessage>> },
+}
+
+/// The result of a successful verification.
+#[derive(Debug, Default)]
+struct Verified {
+    /// A duplicate that has turned out to be the event itself.
+    recognized: Option<IdDigest>,
+    /// Whether another publisher has written to the relay's subjects.
+    has_foreign_message: bool,
+}
+
+/// A verification in progress, and the number of acknowledgements that it covers.
+struct Running(Mutex<BoxFuture<'static, Result<Verified, Rejection>>>, usize);
+
+impl fmt::Debug for Running {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Running").finish_non_exhaustive()
+    }
+}
+
+/// Holds acknowledgements until the stream has shown their events.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    stream: Arc<SharedStream>,
+    /// The number of events that do not wait for the next interval, because they occupy too much of the window.
+    enough: usize,
+    held: VecDeque<(Ack, Option<Unverified>)>,
+    /// The number and the payload bytes of the events in batches whose verification has not begun.
+    waiting: (usize, usize),
+    running: Option<Running>,
+    next_start: Instant,
+    reads_all_until: Instant,
+}
+
+impl Verifier {
+    pub(crate) fn new(stream: SharedStream, window: usize, now: Instant) -> Self {
+        Self {
+            stream: Arc::new(stream),
+            enough: (window / 4).min(LONG_RUN),
+            held: VecDeque::new(),
+            waiting: (0, 0),
+            running: None,
+            next_start: now,
+            reads_all_until: now,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Holds an acknowledgement if it needs a verification, or if an earlier one is held.
+    pub(crate) fn push(&mut self, ack: Ack, unverified: Option<Unverified>) {
+        if unverified.is_some() || !self.held.is_empty() {
+            let (events, bytes) = match &unverified {
+                Some(Unverified::Batch { events, .. }) => (events.len(), payload_bytes(events)),
+                _ => (1, 0),
+            };
+            self.waiting = (self.waiting.0 + events, self.waiting.1 + bytes);
+            self.held.push_back((ack, unverified));
+        }
+    }
+
+    /// Returns whether the oldest held acknowledgement needs no further verification.
+    pub(crate) fn has_verified(&self) -> bool {
+        matches!(self.held.front(), Some((_, None)))
+    }
+
+    /// Returns that acknowledgement.
+    pub(crate) fn next_verified(&mut self) -> Option<Ack> {
+        if self.has_verified() { self.held.pop_front().map(|(ack, _)| ack) } else { None }
+    }
+
+    /// Verifies the oldest acknowledgements, and never returns if none is held. Returns the digest under which a
+    /// read-back has to report a duplicate that is the event itself: its message may be outside of the read range.
+    ///
+    /// # Errors
+    ///
+    /// An event is not stored, or the stream cannot be read. The generation must end.
+    ///
+    /// # Cancel safety
+    ///
+    /// After a cancelled call, the next one continues the same verification.
+    pub(crate) async fn verify(&mut self) -> Result<Option<IdDigest>, Rejection> {
+        if self.running.is_none() {
+            let may_wait = matches!(self.held.front(), Some((_, Some(Unverified::Batch { .. }))))
+                && self.waiting.0 < self.enough
+                && self.waiting.1 < LONG_RUN_BYTES;
+            if may_wait && Instant::now() < self.next_start {
+                tokio::time::sleep_until(self.next_start).await;
+            }
+            self.running = self.start(Instant::now());
+        }
+        let Some(Running(future, count)) = &mut self.running else { return std::future::pending().await };
+        let result = future.get_mut().unwrap_or_else(PoisonError::into_inner).await;
+        let count = *count;
+        self.running = None;
+        let Verified { recognized, has_foreign_message } = result?;
+        self.held.iter_mut().take(count).for_each(|(_, unverified)| *unverified = None);
+        if has_foreign_message {
+            self.reads_all_until = Instant::now() + FULL_READ_PERIOD;
+        }
+        Ok(recognized)
+    }
+
+    /// Starts to verify the first held duplicate, or all batches before the next duplicate.
+    fn start(&mut self, now: Instant) -> Option<Running> {
+        let stream = Arc::clone(&self.stream);
+        let (first, base, first_len) = match self.held.front()? {
+            (_, None) => return None,
+            (ack, Some(Unverified::Duplicate(event))) => {
+                let (ack, event) = (*ack, Arc::clone(event));
+                return Some(Running(Mutex::new(Box::pin(async move { stream.duplicate(ack, &event).await })), 1));
+            }
+            (ack, Some(Unverified::Batch { base, events })) => (*ack, *base, events.len() as u64),
+        };
+        let (mut all, mut last, mut count) = (Vec::new(), first, 0);
+        for (ack, unverified) in &self.held {
+            match unverified {
+                Some(Unverified::Duplicate(_)) => break,
+                Some(Unverified::Batch { events, .. }) => all.extend(events.iter().cloned()),
+                None => {}
+            }
+            (last, count) = (*ack, count + 1);
+        }
+        let is_gapless = last.sequence == base + first_len + (last.token - first.token);
+        let is_long = all.len() >= LONG_RUN || payload_bytes(&all) >= LONG_RUN_BYTES;
+        let may_probe = is_gapless && is_long && now >= self.reads_all_until;
+        (self.waiting, self.next_start) = ((0, 0), now + VERIFY_INTERVAL);
+        let verify = async move {
+            let verified = stream.batches(base + 1..=last.sequence, &all, may_probe).await;
+            verified.map_err(|fault| Rejection { token: None, fault })
+        };
+        Some(Running(Mutex::new(Box::pin(verify)), count))
+    }
+}
+
+impl SharedStream {
+    /// Rejects an event if the message with its id is another publisher's. The pipeline decides about all other cases.
+    async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Verified, Rejection> {
+        let found = self.api.head(&self.name, ack.sequence).await;
+        let found = found.map_err(|error| Rejection { token: None, fault: self.failed(error) })?;
+        let Some(found) = found else { return Ok(Verified::default()) };
+        let stored = found.stored_headers();
+        let is_own_subject = self.stored_subjects().covers(&found.subject);
+        let is_event = match stored.position.or(stored.late) {
+            Some(position) if position == event.position => is_own_subject || ack.sequence <= self.started_at,
+            Some(_) if is_own_subject => return Ok(Verified::default()),
+            Some(_) => false,
+            // The relay that waljet replaces may have published the event.
+            None => is_own_subject && (!self.compares_subjects || found.subject == event.subject.as_str()),
+        };
+        if is_event {
+            let recognized = Some(IdDigest::of(&event.id).at(event.position.commit_lsn));
+            return Ok(Verified { recognized, ..Verified::default() });
+        }
+        let what = format!(
+            "message {} of stream {:?} is from another publisher and has the id of this event, so the broker dropped \
+             the event as a duplicate",
+            ack.sequence, self.name
+        );
+        let fault = Fault::acting(SAME_ID, Action::DeadLetter, what).retry_within(RETRY_DELAY).hint(hint!(
+            "set outbox.id_prefix to make the ids unique in the stream, and give this event another id: {}",
+            command("dead-letters edit NUMBER --set id=VALUE --reason TEXT")
+        ));
+        Err(Rejection { token: Some(ack.token), fault })
+    }
+
+    /// Checks that these sequences include all of the events.
+    async fn batches(
+        &self,
+        range: RangeInclusive<u64>,
+        events: &[Arc<OutboundMessage>],
+        may_probe: bool,
+    ) -> Result<Verified, Fault> {
+        if may_probe && self.has_only_events(&range, events).await? {
+            return Ok(Verified::default());
+        }
+        let (mut expected, mut verified) = (events.iter().peekable(), Verified::default());
+        let mut take = |stored: &StoredHeaders| {
+            let position = stored.position.or(stored.late);
+            verified.has_foreign_message |= position.is_none();
+            expected.next_if(|event| position == Some(event.position));
+            ControlFlow::Continue(())
+        };
+        let length = (range.end() + 1).saturating_sub(*range.start());
+        if length <= MAX_SINGLE_READS && payload_bytes(events) < LONG_RUN_BYTES {
+            let heads = try_join_all(range.map(|sequence| self.api.head(&self.name, sequence))).await;
+            let subjects = self.stored_subjects();
+            for head in heads.map_err(|error| self.failed(error))?.into_iter().flatten() {
+                if subjects.covers(&head.subject) {
+                    let _ = take(&head.stored_headers());
+                }
+            }
+        } else {
+            Scan::new(&self.api, &self.name, &self.space, &self.info).read(range, &mut take).await?;
+        }
+        if expected.peek().is_some() { Err(incomplete_batch(&self.name)) } else { Ok(verified) }
+    }
+
+    /// Returns whether a range begins with the first event, and has no message on another subject.
+    async fn has_only_events(
+        &self,
+        range: &RangeInclusive<u64>,
+        events: &[Arc<OutboundMessage>],
+    ) -> Result<bool, Fault> {
+        let config = &self.info.config;
+        let others = Vec::from_iter(config.subjects.iter().filter(|filter| !self.space.covers(filter)));
+        // No filter selects only the foreign part of a wider filter, of a source, or of transformed subjects.
+        if others.len() > MAX_PROBES
+            || others.iter().any(|filter| self.space.overlaps(filter))
+            || config.sources.is_some()
+            || config.subject_transform.is_some()
+        {
+            return Ok(false);
+        }
+        let foreign = try_join_all(others.iter().map(|filter| self.api.next_head(&self.name, filter, *range.start())));
+        let found = tokio::try_join!(self.api.message(&self.name, *range.start()), foreign);
+        let (first, foreign) = found.map_err(|error| self.failed(error))?;
+        let first = first.and_then(|first| first.position.or(first.late));
+        Ok(first == events.first().map(|event| event.position)
+            && foreign.iter().flatten().all(|message| message.seq > *range.end()))
+    }
+
+    fn stored_subjects(&self) -> SubjectSpace {
+        waljet_stream::places(&self.space, self.info.config.subject_transform.as_ref()).into()
+    }
+
+    fn failed(&self, error: ApiError) -> Fault {
+        error.fault("verify the acknowledged events", &self.name)
+    }
+}
+
+/// Creates the fault for a batch with a duplicate. The next generation skips the stored events, and sends the first
+/// missing one alone, so that its acknowledgement names the message that has its id.
+pub(crate) fn incomplete_batch(stream: &str) -> Fault {
+    let what =
+        format!("stream {stream:?} did not store all events of a batch, because it already had one of their ids");
+    Fault::acting(SAME_ID, Action::Retry, what).retry_within(RETRY_DELAY)
+}
+
+fn payload_bytes(events: &[Arc<OutboundMessage>]) -> usize {
+    events.iter().map(|event| event.payload.len()).sum()
+}

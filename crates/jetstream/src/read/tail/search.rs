@@ -1,0 +1,163 @@
+//! Searches backwards for the relay's last event, among the messages of other publishers on its subjects.
+//!
+//! A stream that a relay takes over has no such event, but may have millions of messages. So the search stops after
+//! [`LIMIT`] messages, unless it is known that the relay has published further back.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use waljet_event::{SubjectSpace, Timestamp};
+use waljet_fault::Fault;
+use waljet_pipeline::{IdDigest, StoredEvent};
+use waljet_stream::{Message, places};
+
+use super::Tail;
+use crate::connect::api::{Api, StreamInfo};
+use crate::connect::stored::StoredHeaders;
+use crate::read::scan::Scan;
+
+/// How many messages the search may read. A command reads at most 10,000, and needs a few for other purposes.
+pub(crate) const LIMIT: u64 = 9_800;
+/// The number of sequences in the first step, and in the shortest one.
+const FIRST_STEP: u64 = 128;
+/// The factor by which the steps of an unlimited search grow.
+const STEP_FACTOR: u64 = 4;
+/// How many messages past the end of a step a consumer may deliver.
+const PREFETCH: u64 = 1024;
+/// The maximum number of limited steps. It is reached only if most messages are on other subjects.
+const MAX_STEPS: usize = 32;
+
+/// The result of the last search that found no event. Several parts of a command look for the tail, each over its own
+/// connection, and the limit applies to all of them together.
+static LAST_RESULT: Mutex<Option<Arc<ForeignHistory>>> = Mutex::const_new(None);
+
+/// The newest messages on the relay's subjects, if none of them is from a relay.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ForeignHistory {
+    /// The stream's name and creation time, and the relay's subjects.
+    source: (String, String, SubjectSpace),
+    /// The first sequence that was searched.
+    pub(crate) first: u64,
+    /// The newest message, by which a later search recognizes the stream.
+    newest: StoredHeaders,
+    /// When the oldest message that was read had been stored, if there are older ones.
+    pub(crate) unread_before: Option<Timestamp>,
+    /// Their ids, newest first: each alone, and combined with its subject.
+    pub(crate) ids: Vec<(IdDigest, IdDigest)>,
+}
+
+impl ForeignHistory {
+    /// Returns whether the stream still has the same messages at these sequences, unless it has removed them.
+    async fn is_valid(&self, api: &Api, info: &StreamInfo) -> Result<bool, Fault> {
+        let (stream, sequence) = (&self.source.0, self.newest.sequence);
+        let found = api.head(stream, sequence).await.map_err(|e| e.fault("read the tail of the stream", stream))?;
+        Ok(sequence <= info.state.last_seq && found.is_none_or(|found| found.stored_headers() == self.newest))
+    }
+}
+
+/// What the steps of a search have found.
+#[derive(Default)]
+struct Findings {
+    tail: Tail,
+    /// Whether a message was a relay's, such as a dead letter or a replay's copy. Its events may be further back.
+    has_relay_message: bool,
+    messages: u64,
+    newest: Option<StoredHeaders>,
+    oldest_time: Option<Timestamp>,
+    ids: Vec<(IdDigest, IdDigest)>,
+}
+
+impl Findings {
+    /// Reads the sequences before those of the previous step.
+    async fn read(&mut self, scan: &mut Scan<'_>, low: u64, high: u64) -> Result<(), Fault> {
+        let (mut ids, mut last, mut oldest_time) = (Vec::new(), None, None);
+        let mut take = |head| {
+            let message = Message::from(head);
+            let stored = StoredHeaders::new(message.position.sequence, |name| message.headers.get(name));
+            self.messages += 1;
+            self.has_relay_message |= stored.unreadable || stored.copy.is_some();
+            if stored.id.is_some() || stored.unreadable {
+                self.tail.marked = self.tail.marked.max(stored.sequence);
+            }
+            if stored.position.is_some() {
+                (self.tail.position, self.tail.sequence) = (stored.position, stored.sequence);
+            }
+            if self.messages <= LIMIT {
+                ids.extend(stored.id.map(|id| (id, id.under(&message.subject))));
+            }
+            oldest_time.get_or_insert(Timestamp(message.position.stored_at));
+            last = Some(stored);
+            ControlFlow::Continue(())
+        };
+        scan.read_heads(low..=high, &mut take).await?;
+        self.ids.extend(ids.into_iter().rev());
+        self.newest = self.newest.take().or(last);
+        self.oldest_time = oldest_time.or(self.oldest_time);
+        Ok(())
+    }
+}
+
+/// Finds the last event up to sequence `last`. The limit does not apply after the `known` event.
+pub(super) async fn search(
+    api: &Api,
+    (stream, space): (&str, &SubjectSpace),
+    info: &StreamInfo,
+    last: u64,
+    known: Option<StoredEvent>,
+) -> Result<Tail, Fault> {
+    let source = (stream.to_owned(), info.created.clone(), space.clone());
+    let mut last_result = LAST_RESULT.lock().await;
+    let earlier = match last_result.clone().filter(|earlier| known.is_none() && earlier.source == source) {
+        Some(earlier) => earlier.is_valid(api, info).await?.then_some(earlier),
+        None => None,
+    };
+    let first = earlier.as_ref().map_or(0, |earlier| earlier.newest.sequence + 1).max(info.state.first_seq).max(1);
+    // With several filters, the server also sends the messages on other subjects.
+    let server_filters = places(space, info.config.subject_transform.as_ref()).len() == 1;
+    let (mut scan, mut found) = (Scan::new(api, stream, space, info), Findings::default());
+    let (mut end, mut step, mut budget, mut steps) = (last + 1, FIRST_STEP, LIMIT, 0);
+    while end > first && found.tail.position.is_none() {
+        let floor = if found.has_relay_message { first } else { known.map_or(end, |known| known.sequence) };
+        let low = if floor < end {
+            end.saturating_sub(step).max(floor)
+        } else {
+            let excess = match steps {
+                0 => FIRST_STEP,
+                _ if server_filters => found.messages.min(PREFETCH),
+                _ => PREFETCH,
+            };
+            let length = if steps == 0 { FIRST_STEP } else { budget.saturating_sub(excess) };
+            if length < FIRST_STEP || steps == MAX_STEPS {
+                break;
+            }
+            (budget, steps) = (budget.saturating_sub(excess + if server_filters { 0 } else { length }), steps + 1);
+            end.saturating_sub(length)
+        };
+        let (low, before) = (low.max(first), scan.messages());
+        found.read(&mut scan, low, end - 1).await?;
+        if server_filters && floor >= end {
+            budget = budget.saturating_sub(scan.messages() - before);
+        }
+        (end, step) = (low, step.saturating_mul(STEP_FACTOR));
+    }
+    let Findings { mut tail, has_relay_message, newest, oldest_time, mut ids, .. } = found;
+    if tail.position.is_none() && !has_relay_message {
+        tail.history = match (earlier.filter(|_| end <= first), newest) {
+            (earlier, None) => earlier,
+            (Some(earlier), Some(newest)) => {
+                // A relay that waits for its first event must not collect ids without limit.
+                ids.extend(earlier.ids.iter().take((2 * LIMIT as usize).saturating_sub(ids.len())));
+                let (first, unread_before) = (earlier.first, earlier.unread_before);
+                Some(Arc::new(ForeignHistory { source, first, newest, unread_before, ids }))
+            }
+            (None, Some(newest)) => {
+                let oldest = if end > info.state.first_seq { scan.next(info.state.first_seq).await? } else { None };
+                let unread_before = oldest.filter(|oldest| oldest.sequence < end).and(oldest_time);
+                Some(Arc::new(ForeignHistory { source, first: end, newest, unread_before, ids }))
+            }
+        };
+        last_result.clone_from(&tail.history);
+    }
+    Ok(Tail { messages_read: scan.messages(), marked: tail.marked.max(tail.sequence), ..tail })
+}
