@@ -85,7 +85,9 @@ impl Options {
     /// Keeps the contestants that were asked for. waljet takes part only with its default settings.
     fn asked(&self, all: impl Iterator<Item = Contestant>) -> Vec<Contestant> {
         all.filter(|one| !matches!(one, Contestant::Waljet(mode) | Contestant::OtherWaljet(mode) if *mode != "fast"))
-            .filter(|one| !matches!(one, Contestant::WithoutJournal | Contestant::PollingWaljet))
+            .filter(|one| {
+                !matches!(one, Contestant::WithoutJournal | Contestant::PollingWaljet | Contestant::Shared(_))
+            })
             .filter(|one| is_asked(&self.contestants, one.name()))
             .collect()
     }

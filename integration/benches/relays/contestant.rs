@@ -2,9 +2,12 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use waljet_integration::{options, sql_on};
+use async_nats::jetstream::stream::Config;
+use tokio::task::JoinSet;
+use waljet_integration::{broker, options, sql_on, stream_config};
 use waljet_testbed::{Durability, Pair, Program, ProgramOptions, Rig, RigOptions, SLOT, connect};
 
 use crate::connect::{AUTHORITY, nats_client, postgres_client, uses_tls};
@@ -13,6 +16,10 @@ use crate::{debezium, jetstream, polling, straightforward};
 
 /// The publication that `waljet init` makes.
 pub(crate) const PUBLICATION: &str = "waljet";
+
+/// Where and how often another service publishes to a busy shared stream.
+const FOREIGN_SUBJECT: &str = "billing.paid";
+const FOREIGN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The program of another build that takes part.
 fn other_build() -> Option<PathBuf> {
@@ -46,6 +53,17 @@ impl Access {
     }
 }
 
+/// A stream with other publishers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Sharing {
+    /// Whether it has `allow_batched`.
+    batches: bool,
+    /// Whether another service keeps publishing. Otherwise it publishes one message, on the relay's subjects.
+    is_busy: bool,
+    /// Whether the relay is the other build, which need not know `publisher.shared`.
+    is_other_build: bool,
+}
+
 /// One of those that take turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Contestant {
@@ -59,6 +77,8 @@ pub(crate) enum Contestant {
     SubjectColumn,
     /// Another build of the relay, such as one from before a change.
     OtherWaljet(&'static str),
+    /// The relay with the settings of `waljet config detect`, on a stream to which others publish, too.
+    Shared(Sharing),
     /// A WAL client crate as it comes, and a publish with a future per event.
     Straightforward,
     /// The relay with `postgres.source = "poll"`.
@@ -79,7 +99,7 @@ impl Contestant {
 
     /// All of them, in their order.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        Self::relays().chain([Self::Walsender, Self::JetStream])
+        Self::relays().chain(Self::shared()).chain([Self::Walsender, Self::JetStream])
     }
 
     /// Those that carry events from the database to the broker.
@@ -99,6 +119,38 @@ impl Contestant {
             .chain(debezium::libraries().map(|_| Self::Debezium))
     }
 
+    /// Those on a shared stream, which take part only with a backlog.
+    fn shared() -> impl Iterator<Item = Self> {
+        let own = [(true, false), (false, false), (true, true), (false, true)].map(|(batches, is_busy)| Sharing {
+            batches,
+            is_busy,
+            is_other_build: false,
+        });
+        own.into_iter().flat_map(|sharing| {
+            let other = other_build().filter(|_| !sharing.is_busy).map(|_| Sharing { is_other_build: true, ..sharing });
+            [Some(sharing), other].into_iter().flatten().map(Self::Shared)
+        })
+    }
+
+    /// Publishes what other services publish to its stream, until the result is dropped.
+    pub(crate) async fn foreign_publisher(self, rig: &Rig) -> Result<JoinSet<Result<()>>> {
+        let mut tasks = JoinSet::new();
+        let Self::Shared(Sharing { is_busy, .. }) = self else { return Ok(tasks) };
+        let stream = broker(rig).await?;
+        if !is_busy {
+            stream.publish("outbox.foreign", "{}".into()).await?.await?;
+            return Ok(tasks);
+        }
+        tasks.spawn(async move {
+            let mut ticks = tokio::time::interval(FOREIGN_INTERVAL);
+            loop {
+                ticks.tick().await;
+                stream.publish(FOREIGN_SUBJECT, "{}".into()).await?.await?;
+            }
+        });
+        Ok(tasks)
+    }
+
     pub(crate) fn is_relay(self) -> bool {
         !matches!(self, Self::Walsender | Self::JetStream)
     }
@@ -115,6 +167,14 @@ impl Contestant {
             Self::OtherWaljet("lanes") => "other build (lanes)",
             Self::OtherWaljet("atomic") => "other build (atomic)",
             Self::OtherWaljet(_) => "other build (serial)",
+            Self::Shared(Sharing { batches, is_busy, is_other_build }) => match (is_other_build, batches, is_busy) {
+                (false, true, false) => "shared, batches",
+                (false, false, false) => "shared, no batches",
+                (false, true, true) => "shared, batches, busy",
+                (false, false, true) => "shared, no batches, busy",
+                (true, true, _) => "other shared, batches",
+                (true, false, _) => "other shared, no batches",
+            },
             Self::WithoutTypeHeaders => "waljet (fast) without type headers",
             Self::WithoutJournal => "waljet without a journal",
             Self::SubjectColumn => "waljet with a subject column",
@@ -129,7 +189,12 @@ impl Contestant {
 
     /// How much of a backlog it is given: one message at a time takes a tenth of the others' speed.
     pub(crate) fn share(self) -> u32 {
-        if matches!(self, Self::Waljet("serial") | Self::OtherWaljet("serial")) { 10 } else { 1 }
+        match self {
+            Self::Waljet("serial")
+            | Self::OtherWaljet("serial")
+            | Self::Shared(Sharing { batches: false, is_other_build: true, .. }) => 10,
+            _ => 1,
+        }
     }
 
     /// Starts the servers with an empty outbox.
@@ -140,7 +205,9 @@ impl Contestant {
     /// Returns the options of its servers.
     pub(crate) fn rig_options(self, pair: &Pair) -> Result<RigOptions> {
         let mut options = match (self, other_build()) {
-            (Self::OtherWaljet(_), Some(program)) => RigOptions::new(program, pair),
+            (Self::OtherWaljet(_) | Self::Shared(Sharing { is_other_build: true, .. }), Some(program)) => {
+                RigOptions::new(program, pair)
+            }
             _ => options(pair)?,
         };
         options.postgres.durability = Durability::Durable;
@@ -168,6 +235,15 @@ impl Contestant {
         }
         if self == Self::PollingWaljet {
             rig.set("postgres.source", "poll")?;
+        }
+        if let Self::Shared(Sharing { batches, is_busy, is_other_build }) = self {
+            let mut config = Config { allow_batch_publish: batches, ..stream_config("outbox.>") };
+            config.subjects.extend(is_busy.then(|| FOREIGN_SUBJECT.to_owned()));
+            broker(&rig).await?.create_stream(config).await?;
+            rig.set_raw("nats.notes", "false")?;
+            if !is_other_build {
+                rig.set_raw("publisher.shared", "true")?;
+            }
         }
         rig.init().await?;
         if self == Self::SubjectColumn {
@@ -203,6 +279,7 @@ impl Contestant {
         let mut options = match self {
             Self::Waljet(_)
             | Self::OtherWaljet(_)
+            | Self::Shared(_)
             | Self::WithoutTypeHeaders
             | Self::WithoutJournal
             | Self::SubjectColumn

@@ -4,6 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use async_nats::jetstream;
+use async_nats::jetstream::stream::Stream;
+use futures_util::TryStreamExt;
 use tokio_postgres::Client;
 use waljet_testbed::{STREAM, connect, wait_for};
 
@@ -15,6 +17,9 @@ use crate::workload::Backlog;
 /// How often the broker is asked how much it has. Each answer costs it time that belongs to what it stores; when the last event came, it
 /// tells itself.
 const POLL: Duration = Duration::from_millis(250);
+
+/// The subject of all events of a backlog.
+const EVENT_SUBJECT: &str = "outbox.order.paid";
 
 /// How long a backlog may take.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -63,6 +68,7 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
     let (postgres, nats) = (rig.postgres.pid().context("PostgreSQL runs")?, rig.nats.pid().context("the broker runs")?);
     let before = (Cpu::of(postgres)?, Cpu::of(nats)?);
 
+    let _foreign = contestant.foreign_publisher(&rig).await?;
     let began = SystemTime::now();
     let mut program = contestant.start(&rig, Some(backlog)).await?;
     let (mut relay, mut memory, mut stored) = (Cpu::default(), 0.0, 0);
@@ -76,7 +82,7 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
         began.elapsed()?
     } else {
         let mut stream = jetstream::new(async_nats::connect(rig.nats.url()).await?).get_stream(STREAM).await?;
-        while stream.info().await?.state.messages < u64::from(backlog.events) {
+        while stored_events(&mut stream, contestant).await? < u64::from(backlog.events) {
             let works = program.ended()?.is_none() && began.elapsed()? < LIMIT;
             ensure!(works, "it did not store the backlog:\n{}", program.log());
             tokio::time::sleep(POLL).await;
@@ -89,7 +95,11 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
         stored = state.bytes;
         // The limit does not include the time in which its messages are encoded.
         let first = if contestant == Contestant::JetStream { state.first_timestamp.into() } else { began };
-        SystemTime::from(state.last_timestamp).duration_since(first)?
+        let last = match contestant {
+            Contestant::Shared(_) => stream.get_last_raw_message_by_subject(EVENT_SUBJECT).await?.time,
+            _ => state.last_timestamp,
+        };
+        SystemTime::from(last).duration_since(first)?
     };
     let after = (Cpu::of(postgres)?, Cpu::of(nats)?);
     let end: i64 = client.query_one(position, &[]).await?.get(0);
@@ -105,6 +115,16 @@ pub(crate) async fn measure(contestant: Contestant, backlog: &Backlog) -> Result
         wal: end - wal,
         dead: dead_rows(&client).await?,
     })
+}
+
+/// Counts the events in the stream, without the messages of other publishers.
+async fn stored_events(stream: &mut Stream, contestant: Contestant) -> Result<u64> {
+    let all = stream.info().await?.state.messages;
+    if !matches!(contestant, Contestant::Shared(_)) {
+        return Ok(all);
+    }
+    let events = stream.info_with_subjects(EVENT_SUBJECT).await?.try_next().await?;
+    Ok(events.map_or(0, |(_, count)| count as u64))
 }
 
 /// Counts the rows that were changed or deleted. A session has reported all of them only when it has ended.

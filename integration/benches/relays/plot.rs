@@ -18,7 +18,9 @@ pub(crate) type Bar<'a> = (&'a str, &'static str, Spread);
 pub(crate) fn svg(report: &Report) -> String {
     let bar = |(contestant, rate): (Contestant, Spread)| {
         let class = match contestant {
-            Contestant::Waljet(_) | Contestant::OtherWaljet(_) | Contestant::PollingWaljet => "ours",
+            Contestant::Waljet(_) | Contestant::OtherWaljet(_) | Contestant::Shared(_) | Contestant::PollingWaljet => {
+                "ours"
+            }
             Contestant::Walsender | Contestant::JetStream => "limit",
             _ => "other",
         };
