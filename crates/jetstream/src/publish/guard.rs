@@ -105,7 +105,7 @@ struct Request {
     at: Instant,
     /// Whether an earlier request of this check had no answer in time.
     is_repeated: bool,
-    /// How many acknowledgements were held then.
+    /// How many acknowledgements were waiting for a check then. Those that were confirmed leave before the answer.
     held: usize,
     /// The stream's last sequence at that time.
     last_sequence: u64,
@@ -189,7 +189,11 @@ impl Guard {
     /// Sets the pace of checks in lanes mode, where the next event of a key waits for the acknowledgement. A check
     /// costs the broker as much as many messages, so it waits until half of the sent messages are acknowledged.
     pub(crate) fn pace_lanes(&mut self, in_flight: usize) {
-        self.rules.together = if in_flight > self.held.len() - self.proven { TOGETHER } else { Duration::ZERO };
+        self.rules.together = if in_flight > self.unproven() { TOGETHER } else { Duration::ZERO };
+    }
+
+    fn unproven(&self) -> usize {
+        self.held.len().saturating_sub(self.proven)
     }
 
     /// Returns whether an acknowledgement was taken and not yet returned.
@@ -237,7 +241,7 @@ impl Guard {
         }
         self.checks += 1;
         self.requested_at = now;
-        self.request = Some(Request { at: now, is_repeated, held: self.held.len(), last_sequence, event, info: None });
+        self.request = Some(Request { at: now, is_repeated, held: self.unproven(), last_sequence, event, info: None });
         Ok(Some((&self.rules.info_subject, format!("{}{CHECK}", self.checks))))
     }
 
@@ -287,7 +291,7 @@ impl Guard {
         self.passed_at = request.at;
         self.first = false;
         // After the first acknowledgement following a pause, the named sequence is sufficient.
-        self.proven = if fenced { self.held.len() } else { request.held };
+        self.proven = if fenced { self.held.len() } else { self.held.len().min(self.proven + request.held) };
         Ok(found)
     }
 

@@ -62,6 +62,21 @@ fn an_acknowledgement_counts_after_a_later_check_found_the_same_stream() {
 }
 
 #[test]
+fn acknowledgements_that_leave_during_a_check_do_not_make_it_confirm_later_ones() {
+    let now = Instant::now();
+    let mut guard = guard(now);
+    guard.take(ack(0), false);
+    let reply = request_check(&mut guard, now + TOGETHER);
+    guard.take(ack(1), false);
+    guard.answered(&reply, &answer(CREATED, "outbox.>", 9), false, now + TOGETHER).unwrap();
+    let reply = request_check(&mut guard, now + TOGETHER * 2);
+    assert_eq!(proven(&mut guard), [0]);
+    guard.take(ack(2), false);
+    guard.answered(&reply, &answer(CREATED, "outbox.>", 9), false, now + TOGETHER * 2).unwrap();
+    assert_eq!(proven(&mut guard), [1]);
+}
+
+#[test]
 fn messages_with_an_expected_sequence_are_only_checked_after_a_pause() {
     let now = Instant::now();
     let mut guard = guard(now);
