@@ -154,7 +154,7 @@ pub(super) fn build(values: &Effective) -> Config {
         },
         drain_timeout: values.duration("shutdown.drain_timeout"),
     };
-    relay.stream.has_journal = relay.against_journal().is_none();
+    relay.stream.has_journal = relay.against_refill().is_none();
     Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,

@@ -141,6 +141,25 @@ impl StreamOfJournal {
         places(&self.options.subject_space, info.config.subject_transform.as_ref())
     }
 
+    /// Returns whether the stream takes messages outside the relay's subjects.
+    fn is_shared(&self, StreamInfo { config, .. }: &StreamInfo) -> bool {
+        let has_other_subjects = config.subjects.iter().any(|filter| !self.options.subject_space.covers(filter));
+        !self.is_built_in && (has_other_subjects || config.sources.is_some())
+    }
+
+    /// Finds the first sequence before `end` whose message was stored at this time or later, by a binary search.
+    async fn first_since(&self, api: &Api, info: &StreamInfo, time: Timestamp, mut end: u64) -> Result<u64, Fault> {
+        let (mut scan, mut first) = (Scan::of_all_subjects(api, self.name(), info), info.state.first_seq);
+        while first < end {
+            let middle = first.midpoint(end);
+            match scan.next_head(middle).await?.map(|head| Message::from(head).position) {
+                Some(found) if found.stored_at < time.0 => first = found.sequence + 1,
+                _ => end = middle,
+            }
+        }
+        Ok(end)
+    }
+
     /// Deletes fillers. The last one goes last, since the next refill looks only there for what an interruption has left.
     async fn delete_fillers(&self, api: &Api, sequences: &[u64]) -> Result<(), Fault> {
         let Some((last, others)) = sequences.split_last() else { return Ok(()) };
@@ -183,6 +202,8 @@ impl JournaledStream for StreamOfJournal {
                 servers: self.servers(&api, &info),
                 settings: takes_events.then(|| compare(settings, &planned(&api, &self.options))),
                 unsuitable,
+                removes_consumed: info.removes_consumed(),
+                is_shared: self.is_shared(&info),
             })
         })
     }
@@ -243,6 +264,10 @@ impl JournaledStream for StreamOfJournal {
     }
 
     fn deleted(&self) -> Call<'_, Vec<RangeInclusive<u64>>> {
+        self.deleted_from(1)
+    }
+
+    fn deleted_from(&self, first: u64) -> Call<'_, Vec<RangeInclusive<u64>>> {
         Box::pin(async move {
             let (api, mut ranges) = (self.api()?, Vec::<RangeInclusive<u64>>::new());
             let info = api.state(self.name()).await?;
@@ -258,14 +283,15 @@ impl JournaledStream for StreamOfJournal {
                         .collect());
                 }
             }
-            let (mut next, last) = (info.state.first_seq, info.state.last_seq);
+            let (first, last) = (first.max(info.state.first_seq), info.state.last_seq);
+            let mut next = first;
             let mut take = |head: Head| {
                 let sequence = Message::from(head).position.sequence;
                 ranges.push(std::mem::replace(&mut next, sequence + 1)..=sequence - 1);
                 ranges.pop_if(|range| range.is_empty());
                 ControlFlow::Continue(())
             };
-            Scan::of_all_subjects(&api, self.name(), &info).read_heads(info.state.first_seq..=last, &mut take).await?;
+            Scan::of_all_subjects(&api, self.name(), &info).read_heads(first..=last, &mut take).await?;
             // A message that the stream has lost meanwhile was not deleted.
             let now = api.state(self.name()).await?;
             ranges.extend(
@@ -295,6 +321,13 @@ impl JournaledStream for StreamOfJournal {
             // The server would take 1 for "all messages".
             let Some(last) = sequence.checked_sub(1).filter(|last| *last > 0) else { return Ok(()) };
             let api = self.api()?;
+            // Only a purge of all subjects moves the beginning, and another publisher may store a message just before it.
+            if !self.is_built_in {
+                let info = api.state(self.name()).await?;
+                if self.is_shared(&info) {
+                    return self.leave_empty(info.state.last_seq + 1..=last).await;
+                }
+            }
             // After a purge beyond its end, nats-server 2.9 refuses each expected sequence until it is restarted.
             if !api.has_metadata() {
                 let unused = api.state(self.name()).await?.state.last_seq + 1..=last;
@@ -308,6 +341,32 @@ impl JournaledStream for StreamOfJournal {
                 self.leave_empty(unused).await?;
             }
             api.purge(self.name(), "", Some(last)).await.map_err(self.failed("set the first sequence of the stream"))
+        })
+    }
+
+    fn purge_own(&self, sequence: u64, stored_before: Option<Timestamp>) -> Call<'_, ()> {
+        Box::pin(async move {
+            let api = self.api()?;
+            let info = api.state(self.name()).await?;
+            let end = match stored_before {
+                Some(time) => self.first_since(&api, &info, time, sequence).await?,
+                None => sequence,
+            };
+            // The server would take 1 for "all messages".
+            if end <= info.state.first_seq.max(1) {
+                return Ok(());
+            }
+            let filters = match () {
+                () if self.is_built_in => vec![String::new()],
+                // A subject transform may put the messages of others under the same subjects as ours.
+                () if self.is_shared(&info) => self.options.subject_space.filters().to_vec(),
+                // The stream may have messages from a time when it had other subjects.
+                () => self.own_subjects(&info),
+            };
+            for filter in filters {
+                api.purge(self.name(), &filter, Some(end - 1)).await.map_err(self.failed("remove expired events"))?;
+            }
+            Ok(())
         })
     }
 

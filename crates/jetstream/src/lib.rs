@@ -42,6 +42,7 @@ pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::{failed, open_stream};
 pub use setup::check::{check, check_with_lane};
 pub use setup::copiers::{Copier, copiers};
+pub use setup::edits::removes_consumed;
 pub use setup::provision::{Done, Inherited, Outcome, StreamSettings, check_init, init, plan};
 pub use setup::readers::check_for_readers;
 pub use setup::refill::{check_for_refill, check_room_for_refill};

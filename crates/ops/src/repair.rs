@@ -103,6 +103,8 @@ pub struct Repair {
     pub losses: Losses,
     /// Who may get the events of a refill a second time.
     pub copiers: Vec<Copier>,
+    /// Which events may be published a second time, and which readers that concerns.
+    pub repeats: Vec<Hint>,
     /// The process that has to stop first.
     pub in_the_way: Option<String>,
     /// What could not be examined, and why.
@@ -110,6 +112,9 @@ pub struct Repair {
     /// Whether readers have to wait for a refill, so that their gaps cannot be judged yet.
     #[serde(skip)]
     pub awaits_refill: bool,
+    /// Whether the lost events come back at other sequences than they had.
+    #[serde(skip)]
+    uses_new_sequences: bool,
     /// Whether the database may have gone back to timers whose events are in the stream.
     #[serde(skip)]
     may_repeat_timers: bool,

@@ -311,7 +311,7 @@ pub const CODES: &[(Code, &str)] = &[
         REFILL_REFUSED,
         "NATS has lost messages, and the relay has not stored them again. The message says why. If the stream is new, \
          or if rows of the lost events were deleted, `waljet repair --yes` allows the refill. In the other cases, the \
-         same command makes a catch-up, which gives the events new sequences. See \
+         same command publishes the lost events again, at new sequences. See \
          [Repair](../run/recovery.md#repair).",
     ),
     (
@@ -369,7 +369,8 @@ pub const CODES: &[(Code, &str)] = &[
          the ids of the table's rows with the ids of the stream's messages. But the stream no longer has all messages \
          that it received, and the checkpoint does not show which rows were stored. So some events would be published \
          a second time. Compare the table with what your consumers have processed, and publish the missing events with \
-         `waljet replay`. Then continue with `waljet repair --yes --accept-gap`.",
+         `waljet replay`. Then continue with `waljet repair --yes --accept-gap`. A `workqueue` or `interest` stream \
+         that has lost messages causes this error also with a journal, because a lost message looks like a consumed one.",
     ),
     (
         ROWS_IN_DOUBT,

@@ -13,13 +13,17 @@
 //! - [`Sweep`] names the events whose rows the cleanup should delete.
 //! - [`trim`] follows the rows that the database removes.
 //! - [`Boundary`] tells a catch-up about the rows of the events that the journal has forgotten.
-//! - [`Refill`] stores lost messages again.
+//! - [`Refill`] stores lost messages again: at their old sequences, or else [at new ones](Refill::republish).
 //! - [`Reader`] gives the message at any kept sequence.
 //! - [`Cache`] bounds a stream whose readers can use that.
+//!
+//! If no refill is possible, the journal is [record-only](Head::is_record_only): it still lists the published events
+//! for catch-ups, repairs and replays, but without their exact sequences.
 //!
 //! The servers are accessed through [`Journal`], [`JournaledStream`] and [`Originals`], which decide nothing. See
 //! `docs/contributing/decisions/0023`.
 
+mod attach;
 mod boundary;
 mod cache;
 mod catch_up;
@@ -30,16 +34,19 @@ mod id_rules;
 pub(crate) mod page;
 mod publisher;
 mod reader;
+mod record;
 mod recorder;
 mod refill;
 mod removals;
 mod repair;
+mod republish;
 pub(crate) mod sequences;
 mod servers;
 mod sweep;
 mod trimming;
 pub mod upkeep;
 
+pub(crate) use self::attach::{Mismatch, Opening};
 pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Limits, Survey, Surveyor};
 pub use self::cache::{Backing, Cache, Capacity, Holder, LateReader, ReaderPosition, ReplayRoom, Shortfall};
 pub(crate) use self::cache::{Room, stored_size};
@@ -47,10 +54,11 @@ pub use self::completion::complete;
 pub use self::id_rules::{IdRule, TableIds};
 pub use self::page::{Entry, Origin, Page, PageWriter, Source};
 pub use self::reader::Reader;
-pub use self::recorder::Recorder;
-pub(crate) use self::recorder::{Mismatch, Status};
+pub(crate) use self::recorder::Status;
+pub use self::recorder::{JournalMode, ModeView, Recorder};
 pub use self::refill::{Consent, Obstacle, Progress, Refill};
 pub use self::removals::{Holes, accept_holes, find_holes};
+pub use self::republish::{can_refill, consumed_or_lost, lost_end};
 pub use self::servers::{
     Call, Change, Copies, Head, Journal, JournaledStream, Messages, Originals, OutboxRows, StreamState,
 };

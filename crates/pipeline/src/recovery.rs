@@ -231,7 +231,7 @@ impl Recovery {
             return Err(Fault::new(CATCH_UP, what).into());
         }
         if let Some(recorder) = site.recorder().await? {
-            Box::pin(recorder.finish_catch_up(stream.last_sequence)).await?;
+            Box::pin(recorder.finish_catch_up(pass_store.stream().as_ref(), &stream)).await?;
         }
         // Dead letters that the stream had lost are at its end now. Until here, their old mark has shown the loss to
         // each new start, even if the checkpoint went back once more.

@@ -13,7 +13,9 @@ use waljet_fault::{Code, Fault, Hint, hint};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, SinkWatch};
 use waljet_job::{halt, now};
 use waljet_pipeline::error::REFILL;
-use waljet_pipeline::journal::{Cache, Holder, Holes, LateReader, Progress, Recorder, ReplayRoom, Shortfall};
+use waljet_pipeline::journal::{
+    Cache, Holder, Holes, JournalMode, LateReader, ModeView, Progress, Recorder, ReplayRoom, Shortfall,
+};
 use waljet_pipeline::status::CheckpointStatus;
 use waljet_pipeline::{
     ConnectionState, DeadLetterOptions, EventCounts, Metrics, Monitor, MonitorOptions, NoDeadLetters, Part, Paused,
@@ -153,6 +155,7 @@ fn assemble_with<S: Source>(
         refill: Mutex::new(None),
         idle: Mutex::new(None),
         hold: Mutex::new(None),
+        journal: recorder.as_ref().map(Recorder::mode),
         holes: recorder.as_ref().map(Recorder::holes),
         holder: recorder.as_ref().and_then(Recorder::cache).map(Cache::holder),
         late_reader: recorder.as_ref().and_then(Recorder::cache).map(Cache::late_reader),
@@ -211,6 +214,8 @@ pub struct Views {
     idle: Mutex<Option<Idle>>,
     /// Who holds the cleanup back.
     hold: Mutex<Option<Hold>>,
+    /// `None` if the configuration allows no journal.
+    journal: Option<ModeView>,
     holes: Option<watch::Receiver<Option<Holes>>>,
     /// Who keeps the built-in store above its limit.
     holder: Option<watch::Receiver<Option<Holder>>>,
@@ -237,6 +242,9 @@ pub struct RelayStatus {
     postgres: SourceState,
     nats: SinkWatch,
     dead_letters: usize,
+    /// What the journal is good for, once the relay has opened the stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    journal: Option<JournalMode>,
     #[serde(skip_serializing_if = "Option::is_none")]
     refill: Option<Progress>,
     /// The code of the fault after which that refill is tried again.
@@ -550,6 +558,7 @@ impl Views {
             refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
             stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
             holes,
+            journal: self.journal.as_ref().map_or(Some(JournalMode::Off), ModeView::get),
             late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),
             store_is_held_by: self.holder.as_ref().and_then(|holder| holder.borrow().clone()),
             clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),

@@ -152,7 +152,10 @@ pub fn stream_loss(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         // The checkpoint first: a relay that runs stores it only after the stream has the events.
         let seen = checkpoint::load(config).await.ok()??.stream?;
-        compare_stream(&Broker::new(config, None), Some(&seen)).await.ok()?.1
+        match compare_stream(&Broker::new(config, None), Some(&seen)).await.ok()? {
+            (now, None) => crate::journal::lost_end(config, &seen, &now).await.ok()?,
+            (_, loss) => loss,
+        }
     })
 }
 

@@ -3,6 +3,7 @@
 mod archive;
 mod cache;
 mod checks;
+mod loss;
 mod originals;
 pub(crate) mod refill;
 mod rows;
@@ -22,6 +23,8 @@ pub use self::archive::{OutboxArchive, archive, kept_events};
 pub(crate) use self::cache::capacity;
 pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
+pub(crate) use self::loss::lost_end;
+pub use self::loss::{Restore, how_to_restore};
 pub(crate) use self::originals::Outbox;
 pub(crate) use self::rows::Tables;
 pub use self::spare::{Filled, Spare};
@@ -59,6 +62,14 @@ pub(crate) async fn usable_head(journal: &JournalTable) -> Result<Option<Head>, 
     journal.head().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
 }
 
+/// Returns whether the relay has a journal that only records the published events.
+pub fn is_record_only(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        let Some(journal) = table(config, None) else { return Ok(false) };
+        Ok(usable_head(&journal).await?.is_some_and(|head| head.is_record_only))
+    })
+}
+
 /// Reads how the ids of the journal's events were made.
 async fn id_rules(config: &RelayOptions) -> Result<Vec<IdRule>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
@@ -81,7 +92,7 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
         if !config.has_own_broker && head.end >= until {
             inherited.settings = head.settings;
         }
-        if journal.last_missing(until).await?.is_none() {
+        if !head.is_record_only && journal.last_missing(until).await?.is_none() {
             (inherited.note, inherited.copies) = (RefillNote { history: Some(head.history), until }, head.copies);
         }
         Ok(Some(inherited))
@@ -109,11 +120,14 @@ pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     })
 }
 
-/// Counts the events after a sequence for which a refill would find no row. `None` if the journal allows no refill.
+/// Counts the events after a sequence for which a repair would find no row. `None` if the journal does not have them all.
 pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option<u64>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(None) };
-        let (Some(head), true) = (usable_head(&journal).await?, covers_stream(config).await?) else { return Ok(None) };
+        let Some(head) = usable_head(&journal).await? else { return Ok(None) };
+        if !reaches_checkpoint(config, &journal, Some(&head)).await? {
+            return Ok(None);
+        }
         let mut reader = Reader::new(&journal, None, head.floor.max(after + 1)..=head.end);
         let (mut tables, mut count) = (Tables::new(config), 0);
         while let Some(mut entries) = reader.next_entries().await? {
@@ -182,6 +196,7 @@ pub async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
     let Some(journal) = table(config, None).filter(|_| config.retention.stream) else { return Ok(()) };
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
+    let stream = if config.has_own_broker { stream.of_built_in_server() } else { stream };
     upkeep::expire(&journal, &stream, (config.retention.keep, waljet_job::now()), last).await
 }
 
@@ -219,11 +234,19 @@ pub fn complete(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
 /// Returns whether a refill can bring back all that the stream of the checkpoint had.
 pub fn covers_stream(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let stored = checkpoint::load(config).await?.and_then(|checkpoint| checkpoint.stream);
-        let Some(mark) = stored.filter(|mark| mark.last_sequence > 0) else { return Ok(true) };
-        let Some(journal) = table(config, None) else { return Ok(false) };
-        let head = usable_head(&journal).await?.filter(|head| head.stream == config.stream.stream);
-        let reaches_checkpoint = head.is_some_and(|head| head.end >= mark.last_sequence);
-        Ok(reaches_checkpoint && journal.last_missing(mark.last_sequence).await?.is_none())
+        let Some(journal) = table(config, None) else { return Ok(checkpointed_sequence(config).await? == 0) };
+        let head = usable_head(&journal).await?.filter(|head| !head.is_record_only);
+        reaches_checkpoint(config, &journal, head.as_ref()).await
     })
+}
+
+/// Returns whether a journal has every event that the checkpoint counts as stored, from its floor on.
+async fn reaches_checkpoint(config: &RelayOptions, journal: &JournalTable, head: Option<&Head>) -> Result<bool, Fault> {
+    let last = checkpointed_sequence(config).await?;
+    let has_end = head.is_some_and(|head| head.stream == config.stream.stream && head.end >= last);
+    Ok(last == 0 || has_end && journal.last_missing(last).await?.is_none())
+}
+
+async fn checkpointed_sequence(config: &RelayOptions) -> Result<u64, Fault> {
+    Ok(checkpoint::load(config).await?.and_then(|checkpoint| checkpoint.stream).map_or(0, |mark| mark.last_sequence))
 }

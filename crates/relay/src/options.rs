@@ -91,8 +91,13 @@ impl RelayOptions {
         match self.checkpoint.store {
             _ if !self.checkpoint.journal => Some("checkpoint.journal is false"),
             CheckpointStore::Nats | CheckpointStore::None => Some("checkpoint.store is not \"postgres\""),
-            CheckpointStore::Postgres => (self.lane.mode == ModeChoice::Lanes).then_some("publisher.mode is \"lanes\""),
+            CheckpointStore::Postgres => None,
         }
+    }
+
+    /// Returns the setting that rules out a refill on any stream, if there is one.
+    pub fn against_refill(&self) -> Option<&'static str> {
+        self.against_journal().or((self.lane.mode == ModeChoice::Lanes).then_some("publisher.mode is \"lanes\""))
     }
 
     /// Returns how events become messages.

@@ -141,6 +141,10 @@ impl<'a> Service<'a> {
                     Refilled::Completely if !CatchUps::is_closed_by_refill(&failure.faults) => {}
                     Refilled::Completely | Refilled::ByAnother => continue,
                     Refilled::Not(why) => refusal = why,
+                    Refilled::Undecidable(fault) => {
+                        failure.faults.push(fault);
+                        return Err(failure);
+                    }
                     Refilled::Stopped => return Err(stopped_during("refill")),
                 }
             }

@@ -63,13 +63,13 @@ async fn clean_up_raises_the_floor_and_check_warns_if_the_stream_keeps_messages_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_says_which_setting_turns_the_journal_off() -> Result<()> {
+async fn check_says_which_setting_rules_out_a_refill() -> Result<()> {
     let mut rig = newest().await?;
     rig.init().await?;
-    edit_stream(&rig.nats.url(), |config| config.max_messages_per_subject = 10).await?;
-    ensure!(good(&rig).await?.contains("off, because stream \"OUTBOX\" has a limit for each subject"));
     rig.set("publisher.mode", "lanes")?;
-    ensure!(good(&rig).await?.contains("off, because publisher.mode is \"lanes\""));
+    ensure!(good(&rig).await?.contains("at the old sequences, because publisher.mode is \"lanes\""));
+    edit_stream(&rig.nats.url(), |config| config.max_messages_per_subject = 10).await?;
+    ensure!(good(&rig).await?.contains("at the old sequences, because stream \"OUTBOX\" has a limit for each subject"));
     Ok(())
 }
 
@@ -116,7 +116,8 @@ mod long {
         until_true(&rig, &is_complete(70_003)).await.with_context(|| rig.log())?;
         let checked = good(&rig).await?;
         ensure!(
-            checked.contains("on; it has messages 1 to 70003") && !checked.contains("tell its readers"),
+            checked.contains("can refill the stream; it has messages 1 to 70003")
+                && !checked.contains("tell its readers"),
             "{checked}"
         );
 

@@ -125,8 +125,8 @@ pub(super) const KEYS: &[Key] = &[
         "checkpoint.journal",
         Kind::Bool,
         "true",
-        "Whether the relay notes in PostgreSQL which event has which sequence in the stream, so that it can \
-         [refill](../run/recovery.md#repair) a stream that has lost messages.",
+        "Whether the relay records in PostgreSQL which events it has published, so that it can \
+         [repair](../run/recovery.md#repair) a lost slot, or a stream that has lost messages.",
     ),
     key(
         "replay.window",
@@ -163,7 +163,8 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Bool,
         "false",
         "Whether the relay also removes events from the stream and the journal after `retention.keep`. It then removes \
-         neither a message nor a row that a consumer or a target of its databases still needs. This needs the \
+         neither a message nor a row that a consumer or a target of its databases still needs. It removes \
+         no message outside its own subjects, and none from a `workqueue` or `interest` stream. This needs the \
          [journal](gaps.md#the-journal).",
     ),
     key(

@@ -9,18 +9,7 @@ use waljet_stream::{Copies, RefillNote, note_copies};
 use crate::subject::covers;
 
 /// A new stream is the only way to get rid of these, or they keep a relay from publishing.
-const NEVER: [&str; 10] = [
-    "storage",
-    "persist_mode",
-    "retention",
-    "first_seq",
-    "mirror",
-    "sealed",
-    "no_ack",
-    "max_msgs_per_subject",
-    "discard_new_per_subject",
-    "allow_batched",
-];
+const NEVER: [&str; 7] = ["storage", "persist_mode", "first_seq", "mirror", "sealed", "no_ack", "allow_batched"];
 
 /// These would keep a refill from leaving sequences empty, or would take its sequences.
 const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
@@ -81,6 +70,12 @@ pub(crate) fn other_limits(settings: &Value, planned: &Value) -> Vec<String> {
         .filter(|(name, _)| is_other(name))
         .map(|(name, unit)| format!("{name} = {}{unit}", settings[*name]))
         .collect()
+}
+
+/// Returns whether a stream with these edits removes messages once they are consumed.
+#[must_use]
+pub fn removes_consumed(edits: &Map<String, Value>) -> bool {
+    edits.get("retention").is_some_and(|edit| edit["actual"] != "limits")
 }
 
 /// Returns the values of the edits that have to wait for the end of the refill.

@@ -3,7 +3,7 @@
 use waljet_config::Config;
 use waljet_fault::Remedy::{AcceptGap, CatchUp, ConfirmOriginal, Other};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault, Finding, hint};
+use waljet_fault::{Action, Check, Fault, Finding, hint, shell_word};
 use waljet_jetstream::Copier;
 use waljet_jetstream::error::STREAM_MISSING;
 use waljet_job::{Exit, Failure, Job};
@@ -17,6 +17,7 @@ use waljet_postgres::timers::Timers;
 use waljet_postgres::{SharedControl, identify, slot};
 use waljet_relay::catch_up::{StreamFound, forecast};
 use waljet_relay::gap::Unconfirmed;
+use waljet_relay::journal::Restore;
 use waljet_relay::preflight::Preflight;
 use waljet_relay::{RelayOptions, checkpoint, gap, journal, takeover};
 
@@ -27,6 +28,10 @@ use crate::error::MAY_BE_COPY;
 use crate::problem::{counted, why_unread};
 use crate::streams::Streams;
 use crate::{copy, served};
+
+/// The journal is written with the checkpoint, so only the stream shows the later events.
+const REPEATS_AFTER_CRASH: &str = "if the relay had crashed, the events since its last checkpoint are published again, \
+    unless the stream still has them";
 
 /// Plans the steps for the relay. It fails at a fault that no repair fixes, such as a server that does not answer.
 pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
@@ -65,6 +70,9 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
         }
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
+            if needs_table && journal::is_record_only(relay).await? {
+                repair.repeats.push(REPEATS_AFTER_CRASH.into());
+            }
             if !request.effect.is_confirmed() && !relay.outbox.tables.is_empty() {
                 repair.count_missing(relay, needs_table).await;
             }
@@ -168,7 +176,17 @@ impl Repair {
             self.found.extend(gap::stream_loss(relay).await);
         }
         let would_repeat = |holes: &Holes| catches_up_after.is_some_and(|sequence| holes.last_sequence > sequence);
-        match if is_new { None } else { journal::holes(relay).await? } {
+        let holes = if is_new { None } else { journal::holes(relay).await? };
+        // The repair of a lost end includes the holes of a shared stream.
+        match holes.filter(|holes| !holes.is_in_shared_stream || !self.found.iter().any(is_loss_of_stream)) {
+            Some(holes) if holes.is_in_shared_stream => {
+                self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
+                self.losses.push_certain(hint!(
+                    "{}; the stream has other subjects, so it cannot be replaced and refilled",
+                    counted(holes.events, "event")
+                ));
+                self.found.push(holes.into_fault());
+            }
             Some(holes) if request.accepts_gap && !request.replaces_stream && !would_repeat(&holes) => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
                 self.losses
@@ -191,6 +209,15 @@ impl Repair {
         if !self.awaits_refill {
             return Ok(());
         }
+        match journal::how_to_restore(relay).await? {
+            Restore::Refill => {}
+            Restore::Republish => self.name_moved_readers(config, is_new).await,
+            Restore::Undecidable(fault) => {
+                self.uses_new_sequences = true;
+                self.losses.all.push(hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
+                return Ok(());
+            }
+        }
         let kept = if is_new { 0 } else { Streams::new(config).end(name).await? };
         match journal::without_rows(relay, kept).await? {
             Some(0) => {}
@@ -207,6 +234,30 @@ impl Repair {
         self.copiers = waljet_jetstream::copiers(&relay.nats, name, ">".into(), inherited.as_ref()).await?;
         self.copiers.retain(Copier::repeats_refill);
         Ok(())
+    }
+
+    /// Names the readers that are affected if the lost events get new sequences.
+    async fn name_moved_readers(&mut self, config: &Config, is_stream_new: bool) {
+        self.uses_new_sequences = true;
+        self.repeats.push(
+            "the lost events keep their ids, but get new sequences: a reader that has received them gets them again, \
+             and a worker's effects happen only once if it has the inbox option"
+                .into(),
+        );
+        if is_stream_new {
+            return;
+        }
+        match Streams::new(config).durable_consumers(&config.relay.stream.stream).await {
+            Ok(all) => self.repeats.extend(all.consumers.iter().map(|durable| {
+                let (name, last) = (&durable.name, all.last_sequence);
+                hint!(
+                    "durable consumer {name:?} may get the lost events again, or may skip newer ones if it had \
+                     passed sequence {last}; to move it: {}",
+                    command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
+                )
+            })),
+            Err(fault) => self.unchecked.push(hint!("the durable consumers of the stream: {}", why_unread(&fault))),
+        }
     }
 
     async fn name_what_is_deleted(&mut self, config: &Config) {
@@ -249,7 +300,7 @@ impl Repair {
     fn plan_catch_up(&mut self, relay: &RelayOptions, needs_table: bool) {
         let lacks_slot = self.found.iter().any(|fault| [SLOT_MISSING, SLOT_INVALIDATED].contains(&fault.code));
         let parts = [
-            self.awaits_refill.then(|| "refill the stream".to_owned()),
+            (self.awaits_refill && !self.uses_new_sequences).then(|| "refill the stream".to_owned()),
             lacks_slot.then(|| format!("replace slot {:?}", relay.source.slot)),
             Some("publish the committed events that the stream lacks".to_owned()),
         ];

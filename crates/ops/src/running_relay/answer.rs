@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use waljet_config::Address;
 use waljet_fault::Hint;
 use waljet_pipeline::EventCounts;
-use waljet_pipeline::journal::{Holder, Holes, LateReader};
+use waljet_pipeline::journal::{Holder, Holes, JournalMode, LateReader};
 use waljet_relay::readers::Hold;
 
 use crate::PartStatus;
@@ -78,7 +78,8 @@ lenient! {
         window: Window, events: EventCounts, lag_bytes: Option<u64>, lag_seconds: Option<f64>, checkpoint: Checkpoint,
         dead_letter_store: DeadLetters, postgres: Database, nats: Broker, parts: Vec<PartStatus>,
         consumers: Vec<Consumer>, stands_by: bool, clean_up_waits_for: Option<Hold>, holes: Option<Holes>,
-        store_is_held_by: Option<Holder>, late_reader: Option<LateReader>, database: Option<Address>
+        store_is_held_by: Option<Holder>, late_reader: Option<LateReader>, database: Option<Address>,
+        journal: Option<JournalMode>
     }
     Consumer { name: String, lag_seconds: Option<f64>, waiting: u64, dead_letters: u64 }
     SourceEnd { state: String, fault: Option<Retries>, received_lsn: Option<String>, confirmed_lsn: Option<String> }

@@ -282,7 +282,7 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                 Handling::Send => {}
                 Handling::Done => continue,
                 Handling::Recalled => {
-                    queue.done(number);
+                    queue.omit(number);
                     continue;
                 }
                 Handling::DeadLetter | Handling::Wait => {

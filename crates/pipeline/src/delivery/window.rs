@@ -52,6 +52,8 @@ pub(crate) struct Entry {
     pub(crate) dead_letter: Option<Admission>,
     /// Whether it is on its way to the store of dead letters, and must not be sent.
     pub(crate) to_dead_letters: bool,
+    /// Whether it leaves the window without being stored, such as an event that is a dead letter already.
+    pub(crate) is_omitted: bool,
     /// Why it cannot be sent.
     pub(crate) refusal: Option<Box<Refusal>>,
     /// When it was received.
@@ -78,6 +80,7 @@ impl Entry {
             commit_time,
             dead_letter: None,
             to_dead_letters: false,
+            is_omitted: false,
             refusal: None,
             received_at: now,
             sent_at: None,

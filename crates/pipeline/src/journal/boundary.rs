@@ -123,6 +123,9 @@ impl Boundary {
         let Some(Checkpoint { confirmed, stream: Some(before), gap: None, .. }) = servers.checkpoint().await? else {
             return Ok(());
         };
+        // After a loss, the numbers of a record are ahead of the stream's sequences.
+        let record_end = journal.head().await?.filter(|head| head.is_record_only).map(|head| head.end);
+        let settled_to = record_end.unwrap_or(before.last_sequence);
         let Survey { limits, witness } = servers.survey().await?;
         let continues = |later: &Checkpoint| {
             later.gap.is_none()
@@ -133,7 +136,7 @@ impl Boundary {
             let Some(later) = servers.checkpoint().await?.filter(continues) else { return Ok(()) };
             if witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness))) {
                 let except = servers.dead_letters_in_broker(&later).await?.into_iter().collect();
-                let drawn = Self { settled_to: before.last_sequence, limits: Some(limits), except, inherited: None };
+                let drawn = Self { settled_to, limits: Some(limits), except, inherited: None };
                 return journal.change(Change::Boundary(Some(drawn))).await;
             }
             servers.checkpoint_changed().await;

@@ -4,10 +4,12 @@ use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
-use super::{Change, Head, Journal, Mismatch, Recorder};
+use super::record::{covers, last_row_entry};
+use super::{Change, Head, Journal, Mismatch, Opening, Recorder};
+use crate::StreamMark;
 
 impl Recorder {
-    /// Returns the journal with its head, if the stream has got all its events, and all up to the `confirmed` sequence.
+    /// Returns the journal with its head, if the stream has got all its events, and all up to its last `seen` state.
     /// The journal then reaches the stream's end.
     ///
     /// # Errors
@@ -15,11 +17,22 @@ impl Recorder {
     /// Any fault of a server, or a hole after the journal's end, whose events would get second sequences.
     pub(crate) async fn continued(
         &self,
-        confirmed: u64,
+        seen: Option<&StreamMark>,
         now: Timestamp,
     ) -> Result<Option<(&dyn Journal, Head)>, Fault> {
         let Some(head) = unless_unavailable(self.journal.head().await)? else { return Ok(None) };
         let state = self.stream.state().await?;
+        if head.is_record_only {
+            let is_of_stream = head.stream == state.name
+                && (head.created == state.created || seen.is_some_and(|seen| seen.created == head.created));
+            let last = last_row_entry(&*self.journal, &head).await?;
+            if !is_of_stream || head.lost_from.is_some() || !covers(&head, last.as_ref(), seen) {
+                return Ok(None);
+            }
+            self.attach_to(Opening { known: seen, ..Opening::default() }, Mismatch::IsAccepted).await?;
+            return self.reaching(state.last).await;
+        }
+        let confirmed = seen.map_or(0, |seen| seen.last_sequence);
         // Between the journal's end and the stream's beginning, neither would know the events.
         let knows_all = head.end >= confirmed || state.first <= head.end + 1;
         let has_all = state.unsuitable.is_none() && state.last >= head.end.max(confirmed);
@@ -33,7 +46,11 @@ impl Recorder {
         if let Some(holes) = self.holes.borrow().clone().filter(|holes| holes.last_sequence > head.end) {
             return Err(holes.into_fault_of_catch_up());
         }
-        self.write_up_to(state.last).await?;
+        self.reaching(state.last).await
+    }
+
+    async fn reaching(&self, last: u64) -> Result<Option<(&dyn Journal, Head)>, Fault> {
+        self.write_up_to(last).await?;
         Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))
     }
 
@@ -48,9 +65,10 @@ impl Recorder {
     /// Writes what the passes have left out, since no checkpoint may be ahead of the journal.
     ///
     /// Their last plan stays. If a pass could not save its end, only that plan shows that the stream has lost its events.
-    pub(crate) async fn finish_catch_up(&self, last: u64) -> Result<(), Fault> {
-        self.attach(Mismatch::IsAccepted).await?;
-        self.write_up_to(last).await
+    pub(crate) async fn finish_catch_up(&self, before: Option<&StreamMark>, now: &StreamMark) -> Result<(), Fault> {
+        let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
+        self.attach_to(Opening { has_lanes: None, known: before, is_takeover }, Mismatch::IsAccepted).await?;
+        self.write_up_to(now.last_sequence).await
     }
 }
 

@@ -108,6 +108,8 @@ pub enum Source {
     Sent = 1,
     /// They were read from the stream, so another relay may have sent some of them.
     ReadBack = 2,
+    /// This relay has sent the messages, but their sequences are not known. The entries are numbered in commit order.
+    Recorded = 3,
 }
 
 /// The entries of a range of sequences. A sequence without an entry has no event of a relay.
@@ -139,7 +141,8 @@ impl Page {
     /// Returns how its entries became known.
     #[must_use]
     pub fn source(&self) -> Source {
-        if self.bytes.first() == Some(&(Source::Sent as u8)) { Source::Sent } else { Source::ReadBack }
+        let is_first_byte = |source: &Source| self.bytes.first() == Some(&(*source as u8));
+        [Source::Sent, Source::Recorded].into_iter().find(is_first_byte).unwrap_or(Source::ReadBack)
     }
 
     /// Reads the entries. `None` if the page is damaged, or has the form of a later version.

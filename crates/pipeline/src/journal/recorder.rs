@@ -8,29 +8,28 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
-use tracing::{debug, info, warn};
+use tokio::time::Instant;
+use tracing::warn;
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
-use super::comparison::{Relation, compare};
+use super::record::PendingRecord;
 use super::{
-    Cache, Change, Copies, Entry, Head, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
+    Cache, Change, Copies, Entry, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
     StreamState, removals, sequences,
 };
 use crate::error::JOURNAL;
-use crate::stream_mark::stream_went_back;
 
 /// The most sequences of a page. A full page is written at once, so that a long transaction needs no more memory.
 pub(super) const PAGE: u64 = 4096;
 /// The most bytes of a page, beside its last entry. Ids can be long.
 const PAGE_BYTES: usize = 256 * 1024;
 /// The most pages in memory. While the database is away, later events are not noted, and are read from the stream then.
-const NOTED_PAGES: usize = 32;
-/// The most sequences that a checkpoint waits for at the start. More are left to the [upkeep](super::upkeep).
-const READ_AT_START: u64 = 16 * PAGE;
+pub(super) const NOTED_PAGES: usize = 32;
 
 /// The journal of a running relay.
 #[derive(Debug)]
@@ -38,15 +37,15 @@ pub struct Recorder {
     pub(super) journal: Box<dyn Journal>,
     pub(super) stream: Box<dyn JournaledStream>,
     /// Locked during a write, so that pages are written in order.
-    written: tokio::sync::Mutex<Written>,
-    notes: Mutex<Notes>,
+    pub(super) written: tokio::sync::Mutex<Written>,
+    notes: Arc<Mutex<Notes>>,
     /// The last sequence of the stored checkpoint. It is beyond the pages only after a time without a journal.
     checkpointed: AtomicU64,
-    page_is_full: Notify,
+    pub(super) page_is_full: Notify,
     pub(super) is_attached: Notify,
     pub(super) holes: watch::Sender<Option<Holes>>,
     pub(super) compared: tokio::sync::Mutex<Option<Compared>>,
-    id_rule: Option<IdRule>,
+    pub(super) id_rule: Option<IdRule>,
     /// Whether the broker's store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
     pub(super) cache: Option<Cache>,
@@ -57,43 +56,94 @@ pub struct Recorder {
 pub(super) struct Compared {
     pub(super) state: StreamState,
     pub(super) holes: Vec<RangeInclusive<u64>>,
+    /// Before this time, a shared stream is not scanned for deleted messages again.
+    pub(super) next_scan: Instant,
+    /// For a record-only journal: whether the relay's last event was removed on purpose.
+    pub(super) lacks_last_event: bool,
+}
+
+impl Compared {
+    pub(super) fn new(state: StreamState) -> Self {
+        Self { state, holes: Vec::new(), next_scan: Instant::now(), lacks_last_event: false }
+    }
 }
 
 #[derive(Debug, Default)]
-struct Written {
+pub(super) struct Written {
     /// When the stream was created.
-    created: String,
+    pub(super) created: String,
     /// New pages begin after this sequence.
-    up_to: u64,
+    pub(super) up_to: u64,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
-    status: Status,
-    pages: VecDeque<PageWriter>,
+pub(super) struct Notes {
+    pub(super) status: Status,
+    pub(super) pages: VecDeque<PageWriter>,
     /// The last sequence of the stored plan.
-    planned_to: u64,
-    has_new_copies: bool,
+    pub(super) planned_to: u64,
+    pub(super) has_new_copies: bool,
+    /// Whether the relay publishes in `lanes` mode.
+    pub(super) has_lanes: bool,
+    /// Whether the stream's settings rule out a refill.
+    pub(super) is_stream_unsuitable: bool,
+    pub(super) record: PendingRecord,
 }
 
 /// Whether the journal is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// Not yet, or the stream or the publisher's mode allows none.
+    /// Not yet.
     #[default]
     Off,
     /// Its tables or the privileges for them are missing.
     Unavailable,
+    /// It has the sequence of each event.
     On,
+    /// It only [records](super::record) the events.
+    RecordOnly,
 }
 
-/// What happens if the journal has events that the stream lacks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mismatch {
-    /// That is a gap, which a refill closes.
-    IsGap,
-    /// The journal begins anew: an operator or a catch-up has given these sequences up.
-    IsAccepted,
+/// What the journal of a running relay is good for. Scripts rely on the serialized names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JournalMode {
+    /// The relay has no journal.
+    Off,
+    /// It records which events were published.
+    Record,
+    /// It can also restore lost messages at their old sequences.
+    Refill,
+}
+
+impl JournalMode {
+    /// Says what this means for the operator.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Record => "on; it records the published events, but cannot refill the stream at the old sequences",
+            Self::Refill => "on; it records the published events, and can refill the stream",
+        }
+    }
+}
+
+/// Shows the [`JournalMode`] of a recorder, from any thread.
+#[derive(Clone, Debug)]
+pub struct ModeView(Arc<Mutex<Notes>>);
+
+impl ModeView {
+    /// Returns the mode, or `None` until the relay has opened the stream.
+    #[must_use]
+    pub fn get(&self) -> Option<JournalMode> {
+        let notes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match notes.status {
+            Status::Off => None,
+            Status::Unavailable => Some(JournalMode::Off),
+            Status::On if !notes.is_stream_unsuitable => Some(JournalMode::Refill),
+            Status::On | Status::RecordOnly => Some(JournalMode::Record),
+        }
+    }
 }
 
 impl Recorder {
@@ -105,7 +155,7 @@ impl Recorder {
             journal,
             stream,
             written: Default::default(),
-            notes: Mutex::default(),
+            notes: Arc::default(),
             checkpointed: AtomicU64::new(0),
             page_is_full: Notify::new(),
             is_attached: Notify::new(),
@@ -141,6 +191,12 @@ impl Recorder {
         self.holes.subscribe()
     }
 
+    /// Returns a view of what the journal is good for.
+    #[must_use]
+    pub fn mode(&self) -> ModeView {
+        ModeView(Arc::clone(&self.notes))
+    }
+
     pub(crate) fn status(&self) -> Status {
         self.notes().status
     }
@@ -161,74 +217,9 @@ impl Recorder {
     }
 
     /// Writes nothing more until the next [`attach`](Self::attach).
+    #[cfg(test)]
     pub(crate) fn stop(&self) {
         *self.notes() = Notes::default();
-    }
-
-    /// Compares the journal with the stream, and continues it, or begins a new one.
-    ///
-    /// # Errors
-    ///
-    /// A gap, or a fault of a server that may pass. A journal that was on stays on then, or a checkpoint could pass it.
-    pub(crate) async fn attach(&self, mismatch: Mismatch) -> Result<(), Fault> {
-        let mut written = self.written.lock().await;
-        let attach = async {
-            let stored = self.journal.head().await?;
-            let state = self.stream.state().await?;
-            if state.unsuitable.is_some() {
-                self.stop();
-                return Ok(());
-            }
-            let head = self.continue_or_begin(stored, &state, mismatch).await?;
-            if let Some(rules) = self.id_rule.as_ref().and_then(|rule| rule.added_to(&head.id_rules, state.last + 1)) {
-                self.journal.change(Change::IdRules(rules)).await?;
-            }
-            let up_to = if state.last > head.end + READ_AT_START { state.last } else { head.end };
-            *written = Written { created: state.created, up_to };
-            *self.notes() = Notes { status: Status::On, planned_to: head.reach(), ..Notes::default() };
-            self.is_attached.notify_one();
-            Ok(())
-        };
-        attach.await.or_else(|fault| self.do_without(fault))
-    }
-
-    async fn continue_or_begin(
-        &self,
-        stored: Option<Head>,
-        state: &StreamState,
-        mismatch: Mismatch,
-    ) -> Result<Head, Fault> {
-        let had_journal = stored.is_some();
-        if let Some(head) = stored {
-            let relation = compare(&*self.journal, &head, &*self.stream, state).await?;
-            if relation != Relation::Other && head.reach() > state.last && mismatch == Mismatch::IsGap {
-                let (name, last, reach) = (&state.name, state.last, head.reach());
-                return Err(stream_went_back(format!("stream {name:?} ends at {last}, but its journal at {reach}")));
-            }
-            // A new stream needs no refill if the journal has no event yet.
-            let continues = relation == Relation::Same || relation == Relation::New && state.history == head.history;
-            if continues && head.end <= state.last {
-                if head.created != state.created {
-                    self.journal.change(Change::Continue(state.created.clone(), 0)).await?;
-                }
-                return Ok(head);
-            }
-        }
-        let mut history = state.history.clone();
-        // The stream was made for a refill that does not happen. Its sequences now go to other events.
-        if had_journal && history != state.created {
-            match self.stream.announce(None).await {
-                Ok(()) => history.clone_from(&state.created),
-                Err(fault) => debug!(error = fault.summary(), "the stream still says that it continues a lost one"),
-            }
-        }
-        let (stream, created, floor) = (state.name.clone(), state.created.clone(), state.first);
-        let head = Head { stream, created, history, floor, end: floor - 1, ..Head::default() };
-        self.journal.change(Change::Begin(Box::new(head.clone()))).await?;
-        if had_journal {
-            info!(floor, "the journal begins anew, with the messages that the stream has");
-        }
-        Ok(head)
     }
 
     /// Notes that the stream has stored these events. Each comes with the time of its row, if a catch-up publishes it.
@@ -255,7 +246,12 @@ impl Recorder {
     /// Waits until a page is full, and returns its last sequence.
     pub(crate) async fn full_page(&self) -> u64 {
         loop {
-            let full = self.notes().pages.iter().map(PageWriter::page).rfind(|page| is_full(page)).map(Page::last);
+            let full = {
+                let notes = self.notes();
+                let last = notes.pages.iter().map(PageWriter::page).rfind(|page| is_full(page)).map(Page::last);
+                // Each write of a record includes all its pending pages.
+                last.or(notes.record.has_full_page().then_some(0))
+            };
             match full {
                 Some(last) => return last,
                 None => self.page_is_full.notified().await,
@@ -270,6 +266,9 @@ impl Recorder {
     /// A fault of a server that may pass. No checkpoint may include this sequence then.
     pub(crate) async fn write_up_to(&self, sequence: u64) -> Result<(), Fault> {
         let mut written = self.written.lock().await;
+        if self.status() == Status::RecordOnly {
+            return self.write_record(&mut written, sequence).await.or_else(|fault| self.do_without(fault));
+        }
         while self.status() == Status::On && written.up_to < sequence {
             if let Err(fault) = self.write_page(&mut written, sequence).await {
                 return self.do_without(fault);
@@ -392,9 +391,13 @@ impl Recorder {
         if fault.action != Action::Halt {
             return Err(fault);
         }
-        let before = std::mem::replace(&mut *self.notes(), Notes { status: Status::Unavailable, ..Notes::default() });
+        let before = {
+            let mut notes = self.notes();
+            let unavailable = Notes { status: Status::Unavailable, has_lanes: notes.has_lanes, ..Notes::default() };
+            std::mem::replace(&mut *notes, unavailable)
+        };
         // At the start, the checks have said so.
-        if before.status == Status::On {
+        if matches!(before.status, Status::On | Status::RecordOnly) {
             warn!(
                 code = %JOURNAL,
                 error = fault.summary(),
@@ -405,11 +408,11 @@ impl Recorder {
         Ok(())
     }
 
-    fn notes(&self) -> MutexGuard<'_, Notes> {
+    pub(super) fn notes(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn is_full(page: &Page) -> bool {
+pub(super) fn is_full(page: &Page) -> bool {
     page.last() + 1 - page.first() >= PAGE || page.bytes.len() >= PAGE_BYTES
 }

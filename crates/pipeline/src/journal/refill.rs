@@ -22,10 +22,13 @@ use super::floor::first_younger;
 use super::publisher::{Interruption, Publisher, open};
 use super::{Cache, Change, Copies, Head, Journal, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
-use crate::{PublisherMode, Sink};
+use crate::{Opened, PublisherMode, Sink};
 
 /// How many batches of messages can wait for the publisher.
 const BATCHES: usize = 8;
+/// The most sequences that are skipped at the beginning of a shared stream. Each takes two requests, since a purge could
+/// remove a message that another publisher has just stored.
+const MAX_SKIPPED_IN_SHARED: u64 = 100_000;
 
 /// The servers of a refill.
 #[derive(Debug)]
@@ -108,6 +111,18 @@ pub enum Obstacle {
     SequencesAreUsed,
     /// The stream is refilled, but the broker has also lost dead letters.
     DeadLettersAreLost,
+    /// The publisher mode or the stream's settings allow no refill, and the journal only records the events.
+    RecordOnly,
+    /// The lost sequences cannot be used again without a risk for the messages of other publishers.
+    StreamIsShared,
+}
+
+impl Obstacle {
+    /// Returns whether the lost events can be [published at new sequences](Refill::republish) instead.
+    #[must_use]
+    pub fn allows_new_sequences(self) -> bool {
+        matches!(self, Self::RecordOnly | Self::StreamIsShared | Self::SequencesAreUsed | Self::MayBeOfAnotherRelay(_))
+    }
 }
 
 impl fmt::Display for Obstacle {
@@ -124,6 +139,8 @@ impl fmt::Display for Obstacle {
             }
             Self::SequencesAreUsed => f.write_str("other messages may have taken the sequences of the lost ones"),
             Self::DeadLettersAreLost => f.write_str("NATS has lost dead letters, too, which the journal does not have"),
+            Self::RecordOnly => f.write_str("its settings or the publisher mode do not allow that"),
+            Self::StreamIsShared => f.write_str("that would require removing messages of other publishers"),
         }
     }
 }
@@ -139,8 +156,9 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         terms: Terms,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<Result<Refilled, Obstacle>, Fault> {
-        if open(&mut self.sink).await?.mode == PublisherMode::Lanes {
-            return Ok(Err(Obstacle::NoJournal));
+        let Opened { mode, tail, .. } = open(&mut self.sink).await?;
+        if mode == PublisherMode::Lanes {
+            return Ok(Err(Obstacle::RecordOnly));
         }
         let (mut refilled, mut refused) = (Refilled::default(), None);
         loop {
@@ -151,6 +169,13 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                 Ok(is_new) => is_new,
                 Err(obstacle) => return Ok(Err(obstacle)),
             };
+            if state.is_shared {
+                let holes = removals::find_holes(self.journal, self.stream, terms.now).await?;
+                let skips_many = state.is_empty() && head.floor > state.last + MAX_SKIPPED_IN_SHARED;
+                if skips_many || holes.is_some_and(|holes| holes.as_lost_end(tail).is_some()) {
+                    return Ok(Err(Obstacle::StreamIsShared));
+                }
+            }
             refilled.has_changed |= head.created != state.created || head.reach() > state.last;
             (refilled.stream, refilled.created) = (state.name.clone(), state.created.clone());
             // If the first message is refused twice, it is at fault, and not a late message of an earlier try.
@@ -190,8 +215,11 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
 
     /// Returns whether the stream is a new one, if it can be refilled.
     async fn examine(&self, head: &Head, state: &StreamState, terms: Terms) -> Result<Result<bool, Obstacle>, Fault> {
-        if head.stream != state.name || state.unsuitable.is_some() {
+        if head.stream != state.name {
             return Ok(Err(Obstacle::NoJournal));
+        }
+        if head.is_record_only || state.unsuitable.is_some() {
+            return Ok(Err(Obstacle::RecordOnly));
         }
         Ok(match compare(self.journal, head, self.stream, state).await? {
             Relation::Same => Ok(false),

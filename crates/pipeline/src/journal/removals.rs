@@ -16,7 +16,9 @@ use waljet_fault::{Fault, Hint, hint};
 
 use super::floor::{READ_BYTES, first_younger};
 use super::{Change, Entry, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
+use crate::StoredEvent;
 use crate::error::JOURNAL;
+use crate::stream_mark::stream_went_back;
 
 /// How far the broker's clock may be ahead of the relay's.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(60);
@@ -35,28 +37,50 @@ pub struct Holes {
     /// How to repair or accept that, with the flags of the process that has found them.
     #[serde(default)]
     pub hint: Hint,
+    /// Whether the stream also has messages of others, and so must not be replaced.
+    #[serde(skip)]
+    pub is_in_shared_stream: bool,
     #[serde(skip)]
     sequences: Vec<RangeInclusive<u64>>,
 }
 
 impl Holes {
-    pub(super) fn of(stream: &str, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
+    pub(super) fn of(state: &StreamState, ranges: &[RangeInclusive<u64>]) -> Option<Self> {
         let (first_sequence, last_sequence) = (*ranges.first()?.start(), *ranges.last()?.end());
-        let hint = hint!("{}; but if they were removed on purpose: {}", how_to_replace(), AcceptGap);
+        let (stream, is_in_shared_stream) = (state.name.clone(), state.is_shared);
+        let hint = if is_in_shared_stream {
+            hint!(
+                "{} says whether it can publish them again; otherwise publish copies with {} if consumers need them, \
+                 and continue with {}",
+                command("repair"),
+                command("replay --since TIME --yes"),
+                AcceptGap
+            )
+        } else {
+            hint!("{}; but if they were removed on purpose: {}", how_to_replace(), AcceptGap)
+        };
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
-        Some(Self { stream: stream.to_owned(), events, first_sequence, last_sequence, hint, sequences })
+        Some(Self { stream, events, first_sequence, last_sequence, hint, is_in_shared_stream, sequences })
     }
 
     /// Describes them as a fault.
     #[must_use]
     pub fn into_fault(self) -> Fault {
-        Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(ReplaceStream)
+        let remedy = if self.is_in_shared_stream { AcceptGap } else { ReplaceStream };
+        Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(remedy)
+    }
+
+    /// Returns a gap if these are the newest events of a shared stream, whose last event is `tail` now. A repair can
+    /// publish them again in order, as long as the relay has published nothing newer.
+    pub(super) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
+        let is_at_end = tail.is_none_or(|tail| tail.sequence < self.first_sequence);
+        (self.is_in_shared_stream && is_at_end).then(|| stream_went_back(self.describe()))
     }
 
     /// If these holes were accepted, a catch-up would give their events second sequences.
     #[must_use]
     pub fn into_fault_of_catch_up(self) -> Fault {
-        Self { hint: how_to_replace(), ..self }.into_fault()
+        if self.is_in_shared_stream { self } else { Self { hint: how_to_replace(), ..self } }.into_fault()
     }
 
     /// Returns whether a source that resumes at a position sends one of the last missing events again.
@@ -103,10 +127,10 @@ pub async fn find_holes(
     let mut deleted = head.holes.clone();
     if has_restarted(&head, &state) {
         state = verified(stream, &state).await?;
-        deleted = list_deleted(stream, &state).await?;
+        deleted = list_deleted(stream, &state, head.floor).await?;
     }
     let absent = unrecorded(&head, &state, deleted);
-    Ok(Holes::of(&state.name, &unexplained(journal, (&head, &state), &absent, now).await?))
+    Ok(Holes::of(&state, &unexplained(journal, (&head, &state), &absent, now).await?))
 }
 
 /// Records that the operator does without the events of the holes that [`find_holes`] has returned.
@@ -135,19 +159,23 @@ pub(super) async fn check_explained(
     if range.is_empty() || state.first <= *range.start() && state.deleted == 0 {
         return Ok(());
     }
-    let Some(head) = head_of(journal, state).await?.filter(|head| head.servers.is_some()) else { return Ok(()) };
+    // In a shared stream, a missing message without an entry may have been anybody's.
+    let head = if state.is_shared { None } else { head_of(journal, state).await? };
+    let Some(head) = head.filter(|head| head.servers.is_some()) else { return Ok(()) };
     let is_in_range = |set: &[_]| sequences::next(set, *range.start()).is_some_and(|first| range.contains(&first));
-    if has_restarted(&head, state) && is_in_range(&unrecorded(&head, state, list_deleted(stream, state).await?)) {
+    if has_restarted(&head, state)
+        && is_in_range(&unrecorded(&head, state, list_deleted(stream, state, head.floor).await?))
+    {
         return Err(Fault::new(JOURNAL, format!("stream {:?} lacks messages since its restart", state.name)));
     }
     let holes = sequences::without(&head.holes, &head.deleted);
-    Holes::of(&state.name, &holes).filter(|_| is_in_range(&holes)).map_or(Ok(()), |holes| Err(holes.into_fault()))
+    Holes::of(state, &holes).filter(|_| is_in_range(&holes)).map_or(Ok(()), |holes| Err(holes.into_fault()))
 }
 
 /// Reads the head, if it describes this stream. Another stream, or one that ends below the floor, needs a refill first.
 pub(super) async fn head_of(journal: &dyn Journal, state: &StreamState) -> Result<Option<Head>, Fault> {
     let is_of_stream = |head: &Head| head.created == state.created && head.floor <= state.last + 1;
-    Ok(journal.head().await?.filter(|head| is_of_stream(head) && state.unsuitable.is_none()))
+    Ok(journal.head().await?.filter(|head| is_of_stream(head) && !head.is_record_only && state.unsuitable.is_none()))
 }
 
 /// Returns whether a server may have restarted since the last search for holes.
@@ -155,15 +183,16 @@ pub(super) fn has_restarted(head: &Head, state: &StreamState) -> bool {
     head.servers.as_ref() != Some(&state.servers)
 }
 
-/// Reads the empty sequences after the first message of a stream that is still in this state.
+/// Reads the empty sequences from `floor` on, after the first message of a stream that is still in this state.
 pub(super) async fn list_deleted(
     stream: &dyn JournaledStream,
     state: &StreamState,
+    floor: u64,
 ) -> Result<Vec<RangeInclusive<u64>>, Fault> {
-    if state.deleted == 0 {
+    if state.deleted == 0 || floor > state.last {
         return Ok(Vec::new());
     }
-    let deleted = stream.deleted().await?;
+    let deleted = stream.deleted_from(floor).await?;
     of_same_run(state, stream.state().await?).map(|_| deleted)
 }
 
@@ -201,9 +230,9 @@ pub(super) async fn unexplained(
     let new = sequences::without(&absent, &head.holes);
     let mut holes = sequences::without(&absent, &new);
     if has_restarted(head, state) {
-        holes.extend(with_entries(journal, &new).await?);
+        holes.extend(with_own_entries(journal, &new).await?);
         // The relay may have lost its power, too, before the journal had its last events.
-        if head.servers.is_some() {
+        if head.servers.is_some() && !state.is_shared {
             holes.extend(sequences::after(&new, head.end));
         }
     }
@@ -211,7 +240,7 @@ pub(super) async fn unexplained(
 }
 
 /// Returns the first sequence that no limit of the stream can have removed.
-async fn first_within_limits(
+pub(super) async fn first_within_limits(
     journal: &dyn Journal,
     head: &Head,
     state: &StreamState,
@@ -232,14 +261,17 @@ async fn first_within_limits(
     Ok(if all_have_expired { state.first } else { first.min(state.first) })
 }
 
-/// Returns those of these sequences at which the journal has an event.
-async fn with_entries(journal: &dyn Journal, among: &[RangeInclusive<u64>]) -> Result<Vec<RangeInclusive<u64>>, Fault> {
+/// Returns those of these sequences at which the journal has an event on the relay's subjects.
+async fn with_own_entries(
+    journal: &dyn Journal,
+    among: &[RangeInclusive<u64>],
+) -> Result<Vec<RangeInclusive<u64>>, Fault> {
     let (mut found, mut done) = (Vec::new(), 0);
     while let Some(from) = sequences::next(among, done + 1) {
         let pages = journal.pages(from, READ_BYTES).await?;
         let Some(last) = pages.last().map(Page::last) else { break };
-        let events = pages.iter().filter_map(Page::entries).flatten().map(|entry| entry.sequence);
-        sequences::extend(&mut found, events.filter(|at| sequences::contains(among, *at)));
+        let events = pages.iter().filter_map(Page::entries).flatten().filter(|entry| !entry.id.is_empty());
+        sequences::extend(&mut found, events.map(|entry| entry.sequence).filter(|at| sequences::contains(among, *at)));
         done = last;
     }
     Ok(found)

@@ -11,7 +11,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::{Boundary, Entry, IdRule, Page, sequences};
-use crate::OutboundMessage;
+use crate::{OutboundMessage, StreamMark};
 
 /// A request to a server. None is made for a single event, so they are boxed, and their code is generated once.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, Fault>> + Send + 'a>>;
@@ -52,6 +52,11 @@ pub struct Head {
     pub plan: Option<Page>,
     /// Whether the database has the checkpoint of another relay that publishes to this stream.
     pub is_shared: bool,
+    /// Whether the journal only records the published events, and allows no refill. The numbers of its entries are then
+    /// not the sequences of their messages.
+    pub is_record_only: bool,
+    /// The first entry whose event may be lost, while a repair publishes these events again.
+    pub lost_from: Option<u64>,
 }
 
 impl Head {
@@ -114,6 +119,24 @@ pub enum Change {
         /// The gap that the checkpoint has no longer, unless it has another one by now.
         closed_gap: Option<String>,
     },
+    /// Makes the journal [record-only](Head::is_record_only). The plan stays only for a repair.
+    RecordOnly {
+        /// The name of the stream.
+        stream: String,
+        /// When the stream was created.
+        created: String,
+        /// Replaces [`Head::lost_from`].
+        lost_from: Option<u64>,
+    },
+    /// Ends a repair that has published the lost events again, and lets the relay's checkpoint continue with the stream.
+    Republished {
+        /// The stream after the repair.
+        mark: StreamMark,
+        /// Replaces [`Head::servers`].
+        servers: String,
+        /// The gap to remove from the checkpoint, unless it has another one by now.
+        closed_gap: Option<String>,
+    },
 }
 
 /// The store of one relay's journal. What a call has written survives a crash. A call that failed may have written it.
@@ -130,7 +153,7 @@ pub trait Journal: Debug + Send + Sync {
     fn change(&self, change: Change) -> Call<'_, ()>;
 
     /// Adds a page about the stream that was created at this time. Returns `false`, and adds nothing, if the journal is
-    /// about another stream, or has a page with one of these sequences.
+    /// about another stream, has a page with one of these sequences, or is of the wrong kind for the page's source.
     fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool>;
 
     /// Reads pages in order, beginning with the first that does not end before `from`, until they have about so many
@@ -172,6 +195,10 @@ pub struct StreamState {
     pub settings: Option<Map<String, Value>>,
     /// The setting by which it removes messages that a refill would bring back, if it has one.
     pub unsuitable: Option<String>,
+    /// Whether it removes messages once they are consumed.
+    pub removes_consumed: bool,
+    /// Whether it also stores messages outside the relay's subjects.
+    pub is_shared: bool,
 }
 
 impl StreamState {
@@ -219,6 +246,11 @@ pub trait JournaledStream: Debug + Send + Sync {
     /// Reads the sequences after its first message whose messages were deleted.
     fn deleted(&self) -> Call<'_, Vec<RangeInclusive<u64>>>;
 
+    /// Like [`deleted`](Self::deleted), but it may leave out the sequences before `first`.
+    fn deleted_from(&self, _first: u64) -> Call<'_, Vec<RangeInclusive<u64>>> {
+        self.deleted()
+    }
+
     /// Finds the durable consumer that is furthest behind: up to which sequence it needs no message, and its name.
     fn slowest_durable(&self) -> Call<'_, Option<(u64, String)>> {
         Box::pin(async { Ok(None) })
@@ -230,8 +262,15 @@ pub trait JournaledStream: Debug + Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Removes all messages before a sequence. A stream that is shorter continues there.
+    /// Removes all messages before a sequence. A stream that is shorter continues there. This is only for a stream that
+    /// is empty, or that belongs to waljet alone.
     fn begin_at(&self, sequence: u64) -> Call<'_, ()>;
+
+    /// Removes the messages on the relay's subjects that are before a sequence, and were stored before a time if there
+    /// is one.
+    fn purge_own(&self, sequence: u64, _stored_before: Option<Timestamp>) -> Call<'_, ()> {
+        self.begin_at(sequence)
+    }
 
     /// Uses up the next sequences of the stream, which must be these, and leaves no message there.
     fn leave_empty(&self, range: RangeInclusive<u64>) -> Call<'_, ()>;

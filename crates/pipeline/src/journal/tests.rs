@@ -410,5 +410,5 @@ fn a_uuid_takes_sixteen_bytes_and_is_read_as_it_was_written() {
     assert_eq!((page.bytes.len(), page.oldest_row_at, page.dropped(&[], &(1..=20))), (23, None, 0));
     let plan = Page::from_plan(&page.to_plan()).unwrap();
     assert_eq!((plan.entries(), plan.range), (Some(vec![entry]), 16..=20));
-    assert_eq!(Page { bytes: vec![3], ..page }.entries(), None, "it has the form of a later version");
+    assert_eq!(Page { bytes: vec![4], ..page }.entries(), None, "it has the form of a later version");
 }

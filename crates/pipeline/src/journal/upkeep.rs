@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
@@ -11,10 +11,11 @@ use waljet_fault::{Action, Fault};
 use super::floor::{first_younger, raise_floor};
 use super::recorder::{Compared, PAGE};
 use super::{
-    Change, Head, Holes, Journal, JournaledStream, Mismatch, Recorder, Status, StreamState, removals, sequences,
+    Change, Head, Holes, Journal, JournaledStream, Mismatch, Opening, Recorder, Status, StreamState, accept_holes,
+    removals, sequences,
 };
 use crate::error::JOURNAL;
-use crate::log_fault;
+use crate::{StoredEvent, log_fault};
 
 /// How often the stream is looked at.
 const EVERY: Duration = Duration::from_secs(3);
@@ -24,6 +25,9 @@ const LOOKS_UNTIL_RETRY: u32 = 5;
 const LOOKS_UNTIL_READERS: u32 = 4;
 /// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
 pub const LISTED: u64 = 50_000;
+/// The pause after such a scan of a shared stream, as a multiple of its duration. Each purge of one subject deletes
+/// messages there.
+const SCAN_PAUSE_FACTOR: u32 = 100;
 
 /// What the last look has found.
 #[derive(Debug, Default)]
@@ -48,7 +52,11 @@ impl Recorder {
             }
             let result = match self.status() {
                 Status::On => self.look(&mut known, clock()).await,
-                Status::Unavailable if look == LOOKS_UNTIL_RETRY => self.attach(Mismatch::IsAccepted).await,
+                Status::RecordOnly => self.look_after_record(&mut known, clock()).await,
+                Status::Unavailable if look == LOOKS_UNTIL_RETRY => {
+                    let opening = Opening { has_lanes: Some(self.notes().has_lanes), ..Opening::default() };
+                    self.attach_to(opening, Mismatch::IsAccepted).await
+                }
                 Status::Unavailable | Status::Off => continue,
             };
             match result {
@@ -65,6 +73,7 @@ impl Recorder {
 
     async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
         let state = self.follow_removals(now).await?;
+        self.notes().is_stream_unsuitable = state.unsuitable.is_some();
         self.cache.iter().for_each(|cache| cache.observe(&state));
         // Reading the copies back would slow down a replay that still runs.
         let stands_still = std::mem::replace(&mut known.end, state.last) == state.last;
@@ -80,12 +89,7 @@ impl Recorder {
                 known.head.insert(head)
             }
         };
-        if let Some(settings) =
-            state.settings.as_ref().filter(|now| **now != head.settings && head.created == state.created)
-        {
-            self.journal.change(Change::Settings(settings.clone())).await?;
-            head.settings.clone_from(settings);
-        }
+        self.follow_settings(head, &state).await?;
         if let Some(cache) = self.cache.as_ref().filter(|_| state.first > head.floor) {
             if known.looks_at_cache.is_multiple_of(LOOKS_UNTIL_READERS) {
                 Box::pin(cache.look_at_crates(&*self.journal, &state)).await?;
@@ -99,10 +103,57 @@ impl Recorder {
         {
             let first = first_younger(&*self.journal, &head, age, now).await?.min(head.refilled_to.min(state.last) + 1);
             if first > state.first.max(head.floor) {
-                self.stream.begin_at(first).await?;
+                self.stream.purge_own(first, None).await?;
             }
         }
         Ok(())
+    }
+
+    async fn look_after_record(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
+        let state = self.stream.state().await?;
+        self.notes().is_stream_unsuitable = state.unsuitable.is_some();
+        if known.head.is_none() {
+            let Some(head) = self.journal.head().await?.filter(|head| head.created == state.created) else {
+                return Ok(());
+            };
+            self.build(&head).await?;
+            known.head = Some(head);
+        }
+        if let Some(head) = &mut known.head {
+            self.follow_settings(head, &state).await?;
+        }
+        self.maintain_record(&state, now).await
+    }
+
+    /// Stores the stream's settings, for the stream that would replace it.
+    async fn follow_settings(&self, head: &mut Head, state: &StreamState) -> Result<(), Fault> {
+        if let Some(settings) =
+            state.settings.as_ref().filter(|now| **now != head.settings && head.created == state.created)
+        {
+            self.journal.change(Change::Settings(settings.clone())).await?;
+            head.settings.clone_from(settings);
+        }
+        Ok(())
+    }
+
+    /// Checks that a restart of NATS has not taken the newest events from a stream that cannot be replaced and refilled.
+    /// `last` is the last event that the stream has acknowledged, and `tail` the last one that it has now.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server that may pass, or the gap.
+    pub(crate) async fn check_end(
+        &self,
+        (last, tail): (Option<StoredEvent>, Option<StoredEvent>),
+        mismatch: Mismatch,
+        now: Timestamp,
+    ) -> Result<(), Fault> {
+        if self.status() == Status::RecordOnly {
+            return self.check_last_event(last, mismatch, now).await.or_else(|fault| self.do_without(fault));
+        }
+        let holes = self.holes.borrow().clone();
+        let Some((gap, holes)) = holes.and_then(|holes| Some((holes.as_lost_end(tail)?, holes))) else { return Ok(()) };
+        if mismatch == Mismatch::IsGap { Err(gap) } else { accept_holes(&*self.journal, holes).await }
     }
 
     /// Looks for holes before the lane publishes to a server that may have restarted.
@@ -125,6 +176,10 @@ impl Recorder {
         }
         let holes = self.holes.borrow().clone();
         let (Some(holes), Some((stored_to, from))) = (holes, resume) else { return Ok(()) };
+        // No reader of a shared stream can count on a refill, so waiting would not help.
+        if holes.is_in_shared_stream {
+            return Ok(());
+        }
         let must_wait = holes.last_sequence > stored_to.min(self.recorded_to().await)
             || holes
                 .are_sent_again(&*self.journal, &from)
@@ -140,6 +195,9 @@ impl Recorder {
         let is_same_run =
             |last: &&Compared| (&last.state.servers, &last.state.created) == (&state.servers, &state.created);
         let last = compared.as_ref().filter(is_same_run);
+        if let Some(last) = last.filter(|last| state.deleted > LISTED && Instant::now() < last.next_scan) {
+            state.deleted = last.state.deleted;
+        }
         let is_unchanged =
             last.is_some_and(|last| (last.state.first, last.state.deleted) == (state.first, state.deleted));
         if is_unchanged && last.is_some_and(|last| last.holes.is_empty()) {
@@ -160,8 +218,14 @@ impl Recorder {
         }
         let is_listed =
             is_unchanged || last.is_some_and(|last| (LISTED + 1..=last.state.deleted).contains(&state.deleted));
-        let deleted =
-            if is_listed { head.holes.clone() } else { removals::list_deleted(&*self.stream, &state).await? };
+        let (mut deleted, mut next_scan) = (head.holes.clone(), last.map_or_else(Instant::now, |last| last.next_scan));
+        if !is_listed {
+            let began = Instant::now();
+            deleted = removals::list_deleted(&*self.stream, &state, head.floor).await?;
+            if state.is_shared && state.deleted > LISTED {
+                next_scan = began + began.elapsed() * SCAN_PAUSE_FACTOR;
+            }
+        }
         let (absent, mut holes) = (removals::unrecorded(&head, &state, deleted), Vec::new());
         if self.has_disk {
             holes = removals::unexplained(&*self.journal, (&head, &state), &absent, now).await?;
@@ -169,7 +233,7 @@ impl Recorder {
         if stored != (Some(state.servers.clone()), holes.clone()) {
             self.journal.change(Change::Holes(state.servers.clone(), holes.clone())).await?;
         }
-        self.report(Holes::of(&state.name, &holes));
+        self.report(Holes::of(&state, &holes));
         let mut floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
         // The journal keeps what a cache has evicted, or has not got at its start.
         let seen_first = last.map_or(state.first, |last| last.state.first);
@@ -187,7 +251,7 @@ impl Recorder {
         if !removed.is_empty() {
             self.journal.change(Change::Deleted(removed)).await?;
         }
-        *compared = Some(Compared { state: state.clone(), holes });
+        *compared = Some(Compared { holes, next_scan, ..Compared::new(state.clone()) });
         Ok(state)
     }
 
@@ -230,8 +294,9 @@ impl Recorder {
     }
 }
 
-/// Removes the events that were first stored longer ago than `age` from the journal, and then all below its floor from
-/// the stream. The events after the sequence `last` stay.
+/// Removes the events that were first stored longer ago than `age` from the journal, and then from the stream. The
+/// events after the sequence `last` stay, and so do all messages outside the relay's subjects. Nothing is removed from
+/// a stream that removes consumed messages itself, since each message there still waits for a consumer.
 ///
 /// # Errors
 ///
@@ -249,8 +314,15 @@ pub async fn expire(
     if floor > head.floor {
         raise_floor(journal, floor).await?;
     }
-    if floor > state.first {
-        stream.begin_at(floor).await?;
+    // The journal of a takeover begins after messages that have not expired.
+    let has_expired_event = floor > head.floor || head.below_floor_at.is_some();
+    if (head.is_record_only || floor > state.first && has_expired_event) && !state.removes_consumed {
+        // A record does not know the sequences, so the stream's own timestamps decide.
+        let oldest_kept = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
+        match head.is_record_only {
+            true => stream.purge_own(last + 1, Some(oldest_kept)).await?,
+            false => stream.purge_own(floor, None).await?,
+        }
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use waljet_fault::{Code, Fault};
 
 use super::database::{OUTBOX, layout, row};
 use super::{Database, MemoryCheckpoints, options};
-use crate::journal::{Boundary, Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page, sequences};
-use crate::{Checkpoints, MessageOptions, OutboundMessage, Replace, Restorer};
+use crate::journal::{Boundary, Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page, Source, sequences};
+use crate::{Checkpoints, MessageOptions, OutboundMessage, Replace, Restorer, StreamMark};
 
 /// The time that a request and its answer each take, so that a crash can come before and after a write.
 const WAY: Duration = Duration::from_millis(2);
@@ -80,6 +80,14 @@ impl MemoryJournal {
         self.lock().head.as_ref().map_or(1, |head| head.floor)
     }
 
+    /// Returns whether it has begun anew, and lacks pages for messages that the stream has.
+    #[must_use]
+    pub fn is_being_built(&self) -> bool {
+        let state = self.lock();
+        let confirmed = self.checkpoints.stored().and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
+        state.head().is_some_and(|head| (head.floor..=head.end.max(confirmed)).any(|sequence| !state.has(sequence)))
+    }
+
     /// Returns the entries of all its pages.
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
@@ -105,10 +113,14 @@ impl MemoryJournal {
         })
     }
 
-    async fn continue_checkpoint(&self, created: String, closed_gap: Option<String>) -> Result<(), Fault> {
+    async fn continue_checkpoint(
+        &self,
+        update: impl FnOnce(&mut StreamMark),
+        closed_gap: Option<String>,
+    ) -> Result<(), Fault> {
         let checkpoints = self.checkpoints.of_another_process();
         let Some(mut checkpoint) = checkpoints.load().await? else { return Ok(()) };
-        checkpoint.stream.iter_mut().for_each(|stream| stream.created.clone_from(&created));
+        checkpoint.stream.as_mut().map(update);
         checkpoint.gap.take_if(|gap| Some(&*gap) == closed_gap.as_ref());
         checkpoints.save(&checkpoint, Replace::Anything).await
     }
@@ -145,6 +157,11 @@ impl State {
             (Change::Continue(created, to), Some(head)) => {
                 (head.created, head.refilled_to) = (created, head.refilled_to.max(to));
             }
+            (Change::RecordOnly { created, lost_from, .. }, Some(head)) => {
+                (head.is_record_only, head.created, head.lost_from, head.refilled_to) = (true, created, lost_from, 0);
+                head.plan.take_if(|_| lost_from.is_none());
+                head.holes.clear();
+            }
             (Change::CutAfter(last, plan), Some(head)) => {
                 head.plan = plan;
                 head.deleted = sequences::without(&head.deleted, &[last + 1..=u64::MAX]);
@@ -172,14 +189,25 @@ impl Journal for MemoryJournal {
 
     fn change(&self, change: Change) -> Call<'_, ()> {
         match change {
-            Change::Refilled { created, closed_gap } => Box::pin(self.continue_checkpoint(created, closed_gap)),
+            Change::Refilled { created, closed_gap } => {
+                Box::pin(self.continue_checkpoint(|stream| stream.created = created, closed_gap))
+            }
+            Change::Republished { mark, servers, closed_gap } => Box::pin(async move {
+                self.continue_checkpoint(|stream| *stream = mark, closed_gap).await?;
+                if let Some(head) = &mut self.lock().head {
+                    (head.lost_from, head.plan, head.servers) = (None, None, Some(servers));
+                }
+                Ok(())
+            }),
             change => self.request(|state| state.change(change)),
         }
     }
 
     fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool> {
         self.request(move |state| {
-            let is_of_stream = state.head.as_ref().is_some_and(|head| head.created == created);
+            let unsuited = |head: &Head| if head.is_record_only { Source::Sent } else { Source::Recorded };
+            let is_of_stream =
+                state.head.as_ref().is_some_and(|head| head.created == created && page.source() != unsuited(head));
             let is_added = is_of_stream && !page.range.clone().any(|sequence| state.has(sequence));
             state.pages.extend(is_added.then(|| page.clone()));
             state.added.extend(is_added.then(|| (page.last(), Instant::now())));

@@ -1,5 +1,6 @@
 //! A stream loses messages again and again, while relays crash at any step. Each event keeps its sequence.
 
+mod new_sequences;
 mod power_cuts;
 
 use std::collections::HashSet;
@@ -31,6 +32,8 @@ struct World {
     servers: Repair,
     journal: MemoryJournal,
     consent: Consent,
+    /// Whether lost events get new sequences if a refill is not possible.
+    republishes: bool,
 }
 
 /// Why a relay has ended.
@@ -62,7 +65,8 @@ impl World {
         let database = Database::new((1..=EVENTS / 3).map(transaction).collect(), broker.clone(), faults, seed);
         let servers = Repair::new(&database, &broker, &MemoryCheckpoints::new(failing, seed).in_the_database(), seed);
         database.set_dead_letters(servers.dead_letters.clone(), []);
-        Self { journal: MemoryJournal::new(&servers.checkpoints, failing, seed), servers, consent: Consent::Given }
+        let journal = MemoryJournal::new(&servers.checkpoints, failing, seed);
+        Self { journal, servers, consent: Consent::Given, republishes: false }
     }
 
     /// Starts servers that do not fail, and lets a relay store all events.
@@ -116,7 +120,15 @@ impl World {
             originals: database.originals(),
             cache: None,
         };
-        refill.repair((&&self.servers, &checkpoint), (self.consent, Timestamp(0)), &mut |_| {}).await
+        let servers = (&&self.servers, &checkpoint);
+        match refill.repair(servers, (self.consent, Timestamp(0)), &mut |_| {}).await? {
+            Err(obstacle) if self.republishes && obstacle.allows_new_sequences() => {
+                refill.sink = broker.sink_by_id();
+                let terms = (obstacle, self.consent, Timestamp(0));
+                Ok(refill.republish(servers, terms, &mut |_| {}).await?.map(|()| 0))
+            }
+            refilled => Ok(refilled),
+        }
     }
 
     fn retry_dead_letters(&self) {

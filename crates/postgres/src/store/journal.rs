@@ -16,7 +16,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::JOURNAL;
-use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Page};
+use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Page, Source};
 
 use crate::PolledDatabase;
 use crate::accepted_gaps::add_given_up;
@@ -42,6 +42,11 @@ const END: &str = "greatest(j.floor - 1, (SELECT max(last_sequence) FROM waljet.
 const PAGE: &str = "first_sequence, last_sequence, entries, \
     (extract(epoch FROM oldest_row_at) * 1000000)::bigint AS oldest_row_at, \
     (extract(epoch FROM stored_at) * 1000000)::bigint AS stored_at";
+
+/// Follows the stream's name and its creation time in the row of a record-only journal. Readers of the stream and
+/// release 0.6.0 take each number for a sequence, and with this suffix they do not find the row. A stream's name cannot
+/// contain a space. In such a row, `refilled_to` holds [`Head::lost_from`].
+const RECORD_SUFFIX: &str = " (record)";
 
 /// About the size of a page with one event. It limits the number of pages that a query looks at.
 const SMALL_PAGE: usize = 64;
@@ -296,7 +301,7 @@ impl Journal for JournalTable {
             let range = format!("'{{[{first},{last}]}}'::int8multirange");
             // The row of the journal is only written if the page leaves sequences out, or has some of those.
             let sql = format!(
-                "WITH before AS (SELECT {END} AS last FROM waljet.journal j WHERE slot = {slot} AND stream_created = {}), \
+                "WITH before AS (SELECT {END} AS last FROM waljet.journal j WHERE slot = {slot} AND stream_created IN ({})), \
                  added AS (INSERT INTO waljet.journal_page \
                    (slot, first_sequence, last_sequence, oldest_row_at, stored_at, entries) \
                    SELECT {slot}, {first}, {last}, {}, {}, {} FROM before \
@@ -307,7 +312,11 @@ impl Journal for JournalTable {
                    SET missing = missing + int8multirange(int8range(least(last + 1, {first}), {first})) - {range} \
                    FROM before, added WHERE j.slot = {slot} AND (last + 1 < {first} OR missing && {range})) \
                  TABLE added",
-                quote_literal(created),
+                match page.source() {
+                    Source::Sent => quote_literal(created),
+                    Source::Recorded => of_record(created),
+                    Source::ReadBack => format!("{}, {}", quote_literal(created), of_record(created)),
+                },
                 time(page.oldest_row_at),
                 time(page.stored_at),
                 bytea(&page.bytes),
@@ -357,10 +366,19 @@ impl Journal for JournalTable {
     }
 }
 
+/// Returns a stream's name or creation time as SQL, in the form that a record-only journal stores.
+fn of_record(value: &str) -> String {
+    quote_literal(&format!("{value}{RECORD_SUFFIX}"))
+}
+
 fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
+    let is_record_only = text(row, "stream").ends_with(RECORD_SUFFIX);
+    let refilled_to = parsed(row, "refilled_to")?;
     Ok(Head {
-        stream: parsed(row, "stream")?,
-        created: parsed(row, "stream_created")?,
+        stream: text(row, "stream").trim_end_matches(RECORD_SUFFIX).to_owned(),
+        created: text(row, "stream_created").trim_end_matches(RECORD_SUFFIX).to_owned(),
+        is_record_only,
+        lost_from: (is_record_only && refilled_to > 0).then_some(refilled_to),
         history: parsed(row, "history")?,
         floor: parsed(row, "floor")?,
         below_floor_at: read_time(row, "below_floor_at"),
@@ -371,7 +389,7 @@ fn head(row: &SimpleQueryRow) -> Result<Head, Fault> {
         holes: ranges(text(row, "holes"))?,
         settings: json(row, "stream_settings")?,
         id_rules: json(row, "id_rules")?,
-        refilled_to: parsed(row, "refilled_to")?,
+        refilled_to: if is_record_only { 0 } else { refilled_to },
         plan: Page::from_plan(&read_bytea(row, "plan")?),
         is_shared: flag(row, "is_shared"),
     })

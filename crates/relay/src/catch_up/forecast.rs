@@ -39,7 +39,8 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
             None => None,
         };
         let kept = if servers.has_stream { stream_state(config).await?.last } else { 0 };
-        let refill = head.as_ref().map_or(0, |head| (head.end + 1).saturating_sub(head.floor.max(kept + 1)));
+        let exact = head.as_ref().filter(|head| !head.is_record_only);
+        let refill = exact.map_or(0, |head| (head.end + 1).saturating_sub(head.floor.max(kept + 1)));
         let is_from_slot = !needs_table && head.is_some();
         let forecast = Forecast {
             history: identify(&config.source.connect).await?,

@@ -35,7 +35,7 @@ type Request = (RangeInclusive<u64>, Part, oneshot::Sender<Result<Excerpt, Fault
 /// Returns the archive, if the stream is in the built-in store of `waljet serve`.
 #[must_use]
 pub fn archive(config: &RelayOptions) -> Option<Arc<dyn Archive>> {
-    let is_cache = config.has_own_broker && config.against_journal().is_none();
+    let is_cache = config.has_own_broker && config.against_refill().is_none();
     is_cache.then(|| Arc::new(OutboxArchive::new(config)) as Arc<dyn Archive>)
 }
 

@@ -1,13 +1,15 @@
-//! Checks whether a stream that loses messages can be refilled.
+//! Checks what the journal is good for, and whether a stream that loses messages can be refilled.
 
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Check, Fault, hint, shell_word};
 use waljet_jetstream::StreamOfJournal;
 use waljet_job::units::format_duration;
-use waljet_pipeline::journal::{Entry, Journal, JournaledStream, Origin, Originals, Page, Source, StreamState};
+use waljet_pipeline::journal::{
+    Entry, Head, Journal, JournalMode, JournaledStream, Origin, Originals, Page, Source, StreamState,
+};
 use waljet_postgres::error::PRIVILEGE;
-use waljet_postgres::{RowLookup, SharedConnection};
+use waljet_postgres::{JournalTable, RowLookup, SharedConnection};
 
 use super::{Outbox, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
@@ -48,10 +50,24 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     let state = stream.state().await?;
-    if let Some(setting) = &state.unsuitable {
-        return Ok(vec![off(&format!("stream {:?} has {setting}", state.name))]);
+    let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
+    let head = usable_head(&journal).await?.filter(|head| head.stream == state.name);
+    // A relay in `auto` mode chooses its mode at the start, and the journal shows what it has chosen.
+    let no_refill = match (&state.unsuitable, config.against_refill()) {
+        (Some(setting), _) => Some(format!("stream {:?} has {setting}", state.name)),
+        (None, Some(setting)) => Some(setting.to_owned()),
+        (None, None) => {
+            head.as_ref().filter(|head| head.is_record_only).map(|_| "the relay publishes in lanes mode".to_owned())
+        }
+    };
+    let mut checks = vec![match (&no_refill, &head) {
+        (Some(reason), _) => Check::good(NAME, format!("{}, because {reason}", JournalMode::Record.describe())),
+        (None, Some(head)) => extent(&journal, head).await?,
+        (None, None) => Check::good(NAME, "on; the relay begins it when it starts"),
+    }];
+    if no_refill.is_some() {
+        return Ok(checks);
     }
-    let mut checks = vec![extent(config, &state).await?];
     if !config.stream.notes {
         checks.push(Check::good(NAME, WITHOUT_NOTES));
     } else if !stream.has_note().await? {
@@ -83,19 +99,14 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
 }
 
 /// Says which messages the journal has.
-async fn extent(config: &RelayOptions, state: &StreamState) -> Result<Check, Fault> {
-    let found = match table(config, None) {
-        Some(journal) => usable_head(&journal).await?.filter(|head| head.stream == state.name).zip(Some(journal)),
-        None => None,
-    };
-    let Some((head, journal)) = found else { return Ok(Check::good(NAME, "on; the relay begins it when it starts")) };
+async fn extent(journal: &JournalTable, head: &Head) -> Result<Check, Fault> {
     let (floor, end) = (head.floor, head.end);
     let extent = match journal.last_missing(end).await? {
         Some(missing) => format!("it begins at message {}, and the relay is adding the older ones", missing.end() + 1),
         None if end < floor => "it has no message yet".to_owned(),
         None => format!("it has messages {floor} to {end}"),
     };
-    Ok(Check::good(NAME, format!("on; {extent}")))
+    Ok(Check::good(NAME, format!("{}; {extent}", JournalMode::Refill.describe())))
 }
 
 /// Looks for the rows of the newest messages, as a refill after a power cut would.

@@ -1,7 +1,7 @@
 //! One try of a refill, while no other relay publishes.
 
 use waljet_fault::Fault;
-use waljet_jetstream::JetStreamSink;
+use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, ModeChoice};
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
 use waljet_pipeline::journal::{Consent, JournaledStream, Obstacle, Progress, Refill};
@@ -15,7 +15,7 @@ use crate::catch_up::owner::Owner;
 use crate::source::is_read;
 use crate::{RelayOptions, checkpoint};
 
-/// Stores the messages again that the stream has lost.
+/// Stores the messages again that the stream has lost: at their old sequences if possible, or else at new ones.
 ///
 /// # Errors
 ///
@@ -39,8 +39,18 @@ pub(crate) async fn refill(
         let stream = if config.has_own_broker { stream.of_built_in_server() } else { stream };
         let mut refill =
             Refill { journal: &journal, stream: &stream, sink, originals: Outbox::new(config), cache: cache(config) };
-        let repaired =
-            refill.repair((&Broker::new(config, owner.claim()), &stored), (consent, now()), on_progress).await?;
+        let broker = Broker::new(config, owner.claim());
+        let repaired = match refill.repair((&broker, &stored), (consent, now()), on_progress).await? {
+            Err(obstacle) if obstacle.allows_new_sequences() => {
+                let lane = LaneOptions { mode: ModeChoice::Serial, matching: Matching::Id, ..config.lane };
+                let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
+                // The other sink stays open, since `stream` uses its connection.
+                let (journal, stream, originals) = (&journal, &stream, Outbox::new(config));
+                let mut again = Refill { journal, stream, sink, originals, cache: None };
+                Box::pin(again.republish((&broker, &stored), (obstacle, consent, now()), on_progress)).await?
+            }
+            repaired => repaired.map(drop),
+        };
         if repaired.is_ok()
             && !config.has_own_broker
             && stream
@@ -51,7 +61,7 @@ pub(crate) async fn refill(
         {
             log_fault!(warn, fault, "the stream lacks settings that it had");
         }
-        Ok(repaired.map(drop))
+        Ok(repaired)
     };
     let repaired = tokio::select! {
         biased;

@@ -98,12 +98,14 @@ impl Kept {
             state => Some((stream, state?)).filter(|(_, state)| state.created == head.created),
         };
         let is_abandoned = match &stream {
-            Some((_, state)) => state.unsuitable.is_some(),
+            Some((_, state)) => state.unsuitable.is_some() && !head.is_record_only,
             None => {
                 let mark = checkpoint::load(relay).await?.and_then(|stored| stored.stream);
                 mark.is_some_and(|mark| mark.created != head.created)
             }
         };
+        // Such a stream cannot say which events it had where the journal has no page.
+        let stream = stream.filter(|(_, state)| state.unsuitable.is_none());
         Ok((!is_abandoned).then_some(Self { journal, head, stream }))
     }
 
@@ -123,7 +125,10 @@ impl Kept {
         let (stored, is_current) = moment.wait(relay).await?;
         let mark = stored.as_ref().and_then(|stored| stored.stream.as_ref());
         let mut last = mark.map_or(0, |mark| mark.last_sequence).max(self.head.end);
-        if let Some((stream, _)) = self.stream.as_ref().filter(|_| !is_current) {
+        if self.head.is_record_only {
+            // Its numbers are not sequences, so the stream cannot continue it.
+            last = self.journal.head().await?.map_or(last, |head| head.end.max(last));
+        } else if let Some((stream, _)) = self.stream.as_ref().filter(|_| !is_current) {
             last = last.max(stream.state().await?.last);
         }
         self.scan(self.head.end + 1..=last, (&mut from, &mut to), reporter).await?;

@@ -85,10 +85,15 @@ impl Service<'_> {
                 return Ok(Ended::Done);
             }
             // The catch-up would give new sequences to the messages that the stream has lost meanwhile.
-            if self.config.against_journal().is_none()
-                && matches!(Box::pin(self.refill(shutdown, reporter)).await?, Refilled::Stopped)
-            {
-                return Ok(Ended::Stopped);
+            if self.config.against_journal().is_none() {
+                match Box::pin(self.refill(shutdown, reporter)).await? {
+                    Refilled::Stopped => return Ok(Ended::Stopped),
+                    Refilled::Undecidable(fault) => {
+                        lost.push(fault);
+                        return Err(Failure { exit: Exit::Gap, faults: lost });
+                    }
+                    Refilled::Completely | Refilled::ByAnother | Refilled::Not(_) => {}
+                }
             }
         }
     }

@@ -6,7 +6,7 @@ use tracing::{debug, info};
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Reporter, Shutdown};
-use waljet_pipeline::error::{REFILL, REFILL_REFUSED, SLOT_ACTIVE};
+use waljet_pipeline::error::{CATCH_UP_BLIND, REFILL, REFILL_REFUSED, SLOT_ACTIVE};
 use waljet_pipeline::journal::{Consent, Obstacle, Progress};
 use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Part, log_fault};
@@ -26,6 +26,8 @@ pub(super) enum Refilled {
     ByAnother,
     /// It cannot be done. Unless the relay just has no journal, the fault says why.
     Not(Option<Fault>),
+    /// Only the operator can say which events are lost, so no catch-up may follow.
+    Undecidable(Fault),
     /// The process is stopping.
     Stopped,
 }
@@ -56,6 +58,7 @@ impl Service<'_> {
                     self.stand_by(views, Some(&fault)).await;
                     return Ok(Refilled::ByAnother);
                 }
+                Err(fault) if fault.code == CATCH_UP_BLIND => return Ok(Refilled::Undecidable(fault)),
                 Err(fault) if fault.action == Action::Retry => fault,
                 Err(fault) => return Ok(Refilled::Not(Some(self.failed(fault)))),
             };
@@ -109,6 +112,9 @@ impl Service<'_> {
                      a reader that has not passed them stops",
                     CatchUp
                 )
+            }
+            _ if obstacle.allows_new_sequences() => {
+                hint!("{} publishes the lost events again, in their order and at new sequences", CatchUp)
             }
             _ => hint!("{} publishes the lost events from the table, with new sequences", CatchUp),
         };

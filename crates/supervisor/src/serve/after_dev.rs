@@ -19,7 +19,7 @@ use crate::dev::CHECKPOINT;
 pub(super) async fn take_over(base: &Base, database: &Served) -> Result<(), Failure> {
     let mut of_dev = base.config.relay.clone();
     CHECKPOINT.clone_into(&mut of_dev.source.slot);
-    if of_dev.against_journal().is_some()
+    if of_dev.against_refill().is_some()
         || !database.has_only_checkpoint(CHECKPOINT).await?
         || !journal::covers_stream(&of_dev).await?
     {

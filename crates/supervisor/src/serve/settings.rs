@@ -165,7 +165,7 @@ impl Base {
     pub(super) fn complete(&self, installed: Installed) -> Result<Prepared, Failure> {
         let mut defaults = vec![("postgres.source", if installed.polls { "poll" } else { "wal" })];
         let (relay, mut rows_since) = (&self.config.relay, None);
-        if installed.created_at.is_some() && relay.against_journal().is_none() {
+        if installed.created_at.is_some() && relay.against_refill().is_none() {
             defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
             let keeps_for_readers = relay.retention.stream || !self.is_given("retention.stream");
             if installed.has_own_outbox && keeps_for_readers && !self.is_given("retention.mode") {
@@ -240,7 +240,7 @@ fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failu
 
 fn refuse_what_a_refill_lacks(relay: &RelayOptions) -> Result<(), Failure> {
     let reasons = [
-        relay.against_journal(),
+        relay.against_refill(),
         relay.outbox.message_prefix.as_ref().map(|_| "outbox.message_prefix is set, and logical messages have no rows"),
         (relay.dead_letter_store == DeadLetterStore::Nats).then_some("dead_letter.store is \"nats\""),
     ];

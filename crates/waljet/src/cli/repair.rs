@@ -22,7 +22,8 @@ pub(crate) struct Arguments {
     /// Run the steps; without this flag, the command is a dry run
     #[arg(long)]
     pub(super) yes: bool,
-    /// If the stream has a hole, delete it, create it again and refill it. The dry run names what that deletes
+    /// If the stream has a hole, delete it, create it again and refill it. The dry run names what that deletes. A
+    /// stream that also has other subjects is never deleted
     #[arg(long)]
     pub(super) replace_stream: bool,
     /// Give up what cannot be repaired, for the relay, all consumers and the webhooks. Events may then be missing or
@@ -75,6 +76,7 @@ fn text(repair: &Repair) -> String {
     }
     rows.extend(repair.losses.all.iter().map(|loss| ("lost", printed(loss))));
     rows.extend(repair.copiers.iter().map(|copier| ("repeats", format!("the refill may repeat events for {copier}"))));
+    rows.extend(repair.repeats.iter().map(|repeat| ("repeats", printed(repeat))));
     rows.extend(repair.in_the_way.iter().map(|process| ("stop first", process.clone())));
     rows.extend(repair.unchecked.iter().map(|what| ("not checked", printed(what))));
     lines(repair.why_incomplete().map(|why| ("incomplete", why)).into_iter().chain(rows))

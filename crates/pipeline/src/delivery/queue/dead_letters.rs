@@ -331,7 +331,7 @@ impl Queue {
         }
         self.monitor.metrics.skipped.inc();
         self.monitor.progress();
-        self.done(number);
+        self.omit(number);
         self.confirm();
     }
 

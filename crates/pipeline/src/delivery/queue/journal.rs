@@ -15,32 +15,39 @@ use super::Queue;
 use super::dead_letters::Handling;
 use crate::dead_letter::Job;
 use crate::delivery::window::Entry;
-use crate::journal::{self, Mismatch, PageWriter, Recorder, Source, Status};
+use crate::journal::{self, Mismatch, Opening, PageWriter, Recorder, Source, Status};
 use crate::{Ack, Opened, OutboundMessage, PublisherMode};
 
 impl Queue {
     /// Lets the journal follow a stream that was opened. `None` if there is nothing left to do, or the time is over.
     pub(crate) async fn attach_journal(&mut self, opened: &Opened) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(recorder) = self.recorder.clone() else { return Ok(Some(Ok(()))) };
-        if opened.mode == PublisherMode::Lanes {
-            recorder.stop();
-            return Ok(Some(Ok(())));
-        }
+        let has_lanes = opened.mode == PublisherMode::Lanes;
         let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
-        let is_attached = is_known && self.takeover.tail_checked && recorder.status() != Status::Off;
+        let is_attached = recorder.suits(has_lanes) && is_known && self.takeover.tail_checked;
         let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
         let stored_to = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
         let (resume, now) = ((!is_accepted).then(|| (stored_to, self.publish_from())), (self.clock)());
         let has_own_notes = self.takeover.tail_checked;
+        let known = self.stream.clone().filter(|known| known.stream == opened.stream);
+        let last_event = known.as_ref().and_then(|known| known.event);
+        let is_takeover = last_event.is_none() && opened.tail.is_none();
+        let mismatch = if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap };
         let attach = async {
             if !is_attached {
                 // A stream that has lost its settings may have lost these events, too. If this fails, they are read back.
                 if has_own_notes {
                     recorder.write_notes().await.ok();
                 }
-                recorder.attach(if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap }).await?;
+                // A record continues only a journal that has all earlier events.
+                if has_own_notes && (has_lanes || recorder.status() == Status::RecordOnly) {
+                    recorder.write_up_to(stored_to).await.ok();
+                }
+                let opening = Opening { has_lanes: Some(has_lanes), known: known.as_ref(), is_takeover };
+                recorder.attach_to(opening, mismatch).await?;
             }
-            recorder.check_holes(resume, now).await
+            recorder.check_holes(resume, now).await?;
+            recorder.check_end((last_event, opened.tail), mismatch, now).await
         };
         self.meanwhile(Box::pin(attach)).await
     }
@@ -58,15 +65,38 @@ impl Queue {
         }));
     }
 
+    /// Adds the stored events to a record-only journal that leave the window together with this entry.
+    pub(super) fn note_in_record(&self, number: u64) {
+        let recorder = self.recorder.as_ref().filter(|recorder| recorder.status() == Status::RecordOnly);
+        let (Some(recorder), Some(stream)) = (recorder, &self.stream) else { return };
+        let now = (self.clock)();
+        let leaving =
+            (self.window.front()..).map_while(|at| self.window.get(at).filter(|entry| entry.done || at == number));
+        let stored = leaving.filter(|entry| !entry.to_dead_letters && !entry.is_omitted).filter_map(|entry| {
+            let message = entry.message.as_ref()?;
+            Some((journal::Entry::of(message, entry.dead_letter.is_some(), 0, now), row_time(message)))
+        });
+        recorder.record(stored, stream);
+    }
+
+    /// Removes an entry from the window that this run does not store in the stream.
+    pub(crate) fn omit(&mut self, number: u64) {
+        if let Some(entry) = self.window.get_mut(number) {
+            entry.is_omitted = true;
+        }
+        self.done(number);
+    }
+
     /// Returns the write of the journal that must come before a request to the store of dead letters.
     ///
     /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
     /// them again. They would then be parked behind that dead letter, although they are older.
     ///
     /// Commands take the journal's end for that of a built-in store, so it also has a dead letter before that is closed.
+    /// So does a record, since the source never sends a dead letter again.
     pub(crate) fn write_journal_before(&self, job: &Job) -> impl Future<Output = Result<(), Fault>> + use<> {
         let comes_first = |recorder: &Arc<Recorder>| match job {
-            Job::Settle(..) => recorder.cache().is_some(),
+            Job::Settle(..) => recorder.cache().is_some() || recorder.status() == Status::RecordOnly,
             job => matches!(job, Job::Put(..)),
         };
         let recorder = self.recorder.clone().filter(comes_first);
@@ -79,9 +109,12 @@ impl Queue {
         }
     }
 
-    /// Returns whether an entry must not be sent before a new plan is written.
+    /// Returns whether an entry must not be sent before a new plan is written, or the backlog of a record.
     pub(crate) fn needs_plan(&self, number: u64) -> bool {
         let Some(recorder) = self.recorder.as_ref().filter(|_| !self.generation.is_in_group) else { return false };
+        if recorder.status() == Status::RecordOnly {
+            return recorder.is_backlogged();
+        }
         if let Some(planned) = self.generation.planned.front() {
             return *planned != number;
         }
@@ -99,6 +132,9 @@ impl Queue {
     pub(crate) async fn write_plan(&mut self, first: u64) -> Result<Option<Result<(), Fault>>, Fault> {
         let Some(recorder) = self.recorder.as_ref().map(Arc::<Recorder>::clone) else { return Ok(Some(Ok(()))) };
         let (last, now, time) = (self.last_sequence(), Instant::now(), (self.clock)());
+        if recorder.status() == Status::RecordOnly {
+            return self.meanwhile(recorder.write_up_to(last)).await;
+        }
         let (mut plan, mut numbers) = (PageWriter::new(last + 1, Source::Sent), Vec::new());
         for (number, entry) in (first..self.window.end()).filter_map(|number| Some((number, self.window.get(number)?)))
         {
@@ -137,7 +173,7 @@ impl Queue {
     }
 
     pub(super) fn has_journal(&self) -> bool {
-        self.recorder.as_ref().is_some_and(|recorder| recorder.status() == Status::On)
+        self.recorder.as_ref().is_some_and(|recorder| matches!(recorder.status(), Status::On | Status::RecordOnly))
     }
 
     fn last_sequence(&self) -> u64 {

@@ -171,6 +171,7 @@ impl Queue {
 
     /// Removes an entry from the window. Its key must be free already.
     pub(super) fn leave(&mut self, number: u64) {
+        self.note_in_record(number);
         let (events, bytes) = self.window.done(number);
         self.budget.release(events, bytes);
     }

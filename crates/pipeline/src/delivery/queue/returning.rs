@@ -342,7 +342,7 @@ impl Queue {
     /// Notes that the retry of a dead letter failed.
     pub(super) fn retry_refused(&mut self, number: u64, dead_letter: u64, fault: &Fault) {
         self.retry_failed(dead_letter, fault);
-        self.done(number);
+        self.omit(number);
         self.confirm();
     }
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use serde_json::json;
 use waljet_pipeline::journal::{Change, Head, Page};
 
-use super::time;
+use super::{of_record, time};
 use crate::accepted_gaps::add_given_up;
 use crate::sql::{bytea, quote_literal};
 
@@ -19,8 +19,9 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
     let remove_pages = format!("DELETE FROM waljet.journal_page WHERE slot = {slot}");
     match change {
         Change::Begin(head) => {
-            let Head { stream, created, history, floor, .. } = &**head;
-            let [stream, created, history] = [stream, created, history].map(|text| quote_literal(text));
+            let Head { stream, created, history, floor, is_record_only, .. } = &**head;
+            let quote = if *is_record_only { of_record } else { quote_literal };
+            let (stream, created, history) = (quote(stream), quote(created), quote_literal(history));
             let replace = format!(
                 "WITH old AS (DELETE FROM waljet.journal WHERE slot = {slot} RETURNING given_up) \
                  INSERT INTO waljet.journal (slot, stream, stream_created, history, floor, given_up) \
@@ -62,6 +63,22 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
             quote_literal(created),
             quote_literal(closed_gap.as_deref().unwrap_or_default())
         )],
+        Change::RecordOnly { stream, created, lost_from } => {
+            let (stream, created, first) = (of_record(stream), of_record(created), lost_from.unwrap_or(0));
+            let plan = if lost_from.is_some() { "plan" } else { "NULL" };
+            vec![set(format!("stream = {stream}, stream_created = {created}, refilled_to = {first}, plan = {plan}"))]
+        }
+        Change::Republished { mark, closed_gap, .. } => {
+            let event = mark.event.map_or_else(|| "NULL".to_owned(), |event| quote_literal(&event.to_string()));
+            let checkpoint = format!(
+                "UPDATE waljet.checkpoint SET stream_created = {}, stream_sequence = {}, stream_event = {event}, \
+                 gap = nullif(gap, {}) WHERE slot = {slot}",
+                quote_literal(&mark.created),
+                mark.last_sequence,
+                quote_literal(closed_gap.as_deref().unwrap_or_default())
+            );
+            vec![set("refilled_to = 0, plan = NULL".to_owned()), checkpoint]
+        }
         Change::Holes(..) | Change::Settings(_) | Change::IdRules(_) | Change::RowsGone(_) | Change::Boundary(_) => {
             Vec::new()
         }
@@ -76,6 +93,8 @@ pub(super) fn of_later_columns(slot: &str, change: &Change) -> Vec<String> {
         Change::Holes(servers, holes) => {
             set(format!("servers = {}, holes = {}", quote_literal(servers), multirange(holes)))
         }
+        Change::RecordOnly { .. } => set("holes = '{}'".to_owned()),
+        Change::Republished { servers, .. } => set(format!("servers = {}", quote_literal(servers))),
         Change::GiveUp { .. } => set("holes = holes - deleted".to_owned()),
         Change::Settings(settings) => set(format!("stream_settings = {}", quote_literal(&json!(settings).to_string()))),
         Change::IdRules(rules) => set(format!("id_rules = {}", quote_literal(&json!(rules).to_string()))),

@@ -115,6 +115,7 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     rows.extend(read_back(sink));
     let Checkpoint { store, confirmed_lsn, fault } = &relay.checkpoint;
     rows.push(checkpoint(store, confirmed_lsn.as_ref(), fault.as_ref()));
+    rows.extend(relay.journal.map(|mode| ("journal", mode.describe().to_owned())));
     // A standby has not read them, so its count says nothing.
     if source.fault.as_ref().is_none_or(|fault| fault.code != SLOT_ACTIVE.name()) {
         rows.extend(dead_letters(&relay.dead_letter_store));

@@ -197,7 +197,7 @@ async fn the_journal_is_compared_again_after_a_takeover_a_pause_or_a_new_stream(
 
 #[tokio::test(start_paused = true)]
 async fn only_a_catch_up_with_a_journal_knows_the_removed_messages() {
-    for (by_id, mode, is_known) in [(true, Chain, true), (false, Chain, false), (true, Lanes, false)] {
+    for (by_id, mode, is_known) in [(true, Chain, true), (false, Chain, false), (true, Lanes, true)] {
         let (mut queue, _, _sender) = journaled(&[]).await;
         queue.dead_letters.options.by_id = by_id;
         let opened = Opened {
@@ -206,7 +206,7 @@ async fn only_a_catch_up_with_a_journal_knows_the_removed_messages() {
         };
         queue.attach_journal(&opened).await.unwrap().unwrap().unwrap();
         queue.receive([event(10)]);
-        assert_eq!(queue.needs_plan(0), is_known);
+        assert_eq!(queue.needs_plan(0), is_known && mode != Lanes);
         queue.reopen(opened);
         assert_eq!(queue.monitor.metrics.read_back_unsure.get(), u64::from(!is_known));
     }

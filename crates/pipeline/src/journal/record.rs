@@ -1,0 +1,295 @@
+//! The record-only journal, for a relay whose stream cannot be refilled: in `lanes` mode, or if the stream removes
+//! messages from its middle, as a work queue does.
+//!
+//! Such a journal lists the published events in commit order. An event is added when it leaves the window, so the record
+//! needs neither the event's sequence nor its message, which a consumer may have removed already.
+//!
+//! Entries are numbered consecutively, and each page is extended to the sequence that the stream had reached. So an
+//! entry's number is not the sequence of its message, but **no message has a higher sequence than the end of its page.**
+//! That keeps the checkpoint, the cleanup and the boundary working with either kind of journal.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tracing::info;
+use waljet_event::Timestamp;
+use waljet_fault::Fault;
+
+use super::floor::{first_younger, raise_floor};
+use super::recorder::{Compared, NOTED_PAGES, Written, is_full};
+use super::removals::{first_within_limits, has_restarted, verified};
+use super::{
+    Change, Entry, Head, Journal, JournaledStream, Mismatch, Origin, Page, PageWriter, Recorder, Source, Status,
+    StreamState,
+};
+use crate::stream_mark::stream_went_back;
+use crate::{StoredEvent, StreamMark};
+
+/// How long entries are kept if the stream removes consumed messages.
+const CONSUMED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The entries that are not written yet.
+#[derive(Debug, Default)]
+pub(super) struct PendingRecord {
+    /// Pages that are numbered from 1, each with the stream's last sequence at the time of its last entry.
+    pages: VecDeque<(PageWriter, u64)>,
+    /// How many of the first pages are being written, and must not grow.
+    sealed: usize,
+    /// The last entry of the stored record when the relay started. The source sends the events up to it again.
+    stored_last: Option<Entry>,
+    /// The sequence of the last event that the stream has acknowledged.
+    last_event: Option<u64>,
+}
+
+impl PendingRecord {
+    pub(super) fn after(stored_last: Option<Entry>) -> Self {
+        Self { stored_last, ..Self::default() }
+    }
+
+    pub(super) fn has_full_page(&self) -> bool {
+        self.pages.iter().any(|(writer, _)| is_full(writer.page()))
+    }
+
+    /// Returns whether the stored record has this event already. The time tells a repeated event from a new one in a
+    /// restored cluster, whose positions are lower again.
+    fn is_stored(&self, entry: &Entry) -> bool {
+        self.stored_last.as_ref().is_some_and(|last| {
+            entry.origin == Origin::Row
+                && !entry.position.is_from_table()
+                && entry.position.history.system_id == last.position.history.system_id
+                && entry.position.at_or_before(&last.position)
+                && entry.commit_time <= last.commit_time.max(last.stored_at)
+        })
+    }
+}
+
+impl Recorder {
+    /// Adds stored events to the record, in commit order. `stream` is the last known state of the stream.
+    pub(crate) fn record(&self, entries: impl Iterator<Item = (Entry, Option<Timestamp>)>, stream: &StreamMark) {
+        let pending = &mut self.notes().record;
+        pending.last_event = stream.event.map(|event| event.sequence);
+        let reached = stream.last_sequence.max(pending.last_event.unwrap_or(0));
+        for (entry, row_time) in entries {
+            if pending.is_stored(&entry) {
+                continue;
+            }
+            if pending.pages.len() == pending.sealed {
+                pending.pages.push_back((PageWriter::new(1, Source::Recorded), reached));
+            }
+            let Some((writer, page_reached)) = pending.pages.back_mut() else { return };
+            writer.push(&Entry { sequence: writer.page().last() + 1, ..entry }, row_time);
+            *page_reached = reached;
+            if is_full(writer.page()) {
+                pending.sealed = pending.pages.len();
+                self.page_is_full.notify_one();
+            }
+        }
+    }
+
+    /// Returns whether the relay must wait for the database before it publishes more. Entries cannot be dropped and
+    /// read from the stream later.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.notes().record.pages.len() >= NOTED_PAGES
+    }
+
+    /// Writes all pending entries, and extends the record to a sequence that the stream has reached.
+    pub(super) async fn write_record(&self, written: &mut Written, sequence: u64) -> Result<(), Fault> {
+        let count = {
+            let pending = &mut self.notes().record;
+            pending.sealed = pending.pages.len();
+            pending.sealed
+        };
+        for remaining in (0..count).rev() {
+            let next = self.notes().record.pages.front().map(|(writer, reached)| (writer.page().clone(), *reached));
+            let Some((page, reached)) = next else { break };
+            self.append(written, page, if remaining == 0 { reached.max(sequence) } else { reached }).await?;
+            let pending = &mut self.notes().record;
+            pending.pages.pop_front();
+            pending.sealed = pending.sealed.saturating_sub(1);
+        }
+        if written.up_to < sequence {
+            self.append(written, empty_page(1, 0), sequence).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a page after the last one, and extends it to the sequence `reached`.
+    async fn append(&self, written: &mut Written, mut page: Page, reached: u64) -> Result<(), Fault> {
+        let entries = page.last();
+        while self.status() == Status::RecordOnly && (entries > 0 || written.up_to < reached) {
+            let first = written.up_to + 1;
+            page.range = first..=(written.up_to + entries).max(reached);
+            if self.journal.add(&page, &written.created).await? {
+                written.up_to = page.last();
+                break;
+            }
+            // The response to an earlier write was lost, or another relay has written meanwhile.
+            let continues = |head: &Head| head.is_record_only && head.created == written.created && head.end >= first;
+            let Some(head) = self.journal.head().await?.filter(continues) else {
+                self.notes().status = Status::Unavailable;
+                break;
+            };
+            let found = self.journal.pages(first, 0).await?.pop();
+            written.up_to = head.end;
+            if entries > 0 && found.is_some_and(|found| found.bytes == page.bytes) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues the stored journal as a record, if it has all events of the stream in its `known` state. Returns the
+    /// head and the last entry.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server, or the gap of an interrupted repair.
+    pub(super) async fn continue_record(
+        &self,
+        head: Head,
+        state: &StreamState,
+        known: Option<&StreamMark>,
+    ) -> Result<Option<(Head, Option<Entry>)>, Fault> {
+        // Older servers change the creation time of an edited stream, and the caller has ruled out a loss.
+        let created = known.map_or(&state.created, |known| &known.created);
+        if head.stream != state.name || ![created, &state.created].contains(&&head.created) {
+            return Ok(None);
+        }
+        let last = last_row_entry(&*self.journal, &head).await?;
+        if !covers(&head, last.as_ref(), known) {
+            return Ok(None);
+        }
+        if !head.is_record_only || head.created != state.created || head.lost_from.is_some() {
+            let (stream, created) = (state.name.clone(), state.created.clone());
+            self.journal.change(Change::RecordOnly { stream, created, lost_from: None }).await?;
+        }
+        if !head.is_record_only {
+            info!(stream = state.name, "the stream cannot be refilled now, so the journal only records the events");
+        }
+        Ok(Some((head, last)))
+    }
+
+    /// Checks that the stream still has the relay's `last` event, if NATS has restarted since the relay saw it there.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server, or the gap of a stream that has lost its newest messages.
+    pub(super) async fn check_last_event(
+        &self,
+        last: Option<StoredEvent>,
+        mismatch: Mismatch,
+        now: Timestamp,
+    ) -> Result<(), Fault> {
+        let mut compared = self.compared.lock().await;
+        let state = self.stream.state().await?;
+        self.notes().record.last_event = last.map(|event| event.sequence);
+        if compared.as_ref().is_some_and(|last| last.state.servers == state.servers) {
+            return Ok(());
+        }
+        let Some(head) = self.journal.head().await? else { return Ok(()) };
+        if mismatch == Mismatch::IsGap {
+            lost_last_event(&*self.journal, &head, (&*self.stream, &state), last, now).await?.map_or(Ok(()), Err)?;
+        }
+        if has_restarted(&head, &state) {
+            self.journal.change(Change::Holes(state.servers.clone(), Vec::new())).await?;
+        }
+        *compared = Some(Compared::new(state));
+        Ok(())
+    }
+
+    /// Removes the expired entries, and notes whether somebody has removed the last event on purpose.
+    pub(super) async fn maintain_record(&self, state: &StreamState, now: Timestamp) -> Result<(), Fault> {
+        let mut compared = self.compared.lock().await;
+        // After a restart of NATS, the lane checks the stream first.
+        let Some(seen) = compared.as_mut().filter(|seen| seen.state.servers == state.servers) else { return Ok(()) };
+        // A work queue changes with each consumed message, but its entries expire by age alone.
+        let has_changed = match state.removes_consumed {
+            true => state.last != seen.state.last,
+            false => (state.first, state.deleted) != (seen.state.first, seen.state.deleted),
+        };
+        if !has_changed && !(seen.lacks_last_event && state.last != seen.state.last) {
+            return Ok(());
+        }
+        let Some(head) = self.journal.head().await?.filter(|head| head.created == state.created) else { return Ok(()) };
+        let floor = self.first_to_keep(&head, state, now).await?;
+        if floor > head.floor {
+            raise_floor(&*self.journal, floor).await?;
+        }
+        let last_event = self.notes().record.last_event.filter(|_| state.unsuitable.is_none());
+        let lacks_last_event = match last_event {
+            Some(sequence) => self.stream.entry_at(sequence).await?.is_none(),
+            None => false,
+        };
+        if lacks_last_event != seen.lacks_last_event && self.stream.state().await?.servers == state.servers {
+            let witness = if lacks_last_event { String::new() } else { state.servers.clone() };
+            self.journal.change(Change::Holes(witness, Vec::new())).await?;
+            seen.lacks_last_event = lacks_last_event;
+        }
+        seen.state = state.clone();
+        Ok(())
+    }
+
+    async fn first_to_keep(&self, head: &Head, state: &StreamState, now: Timestamp) -> Result<u64, Fault> {
+        if state.removes_consumed {
+            return first_younger(&*self.journal, head, CONSUMED_RETENTION, now).await;
+        }
+        // The stream has none of the messages of the earlier pages.
+        let page = self.journal.pages(state.first, 0).await?.pop();
+        Ok(page.map_or(head.end + 1, |page| page.first()).min(state.first))
+    }
+}
+
+/// Returns a page without entries.
+pub(super) fn empty_page(first: u64, last: u64) -> Page {
+    PageWriter::new(first, Source::Recorded).finish(last)
+}
+
+/// Returns whether a journal has each event that the stream had acknowledged in a `known` state. It does not if the
+/// relay has published without a journal since. `last` is the journal's last entry.
+pub(super) fn covers(head: &Head, last: Option<&Entry>, known: Option<&StreamMark>) -> bool {
+    let Some((known, event)) = known.and_then(|known| Some((known, known.event?))) else { return true };
+    // After a loss, the numbers of a record are ahead of the sequences, and only the positions can be compared.
+    let is_later =
+        |last: &Entry| last.position.history == event.position.history && !event.position.at_or_before(&last.position);
+    head.end >= event.sequence && !(head.is_record_only && head.end > known.last_sequence && last.is_some_and(is_later))
+}
+
+/// Reads the last entry that is not a dead letter, among the last pages.
+pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result<Option<Entry>, Fault> {
+    const SEARCHED_PAGES: usize = 8;
+    let mut end = head.end;
+    for _ in 0..SEARCHED_PAGES {
+        let Some(page) = journal.pages(end, 0).await?.pop().filter(|page| page.first() <= end) else { break };
+        let entries = page.entries().unwrap_or_default();
+        if let Some(last) = entries.into_iter().rfind(|entry| entry.origin == Origin::Row && !entry.id.is_empty()) {
+            return Ok(Some(last));
+        }
+        end = page.first() - 1;
+    }
+    Ok(None)
+}
+
+/// Returns the gap if a restart of NATS has taken the relay's `last` event from the stream. After a power cut, the
+/// stream can keep its last sequence, so the checkpoint alone does not show that loss.
+///
+/// [`Head::servers`] names the run of NATS in which the stream had the event, and is empty if it had been removed.
+pub(super) async fn lost_last_event(
+    journal: &dyn Journal,
+    head: &Head,
+    (stream, state): (&dyn JournaledStream, &StreamState),
+    last: Option<StoredEvent>,
+    now: Timestamp,
+) -> Result<Option<Fault>, Fault> {
+    let was_present = head.servers.as_ref().is_some_and(|servers| !servers.is_empty());
+    let may_be_lost = was_present && has_restarted(head, state) && state.unsuitable.is_none();
+    let Some(StoredEvent { sequence, position }) = last.filter(|_| may_be_lost) else { return Ok(None) };
+    let state = verified(stream, state).await?;
+    let first_kept = first_within_limits(journal, head, &state, now).await?.max(head.floor);
+    if sequence < first_kept || stream.entry_at(sequence).await?.is_some() {
+        return Ok(None);
+    }
+    Ok(Some(stream_went_back(format!(
+        "stream {:?} has lost its newest messages in a restart of NATS: the event at {position} had sequence {sequence}",
+        state.name
+    ))))
+}

@@ -1,0 +1,315 @@
+//! Publishes lost events again at new sequences, if a refill is not possible: in `lanes` mode, or because other
+//! publishers have used the lost sequences.
+//!
+//! The journal says which events the stream had, and in which order. The repair first stores where the lost events
+//! begin, since its own messages hide that afterwards. Then it publishes each event from there on whose id the stream
+//! lacks. So it can be interrupted at any moment, and continues where it stopped.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use tracing::{debug, info, warn};
+use waljet_event::{Position, Timestamp};
+use waljet_fault::Remedy::AcceptGap;
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, hint};
+
+use super::comparison::{Relation, compare};
+use super::floor::{READ_BYTES, first_younger};
+use super::record::{covers, empty_page, last_row_entry, lost_last_event};
+use super::{
+    Change, Consent, Entry, Head, Journal, JournaledStream, Obstacle, Origin, Originals, Progress, Reader, Refill,
+    StreamState, find_holes,
+};
+use crate::broker_view::Comparison;
+use crate::error::{CATCH_UP_BLIND, REFILL, SAME_ID, STREAM_WENT_BACK};
+use crate::stream_mark::stream_went_back;
+use crate::{BrokerView, Checkpoint, DeadLetters, IdDigest, Opened, Placement, Sink, StoredEvent, StreamMark};
+
+/// What became of the lost events.
+#[derive(Debug, Default)]
+struct Counts {
+    published: u64,
+    without_row: u64,
+    /// Those whose id another message has taken.
+    duplicates: u64,
+}
+
+impl<K: Sink, O: Originals> Refill<'_, K, O> {
+    /// Publishes the events that the stream of a checkpoint has lost, after `obstacle` has prevented a refill. The sink
+    /// must identify events by their ids. No other relay may publish these events meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server, after which the call can be repeated; or [`CATCH_UP_BLIND`] if the stream removes consumed
+    /// messages.
+    pub async fn republish(
+        &mut self,
+        (broker, checkpoint): (&impl BrokerView, &Checkpoint),
+        (obstacle, consent, now): (Obstacle, Consent, Timestamp),
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<Result<(), Obstacle>, Fault> {
+        let dead_letters = broker.dead_letters();
+        let lost_dead_letters = dead_letters.went_back().await?;
+        let published = if lost_dead_letters { None } else { dead_letters.published().await? };
+        let seen = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
+        let Comparison { now: found, loss, .. } = Comparison::of(broker, seen.as_ref()).await?;
+        let Some(head) = self.journal.head().await?.filter(|head| head.stream == found.stream) else {
+            return Ok(Err(Obstacle::NoJournal));
+        };
+        let has_loss = loss.is_some()
+            || checkpoint.has_gap(STREAM_WENT_BACK)
+            || lost_end(self.journal, self.stream, (seen.as_ref(), found.event), now).await?.is_some();
+        if !has_loss {
+            return Ok(Ok(()));
+        }
+        // While NATS had the dead letters, the catch-up that follows will publish theirs again.
+        let remaining = lost_dead_letters.then_some(Obstacle::DeadLettersAreLost);
+        let last = last_row_entry(self.journal, &head).await?;
+        if !covers(&head, last.as_ref(), checkpoint.stream.as_ref()) {
+            return Ok(Err(Obstacle::NotCovered(head.end + 1)));
+        }
+        let state = self.stream.state().await?;
+        if state.removes_consumed {
+            return Err(consumed_or_lost(self.journal, &head).await?);
+        }
+        if consent == Consent::None {
+            return Ok(Err(obstacle));
+        }
+
+        // Without a known event, the sink would look for the relay's last one only among the newest messages.
+        let event = seen.and_then(|seen| seen.event).map(|event| StoredEvent { sequence: state.first, ..event });
+        let beginning = StreamMark { last_sequence: 0, event, ..found };
+        let opened = self.sink.open(&Position::default(), Some(&beginning)).await?;
+        // The stream may have lost even older events since an interrupted repair.
+        let first = first_lost(self.journal, &head, (&state, &opened), now).await?;
+        let Some(first) = first.into_iter().chain(head.lost_from).min() else { return Ok(Err(obstacle)) };
+        if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= first) {
+            return Ok(Err(Obstacle::NotCovered(*missing.end())));
+        }
+        let (stream, created) = (state.name.clone(), state.created.clone());
+        self.journal.change(Change::RecordOnly { stream, created, lost_from: Some(first) }).await?;
+        // The stream was created for a refill, and readers would wait for that.
+        if state.history != state.created
+            && state.created != head.created
+            && let Err(fault) = self.stream.announce(None).await
+        {
+            debug!(error = fault.summary(), "the stream still says that it continues a lost one");
+        }
+        let counts = self.publish_missing(&head, first, opened, on_progress).await?;
+
+        let mark = broker.stream().await?;
+        if mark.created != state.created || self.stream.state().await?.servers != state.servers {
+            return Err(Fault::new(REFILL, "NATS restarted during the repair, and may have lost messages again"));
+        }
+        counts.report(&mark.stream);
+        if head.end < mark.last_sequence {
+            self.journal.add(&empty_page(head.end + 1, mark.last_sequence), &mark.created).await?;
+        }
+        if published.is_some() {
+            dead_letters.set_published(&mark).await?;
+        }
+        let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK) && remaining.is_none());
+        self.journal.change(Change::Republished { mark, servers: state.servers, closed_gap }).await?;
+        Ok(remaining.map_or(Ok(()), Err))
+    }
+
+    /// Publishes the events from the entry `first` on that the stream lacks.
+    ///
+    /// One message is in flight at a time. Beside other publishers, nothing else keeps the order on every server.
+    async fn publish_missing(
+        &mut self,
+        head: &Head,
+        first: u64,
+        Opened { stored, .. }: Opened,
+        on_progress: &mut (dyn FnMut(Progress) + Send),
+    ) -> Result<Counts, Fault> {
+        let (mut counts, mut token, mut sent) = (Counts::default(), 0, HashSet::new());
+        let mut reader = Reader::for_refill(self.journal, head.plan.clone(), first..=head.reach());
+        // An entry without an id is an event of another relay.
+        let is_lost = |entry: &Entry| {
+            !entry.id.is_empty() && !head.is_deleted(entry.sequence) && !stored.ids.contains(&IdDigest::of(&entry.id))
+        };
+        let total = (head.reach() + 1).saturating_sub(first);
+        while let Some((entry, message)) = reader.next_message(&mut self.originals, &is_lost).await? {
+            on_progress(Progress { done: entry.sequence - first, total });
+            if !sent.insert(IdDigest::of(&entry.id)) {
+                continue;
+            }
+            let Some(message) = message.map(Arc::new) else {
+                counts.without_row += 1;
+                continue;
+            };
+            let ack = async {
+                self.sink.send(token, &message, Placement::ALONE).await?;
+                self.sink.flush().await?;
+                self.sink.ack().await.map_err(|rejection| rejection.fault)
+            };
+            match ack.await {
+                Ok(ack) => {
+                    token += 1;
+                    *(if ack.duplicate { &mut counts.duplicates } else { &mut counts.published }) += 1;
+                }
+                // Another publisher has used the id since the loss.
+                Err(fault) if fault.code == SAME_ID => {
+                    (token, counts.duplicates) = (0, counts.duplicates + 1);
+                    self.sink.open(&Position::default(), None).await?;
+                }
+                Err(fault) => return Err(unless_rejected(&entry, fault)),
+            }
+        }
+        if reader.reached() < head.end {
+            let what = format!("the journal's page for entry {} is damaged", reader.reached() + 1);
+            return Err(Fault::acting(REFILL, Action::Halt, what));
+        }
+        Ok(counts)
+    }
+}
+
+impl Counts {
+    fn report(&self, stream: &str) {
+        let Self { published, without_row, duplicates } = *self;
+        info!(stream, events = published, "{published} lost events were published again, at new sequences");
+        if without_row > 0 {
+            warn!(
+                code = %STREAM_WENT_BACK, stream, not_restored = without_row,
+                "{without_row} lost events cannot be restored: their rows were deleted, or they never had one"
+            );
+        }
+        if duplicates > 0 {
+            warn!(
+                code = %STREAM_WENT_BACK, stream, duplicates,
+                "NATS rejected {duplicates} lost events as duplicates, because it still knows their ids; if consumers \
+                 lack them, publish copies with waljet replay"
+            );
+        }
+    }
+}
+
+/// Turns a permanent rejection into a fault that makes the repair wait for the operator.
+fn unless_rejected(entry: &Entry, fault: Fault) -> Fault {
+    if fault.action != Action::DeadLetter {
+        return fault;
+    }
+    Fault::new(REFILL, format!("the stream rejects the lost event {:?}", &*entry.id))
+        .hint("raise max_payload of the server or max_msg_size of the stream, or shorten the event's row")
+        .cause(fault)
+}
+
+/// Returns the first entry whose event may be lost. `None` if the stream ends with an event that the journal should
+/// have and does not, so that the two cannot be compared.
+async fn first_lost(
+    journal: &dyn Journal,
+    head: &Head,
+    (state, opened): (&StreamState, &Opened),
+    now: Timestamp,
+) -> Result<Option<u64>, Fault> {
+    let unexpired = match state.max_age {
+        Some(age) => first_younger(journal, head, age, now).await?,
+        None => head.floor,
+    };
+    let Some(tail) = opened.tail else { return Ok(Some(unexpired)) };
+    let place = |position: &Position| (position.history.system_id, position.commit_lsn, position.ordinal);
+    let (mut oldest_present, mut first, mut tail_entry) = (None, None, None);
+    let mut pages = journal.pages(head.floor, READ_BYTES).await?;
+    while let Some(next) = pages.last().map(|page| page.last() + 1).filter(|_| tail_entry.is_none()) {
+        for page in &pages {
+            let entries = page.entries().unwrap_or_default();
+            let is_present = |entry: &&Entry| opened.stored.ids.contains(&IdDigest::of(&entry.id));
+            oldest_present = oldest_present.or_else(|| entries.iter().find(is_present).map(|entry| entry.sequence));
+            tail_entry = tail_entry
+                .or_else(|| entries.into_iter().find(|entry| place(&entry.position) == place(&tail.position)));
+            // The messages of earlier pages were stored before the tail. In this one, lanes may have overtaken each other.
+            if tail_entry.is_some() || page.last() >= tail.sequence {
+                first.get_or_insert(page.first());
+            }
+        }
+        pages = journal.pages(next, READ_BYTES).await?;
+    }
+    let Some(tail_entry) = tail_entry else { return Ok((tail.sequence < head.floor).then_some(unexpired)) };
+    // What a limit of the stream has removed must not come back.
+    let after_removals = match () {
+        () if state.unsuitable.is_some() => tail_entry.sequence + 1,
+        () if state.first > 1 => oldest_present.unwrap_or(tail_entry.sequence),
+        () => 1,
+    };
+    Ok(first.map(|first| first.max(unexpired).max(after_removals)))
+}
+
+/// Returns the gap of a stream that lacks its newest events although its sequences are those of the checkpoint: after a
+/// power cut, or while a repair is unfinished. `seen` is the stream's last known state, and `tail` its last event now.
+///
+/// # Errors
+///
+/// Any fault of a server.
+pub async fn lost_end(
+    journal: &dyn Journal,
+    stream: &dyn JournaledStream,
+    (seen, tail): (Option<&StreamMark>, Option<StoredEvent>),
+    now: Timestamp,
+) -> Result<Option<Fault>, Fault> {
+    let state = stream.state().await?;
+    match journal.head().await?.filter(|head| head.stream == state.name) {
+        Some(head) if head.lost_from.is_some() => Ok(Some(unfinished_repair(&head))),
+        Some(head) if head.is_record_only => {
+            lost_last_event(journal, &head, (stream, &state), seen.and_then(|seen| seen.event), now).await
+        }
+        Some(_) if state.is_shared => {
+            Ok(find_holes(journal, stream, now).await?.and_then(|holes| holes.as_lost_end(tail)))
+        }
+        _ => Ok(None),
+    }
+}
+
+pub(super) fn unfinished_repair(head: &Head) -> Fault {
+    stream_went_back(format!("stream {:?} has lost messages, and their repair was interrupted", head.stream))
+}
+
+/// Returns whether a repair can give the lost events of a stream their old sequences.
+///
+/// # Errors
+///
+/// Any fault of a server.
+pub async fn can_refill(journal: &dyn Journal, head: &Head, stream: &dyn JournaledStream) -> Result<bool, Fault> {
+    let state = stream.state().await?;
+    if head.is_record_only
+        || state.unsuitable.is_some()
+        || compare(journal, head, stream, &state).await? == Relation::Other
+    {
+        return Ok(false);
+    }
+    let mut reader = Reader::for_refill(journal, None, head.floor.max(state.last + 1)..=head.end);
+    while let Some(entries) = reader.next_entries().await? {
+        if entries.iter().any(|entry| entry.id.is_empty()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the fault for a stream that has lost messages, and also removes those that were consumed.
+///
+/// # Errors
+///
+/// Any fault of the database.
+pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head) -> Result<Fault, Fault> {
+    let (mut reader, mut oldest) = (Reader::new(journal, None, head.floor..=head.end), None);
+    while let (None, Some(entries)) = (&oldest, reader.next_entries().await?) {
+        oldest = entries.into_iter().find(|entry| entry.origin == Origin::Row);
+    }
+    let what = format!(
+        "stream {:?} has lost messages, and it also removes consumed ones, so waljet cannot tell lost events from \
+         consumed events",
+        head.stream
+    );
+    let hint = match oldest {
+        Some(oldest) => hint!(
+            "publish copies of all events in the journal, or add --since TIME if you know when consumers last \
+             received one: {}; then continue with {}",
+            command(format!("replay --from-lsn {} --yes", oldest.position)),
+            AcceptGap
+        ),
+        None => hint!("the journal has no event of the last 7 days; continue with {}", AcceptGap),
+    };
+    Ok(Fault::new(CATCH_UP_BLIND, what).hint(hint).asking_for(AcceptGap))
+}
