@@ -198,7 +198,8 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
 /// publisher than a replay, and needs the journal.
 fn ways_out_of_serial(relay: &RelayOptions, said: &RunningRelay) -> Option<Hint> {
     let (stream, mode) = (&said.details.nats.stream, said.details.sink.mode.as_deref());
-    (mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.has_own_broker).then(|| {
+    let has_fallen_back = mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.lane.shared;
+    (has_fallen_back && !relay.has_own_broker).then(|| {
         Hint::from(format!(
             "the relay sends one message at a time, because another publisher or a replay has written to stream \
              {stream:?}; if that is too slow, set allow_batched on the stream (nats-server 2.14 or later), or set \

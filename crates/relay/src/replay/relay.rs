@@ -107,6 +107,9 @@ impl Moment {
 
 /// Returns whether a relay with these settings keeps its order only while it is the one publisher of its stream.
 pub(super) async fn chains(relay: &RelayOptions) -> Result<bool, Fault> {
+    if relay.lane.shared {
+        return Ok(false);
+    }
     let client = waljet_jetstream::connect(&relay.nats).await?;
     Ok(!waljet_jetstream::works_with_other_publishers(&client, &relay.nats, &relay.stream, relay.lane.mode).await?)
 }
