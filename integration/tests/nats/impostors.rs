@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::NoTls;
 use waljet_consumer::{Database, Nats};
-use waljet_integration::{LIMIT, insert, newest, run_cli, run_cli_with};
+use waljet_integration::{LIMIT, insert, newest, oldest, run_cli, run_cli_with};
 use waljet_testbed::{Authority, Rig, wait_for};
 
 use crate::postgres::tls_server;
@@ -21,7 +21,7 @@ const GREETING: &[u8] = b"INFO {\"max_payload\":1000}\r\n";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_announced_server_gets_no_login_of_the_program_without_tls() -> Result<()> {
-    let (mut rig, authority) = (newest().await?, Authority::create()?);
+    let (mut rig, authority) = (oldest().await?, Authority::create()?);
     ensure!(run_cli(&rig, &["init", "--with", "dispatch"]).await?.code == 0);
     rig.set("nats.tls.ca", &authority.path("ca.crt").display().to_string())?;
     let mut wrong = Vec::new();
@@ -45,7 +45,7 @@ async fn an_announced_server_gets_no_login_of_the_program_without_tls() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_announced_server_gets_no_login_of_the_crate_without_tls() -> Result<()> {
-    let (rig, authority) = (newest().await?, Authority::create()?);
+    let (rig, authority) = (oldest().await?, Authority::create()?);
     for (scheme, announced_scheme) in [("tls", ""), ("nats", ""), ("tls", "ws://")] {
         let (impostor, first_bytes) = Mock::without_tls().await?;
         let server = Mock::with_tls(&rig, &authority, &[format!("{announced_scheme}{}", impostor.address)]).await?;
@@ -59,7 +59,7 @@ async fn an_announced_server_gets_no_login_of_the_crate_without_tls() -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_moves_to_an_announced_server_that_has_tls() -> Result<()> {
-    let (mut rig, authority) = (newest().await?, Authority::create()?);
+    let (mut rig, authority) = (oldest().await?, Authority::create()?);
     let second = Mock::with_tls(&rig, &authority, &[]).await?;
     let first = Mock::with_tls(&rig, &authority, &[second.address.to_string()]).await?;
     rig.set("nats.url", &format!("tls://{}", first.address))?;
@@ -147,7 +147,8 @@ struct Mock {
 }
 
 impl Mock {
-    /// Requires TLS, announces other servers, and passes each client on to the real server.
+    /// Requires TLS, announces other servers, and passes each client on to the real server. To announce any, that
+    /// server has to be older than 2.12: later ones send a second `INFO` after the login, which replaces ours.
     async fn with_tls(rig: &Rig, authority: &Authority, announced: &[String]) -> Result<Self> {
         let (tls, port, announced) = (tls_server(authority, &[])?, rig.nats.port(), json!(announced));
         Self::start(move |mut client| {
