@@ -78,7 +78,7 @@ fn names_types_constraints_and_rows_decide_about_the_columns() {
 #[test]
 fn the_streams_decide_about_the_subjects() {
     let cases: [(&str, &[&str], &str); 13] = [
-        ("topic text = a.x | b.y", &["c.>", "a.> b.*"], "subjects=[a.>,b.*] stream=a.> notes=false mode=null?"),
+        ("topic text = a.x | b.y", &["c.>", "a.> b.*"], "subjects=[a.>,b.*] stream=a.> notes=false shared=true?"),
         ("topic text = a.x", &["a.> b.>"], "columns.subject=topic subjects=[a.>]? route.subject=-"),
         ("topic text = a.x | a.y | b.x", &["b.>", "a.>"], "subjects=[a.>]? stream=a.>"),
         ("topic text = kafka; what text = a.x", &["a.>"], "columns.subject=what"),

@@ -132,8 +132,9 @@ async fn changing_the_subjects_after_a_crash_causes_neither_a_gap_nor_a_repeat()
     insert(&rig, 5..=5).await?;
     wait_for("the new event", LIMIT, async || anyhow::Ok(versions(&rig, "billing").await?.contains(&5))).await?;
     assert_eq!((versions(&rig, "outbox").await?, versions(&rig, "billing").await?), (vec![1, 2, 3, 4], vec![5]));
-    ensure!(rig.log().contains("events that the stream held were skipped"), "{}", rig.log());
-    Ok(())
+    // Otherwise the events were confirmed before the crash, and the test has proven nothing.
+    let has_skipped = async || anyhow::Ok(rig.log().contains("events that the stream held were skipped"));
+    wait_for("the skipped events", LIMIT, has_skipped).await.with_context(|| rig.log())
 }
 
 /// Creates the stream, and an outbox whose ids are numbers.
