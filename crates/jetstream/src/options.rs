@@ -227,17 +227,6 @@ pub struct StreamOptions {
     pub has_journal: bool,
 }
 
-impl StreamOptions {
-    /// Returns whether a subject is one of the relay's. A message under any other subject belongs to another publisher,
-    /// even if it has a `Waljet-Position`, unless the relay's checkpoint or journal names it.
-    ///
-    /// If the stream has a subject transform, compare stored subjects with [`waljet_stream::places`] instead.
-    #[must_use]
-    pub fn owns_subject(&self, subject: &str) -> bool {
-        self.subject_space.covers(subject)
-    }
-}
-
 /// The broker's own default, which is longer than a restart of the relay.
 pub const DEFAULT_DUPLICATE_WINDOW: Duration = Duration::from_secs(120);
 

@@ -54,8 +54,7 @@ async fn poller(rig: &mut Rig, subjects: &[&str], history: u64) -> Result<()> {
         rig.set(&format!("outbox.columns.{column}"), "")?;
     }
     rig.set_raw("route.subjects", &format!("{subjects:?}"))?;
-    rig.set_raw("publisher.shared", "true")?;
-    rig.set_raw("checkpoint.journal", "false")
+    rig.set_raw("publisher.shared", "true")
 }
 
 async fn takes_over(mut rig: Rig, subjects: &[&str], history: u64) -> Result<()> {
