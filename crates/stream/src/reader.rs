@@ -23,7 +23,7 @@ pub use crate::gap::Gap;
 use crate::gap::{Reading, Seen, can_begin, same_stream};
 pub use crate::records::{Absence, Absent, Record};
 use crate::refill::may_be_older_than;
-use crate::requests::BROKER;
+use crate::refused::BROKER;
 pub use crate::selection::Detail;
 use crate::{Archive, Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
