@@ -83,8 +83,7 @@ pub use source::replay::{
 };
 pub use source::replay_lock::{HeldReplayLock, ReplayLock};
 pub use source::replication::ReplicationSource;
-pub use source::replication::visibility::InvisibleTransaction;
-pub use source::replication::watch::{PublicationState, SourceState};
+pub use source::replication::state::{InvisibleTransaction, PublicationState, SourceState};
 pub use source::table::{ReplayRows, ReplayTable, TableOptions, TableRows, TableSource};
 pub use source::unread::unread_events;
 pub use store::checkpoint::{CHECKPOINT_TABLE, CheckpointTable};

@@ -151,7 +151,7 @@ async fn no_commit_hangs_if_the_relay_becomes_a_synchronous_standby() -> Result<
     rig.ready().await?;
 
     logged(&rig, NOT_WAITING).await?;
-    found_warning(&rig, NOT_WAITING, "name the standbys one by one").await?;
+    found_warning(&rig, NOT_WAITING, "list the standbys by name").await?;
     let printed = run_cli(&rig, &["status"]).await?.out;
     ensure!(printed.contains(NOT_WAITING), "{printed}");
     set_standby_names(&rig, "").await?;

@@ -13,6 +13,7 @@ mod server_position;
 pub(crate) mod session;
 mod slot_monitor;
 pub(crate) mod standby_names;
+pub(crate) mod state;
 pub(crate) mod visibility;
 mod walsender;
 pub(crate) mod watch;
@@ -41,11 +42,10 @@ use crate::source::replication::relations::Relations;
 use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::session::{Limits, Session, SessionStart, WatcherReports};
 use crate::source::replication::slot_monitor::SlotMonitor;
+use crate::source::replication::state::SourceState;
 use crate::source::replication::visibility::{VisibilityGate, VisibilityProbe};
 use crate::source::replication::walsender::Walsender;
-use crate::source::replication::watch::{
-    Comparison, Evidence, LOOK_AGAIN, Proof, Reading, SourceState, Watcher, warn_of_change,
-};
+use crate::source::replication::watch::{Comparison, Evidence, LOOK_AGAIN, Proof, Reading, Watcher, warn_of_change};
 use crate::sql::quote_literal;
 
 /// How long to wait for a slot that another session reads, before the connection attempt fails.

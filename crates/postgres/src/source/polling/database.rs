@@ -17,7 +17,7 @@ use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::polling::{conditions, on_standby};
-use crate::source::replication::watch::{PublicationState, SourceState};
+use crate::source::replication::state::{PublicationState, SourceState};
 use crate::sql::quote_literal;
 
 /// The number of characters in a relay's token.

@@ -11,7 +11,7 @@ use crate::connect::row::text;
 use crate::error;
 use crate::options::SourceOptions;
 use crate::setup::slot::{self, SlotState};
-use crate::source::replication::watch::SourceState;
+use crate::source::replication::state::SourceState;
 use crate::sql::SEPARATOR;
 
 /// The current position of the server.

@@ -24,9 +24,10 @@ use crate::source::replication::in_progress::{Fallback, InProgress, Outcome, Unv
 use crate::source::replication::reader::{Closing, Reader, ReaderChannels, ReaderOptions};
 use crate::source::replication::relations::Relations;
 use crate::source::replication::savepoints::SavepointCheck;
+use crate::source::replication::state::SourceState;
 use crate::source::replication::visibility::{VisibilityGate, VisibilityWait};
 use crate::source::replication::walsender::Walsender;
-use crate::source::replication::watch::{Proof, SourceState};
+use crate::source::replication::watch::Proof;
 
 /// How many batches may wait, whatever their size.
 const BATCHES: usize = 256;

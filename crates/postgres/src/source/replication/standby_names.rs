@@ -3,7 +3,8 @@
 //! `pg_stat_replication` shows the same, but only to privileged roles.
 
 /// How to keep commits from waiting for the relay.
-pub(crate) const HINT: &str = "name the standbys one by one, or set another application_name in the URL of the relay";
+pub(crate) const HINT: &str = "list the standbys by name, without *; if one has the relay's name, set another \
+                               application_name in the URL of the relay";
 
 /// Returns whether the setting has `*` or this name. As in PostgreSQL, case is ignored even in quotes.
 pub(crate) fn matches(setting: &str, application_name: &str) -> bool {

@@ -17,12 +17,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::select_ok;
-use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::field::display;
-use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pgoutput::{Oid, Xid};
 use waljet_pipeline::SourceChange;
@@ -32,10 +30,10 @@ use crate::connect::control::Control;
 use crate::connect::options::Endpoint;
 use crate::connect::row::{parsed, text};
 use crate::connect::shared_control::SharedControl;
-use crate::error::{self, CONNECTION_LOST, TRANSACTION_NOT_VISIBLE};
+use crate::error::{self, CONNECTION_LOST};
 use crate::options::{Messages, SourceOptions};
 use crate::source::replication::standby_names;
-use crate::source::replication::watch::SourceState;
+use crate::source::replication::state::{InvisibleTransaction, SourceState};
 
 /// How many queries are sent without a pause. The committing backend is usually just about to finish, and the shortest
 /// sleep takes a millisecond.
@@ -47,36 +45,6 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// How long the control connection may be busy, for example behind a lock on the checkpoint, before the query is also
 /// sent over a connection of its own.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A committed transaction that other sessions cannot see yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct InvisibleTransaction {
-    /// The transaction's id, as in `pg_stat_activity.backend_xid`.
-    pub xid: u32,
-    /// Where its commit record starts.
-    #[serde(serialize_with = "serialize_lsn")]
-    pub commit_lsn: Lsn,
-}
-
-fn serialize_lsn<S: serde::Serializer>(lsn: &Lsn, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(lsn)
-}
-
-impl InvisibleTransaction {
-    /// Returns the fault that explains why events wait.
-    #[must_use]
-    pub fn fault(self) -> Fault {
-        let Self { xid, commit_lsn } = self;
-        let what = format!(
-            "events are waiting for transaction {xid}, which was committed at {commit_lsn} but is not visible to other \
-             sessions yet"
-        );
-        Fault::new(TRANSACTION_NOT_VISIBLE, what).hint(
-            "the commit is probably waiting for a synchronous standby: start that standby, or remove it from \
-             synchronous_standby_names",
-        )
-    }
-}
 
 /// Follows the changes of one session, and decides which of them must wait.
 #[derive(Debug)]
@@ -101,7 +69,10 @@ impl VisibilityGate {
         match change {
             &SourceChange::Begin { xid: Xid(xid), commit_lsn, .. } => {
                 let transaction = InvisibleTransaction { xid, commit_lsn };
-                self.unchecked = (!self.snapshot.shows(transaction)).then_some(transaction);
+                // If the commit is waiting for the relay, even one query would delay it.
+                let must_wait =
+                    !self.snapshot.shows(transaction) && self.probe.state.borrow().matching_standby_names.is_none();
+                self.unchecked = must_wait.then_some(transaction);
             }
             SourceChange::Layout(layout) if layout.outbox.is_none() => _ = self.unrelated_tables.insert(layout.table),
             SourceChange::Layout(layout) => _ = self.unrelated_tables.remove(&layout.table),

@@ -16,26 +16,25 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{self, sleep_until};
 use waljet_event::Lsn;
-use waljet_fault::{Action, Fault, Hint};
+use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::PUBLICATION_CHANGED;
-use waljet_pipeline::{FailureLog, Horizon, Visible, as_text, next_beat};
+use waljet_pipeline::{FailureLog, Horizon, Visible, next_beat};
 
 use crate::connect::control::Control;
 use crate::connect::shared_control::SharedControl;
 use crate::error::UNAVAILABLE;
 use crate::options::SourceOptions;
-use crate::setup::held_back::{self, WalHolder};
+use crate::setup::held_back;
 use crate::setup::publication::Published;
 use crate::setup::risks::child_tables::ChildTables;
-use crate::setup::slot::SlotState;
 use crate::source::replication::child_monitor::ChildMonitor;
 use crate::source::replication::server_position::ServerPosition;
 use crate::source::replication::slot_monitor::{HEARTBEAT, SlotMonitor};
-use crate::source::replication::visibility::{InvisibleTransaction, note_standby_names};
+use crate::source::replication::state::{PublicationState, SourceState};
+use crate::source::replication::visibility::note_standby_names;
 use crate::sql::quote_literal;
 
 /// How soon a first or a changed fingerprint is read again. Short, so that a start does not wait for its proof.
@@ -48,66 +47,6 @@ const VISIBLE_AFTER: Duration = Duration::from_secs(60);
 
 /// How often the end of the WAL is recorded for this.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The state of the source, for operators.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct SourceState {
-    /// The server's version, such as `18.1`.
-    pub server_version: Option<String>,
-    /// The end of the WAL that the server has written and can send.
-    #[serde(serialize_with = "as_text")]
-    pub wal_end: Option<Lsn>,
-    /// The slot; `None` if it does not exist or was not read yet.
-    pub slot: Option<SlotState>,
-    /// What else keeps WAL on the server. Only read if the server keeps much WAL.
-    pub held_back: Vec<WalHolder>,
-    /// Whether the publication sends the table's rows.
-    pub publication: PublicationState,
-    /// The server skipped nothing before this position, as the catalogue proves.
-    #[serde(serialize_with = "as_text")]
-    pub proven: Option<Lsn>,
-    /// The transaction whose events have been waiting for several seconds, because other sessions cannot see it yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub invisible_transaction: Option<InvisibleTransaction>,
-    /// `synchronous_standby_names`, if it matches the relay and so keeps it from waiting until transactions are visible.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub matching_standby_names: Option<String>,
-    /// Why there is no control connection.
-    pub control_fault: Option<String>,
-    /// When this was read, in seconds since 1970.
-    pub refreshed_unix_seconds: Option<u64>,
-    /// The same time on the monotonic clock.
-    #[serde(skip)]
-    pub refreshed: Option<Instant>,
-}
-
-/// The state of the publication in the catalogue.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case", tag = "state")]
-pub enum PublicationState {
-    /// It was not read yet.
-    #[default]
-    Unread,
-    /// It sends the table's rows.
-    Good,
-    /// It does not send them. The server skips rows that are written now, and never sends them later.
-    Fault {
-        /// The fault's code.
-        code: String,
-        /// What is wrong.
-        message: String,
-        /// The statement that fixes it.
-        hint: Option<Hint>,
-    },
-}
-
-impl PublicationState {
-    /// Returns the state after a check.
-    pub(crate) fn of(fault: Option<Fault>) -> Self {
-        let Some(Fault { code, message, advice: hint, .. }) = fault else { return Self::Good };
-        Self::Fault { code: code.to_string(), message, hint }
-    }
-}
 
 /// What the reader of the stream must know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

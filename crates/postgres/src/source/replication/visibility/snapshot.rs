@@ -2,7 +2,7 @@
 
 use waljet_event::Lsn;
 
-use super::InvisibleTransaction;
+use crate::source::replication::state::InvisibleTransaction;
 
 /// A parsed `pg_snapshot`. The default shows nothing.
 #[derive(Debug, Default)]
