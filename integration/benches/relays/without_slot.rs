@@ -56,7 +56,7 @@ pub(crate) async fn run(mut args: impl Iterator<Item = String>) -> Result<()> {
         steady(rounds).await?;
     }
     if is_asked(&only, "idle") {
-        idle().await?;
+        Box::pin(idle()).await?;
     }
     if is_asked(&only, "open") {
         open_transaction(long.then_some(30 * 60)).await?;

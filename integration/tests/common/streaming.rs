@@ -94,7 +94,8 @@ impl Relays {
     /// Checks that both streams have the same messages with the same positions, and returns their number.
     pub(crate) async fn compare(&self) -> Result<usize> {
         self.catch_up().await?;
-        let (found, expected) = tokio::try_join!(contents(&self.rig.nats), contents(&self.plain_nats))?;
+        let (found, expected) =
+            tokio::try_join!(Box::pin(contents(&self.rig.nats)), Box::pin(contents(&self.plain_nats)))?;
         for at in 0..found.len().max(expected.len()) {
             let (found, expected) = (found.get(at), expected.get(at));
             ensure!(found == expected, "message {at} is {found:?}, expected {expected:?}\n{}", self.rig.log());
