@@ -294,8 +294,8 @@ fn retention(values: &Effective, faults: &mut Vec<Fault>) {
         faults.push(values.conflict_text("retention.mode", what));
     }
     let has_journal = values.bool("checkpoint.journal") && values.is("checkpoint.store", "postgres");
-    if values.bool("retention.stream") && (!has_journal || values.is("publisher.mode", "lanes")) {
-        let what = "it needs the journal, which checkpoint.journal, checkpoint.store or publisher.mode turns off";
+    if values.bool("retention.stream") && !has_journal {
+        let what = "it needs the journal, which checkpoint.journal or checkpoint.store turns off";
         faults.push(values.conflict_text("retention.stream", what));
     }
     if values.bool("retention.detach") && !values.is("retention.mode", "partitions") {

@@ -370,7 +370,7 @@ pub const CODES: &[(Code, &str)] = &[
          that it received, and the checkpoint does not show which rows were stored. So some events would be published \
          a second time. Compare the table with what your consumers have processed, and publish the missing events with \
          `waljet replay`. Then continue with `waljet repair --yes --accept-gap`. A `workqueue` or `interest` stream \
-         that has lost messages causes this error also with a journal, because a lost message looks like a consumed one.",
+         that has lost messages causes this error even with a journal, because a lost message looks like a consumed one.",
     ),
     (
         ROWS_IN_DOUBT,

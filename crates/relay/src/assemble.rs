@@ -242,7 +242,7 @@ pub struct RelayStatus {
     postgres: SourceState,
     nats: SinkWatch,
     dead_letters: usize,
-    /// What the journal is good for, once the relay has opened the stream.
+    /// Which jobs the journal is doing, once the relay has opened the stream.
     #[serde(skip_serializing_if = "Option::is_none")]
     journal: Option<JournalMode>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -174,13 +174,14 @@ async fn a_lost_end_is_published_again_if_its_sequences_are_used_in_fast_mode() 
 }
 
 /// The stream keeps its last sequence, and shows the lost messages as deleted.
-async fn power_cut_is_repaired(mode: Mode) -> Result<()> {
+async fn power_cut_is_repaired(mode: Mode, mode_afterwards: &str) -> Result<()> {
     let mut rig = team_stream(mode, |_| {}).await?;
     rig.start_relay()?;
     let mut committed = publish(&rig, 20).await?;
     rig.relay()?.terminate(LIMIT)?;
     rig.nats.restart().await?;
     cut_power(&rig.nats, 0.3).await?;
+    rig.set("publisher.mode", mode_afterwards)?;
     let survivors = content(&rig).await?.events;
     ensure!(survivors.len() < committed.len());
     committed.extend(commit(&rig, 3).await?);
@@ -193,12 +194,18 @@ async fn power_cut_is_repaired(mode: Mode) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_cut_that_keeps_the_last_sequence_stops_the_relay_in_lanes_mode() -> Result<()> {
-    power_cut_is_repaired(Mode::Lanes).await
+    power_cut_is_repaired(Mode::Lanes, "lanes").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_cut_that_keeps_the_last_sequence_stops_the_relay_in_serial_mode() -> Result<()> {
-    power_cut_is_repaired(Mode::Serial).await
+    power_cut_is_repaired(Mode::Serial, "serial").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_the_publisher_mode_does_not_hide_a_power_cut() -> Result<()> {
+    power_cut_is_repaired(Mode::Lanes, "serial").await?;
+    power_cut_is_repaired(Mode::Serial, "lanes").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,6 +215,10 @@ async fn a_purge_that_the_relay_has_seen_is_no_loss_after_a_restart_of_nats() ->
     publish(&rig, 4).await?;
     broker(&rig).await?.get_stream(STREAM).await?.purge().filter("outbox.>").await?;
     until_true(&rig, "SELECT servers = '' FROM waljet.journal").await?;
+    // A new process must not forget the purge.
+    rig.relay()?.terminate(LIMIT)?;
+    rig.start_relay()?;
+    rig.ready().await?;
     rig.nats.restart().await?;
     let later = publish(&rig, 4).await?;
     check_events(&rig, &content(&rig).await?.events, &later).await

@@ -24,6 +24,15 @@ impl ConsumerTables {
         Ok(self.query("look for a rename", sql, &[&name], |row| row.try_get::<_, String>(0)).await?.concat())
     }
 
+    /// Returns whether a consumer's workers have stored an id in its inbox within the last day.
+    pub async fn uses_inbox(&self, name: &str) -> Result<bool, Fault> {
+        let has_aliases = self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES;
+        let consumer = if has_aliases { "waljet.inbox_name($1)" } else { "$1" };
+        let sql =
+            format!("SELECT FROM waljet.inbox WHERE consumer = {consumer} AND at > now() - interval '1 day' LIMIT 1");
+        Ok(!self.query("read the inbox", &sql, &[&name], |_| Ok(())).await?.is_empty())
+    }
+
     /// Returns whether all functions that workers call would follow a rename.
     pub async fn knows_aliases(&self) -> Result<bool, Fault> {
         let has_older_inbox = (1..INBOX_WITH_ALIASES).contains(&self.session.version_of(INBOX).await?);

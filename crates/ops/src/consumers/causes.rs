@@ -15,7 +15,7 @@ use crate::problem::Condition::{self, Attention, Stuck};
 use crate::problem::{dead_letters, events};
 
 /// The code of a consumer that is ahead of its stream.
-pub(super) const WENT_BACK: &str = "consumer-stream-went-back";
+pub(crate) const WENT_BACK: &str = "consumer-stream-went-back";
 
 /// The causes whose events have an error.
 pub(crate) const DEAD_LETTERS: &str = "dead letters";

@@ -61,7 +61,10 @@ fn template(tables: &[TableSample], streams: &[ExistingStream], settings: &[Sett
         .doubt("No column is known to have the whole subject. Write here the subjects that your consumers expect.")
         .doubt_if(
             !streams.is_empty(),
-            format!("Set nats.stream and nats.notes = false if one of these has them: {}.", streams.join(", ")),
+            format!(
+                "If one of these streams has them, repeat the detection with WALJET_NATS__STREAM=NAME: {}.",
+                streams.join(", ")
+            ),
         )
         .doubt_if(
             tables.iter().any(may_have_subject),

@@ -209,16 +209,20 @@ impl Repair {
         if !self.awaits_refill {
             return Ok(());
         }
+        let mut kept = if is_new { 0 } else { Streams::new(config).end(name).await? };
         match journal::how_to_restore(relay).await? {
             Restore::Refill => {}
-            Restore::Republish => self.name_moved_readers(config, is_new).await,
+            Restore::Republish { after } => {
+                // Other publishers may have used the sequences of the lost events.
+                kept = kept.min(after);
+                self.name_moved_readers(config, is_new).await;
+            }
             Restore::Undecidable(fault) => {
                 self.uses_new_sequences = true;
                 self.losses.all.push(hint!("{}; {}", fault.message, fault.advice.unwrap_or_default()));
                 return Ok(());
             }
         }
-        let kept = if is_new { 0 } else { Streams::new(config).end(name).await? };
         match journal::without_rows(relay, kept).await? {
             Some(0) => {}
             Some(count) => self.losses.push_certain(hint!(
@@ -239,6 +243,7 @@ impl Repair {
     /// Names the readers that are affected if the lost events get new sequences.
     async fn name_moved_readers(&mut self, config: &Config, is_stream_new: bool) {
         self.uses_new_sequences = true;
+        self.losses.all.push("any lost messages of other publishers".into());
         self.repeats.push(
             "the lost events keep their ids, but get new sequences: a reader that has received them gets them again, \
              and a worker's effects happen only once if it has the inbox option"

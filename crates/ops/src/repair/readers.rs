@@ -9,6 +9,7 @@ use waljet_job::Job;
 use waljet_postgres::ConnectOptions;
 
 use super::{Repair, Request, Step, StepKind};
+use crate::consumers::causes::WENT_BACK;
 use crate::consumers::reading::{Reader, connect};
 use crate::consumers::{Consumers, database_name, gaps_at_start};
 use crate::problem::why_unread;
@@ -19,7 +20,7 @@ use crate::{served, webhooks};
 pub fn repair_readers<'a>(config: &'a Config, request: Request, repair: &'a mut Repair) -> Job<'a, (), Fault> {
     Box::pin(async move {
         if repair.awaits_refill {
-            repair.unchecked.push("consumers and webhooks, until the stream is refilled".into());
+            repair.unchecked.push("consumers and webhooks, until the stream has its events again".into());
             return Ok(());
         }
         repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(why_unread));
@@ -59,6 +60,18 @@ impl Repair {
             let tables = connect(database).await?;
             let gaps = gaps_at_start::undecided(&tables, &streams, name).await?;
             if gaps.is_empty() {
+                continue;
+            }
+            // The repair has published the lost events again, and the inbox recognizes those that took effect.
+            let is_restored = self.uses_new_sequences && !self.losses.loses_events && code == WENT_BACK;
+            if let [gap] = &gaps[..]
+                && is_restored
+                && request.effect.is_confirmed()
+                && tables.uses_inbox(name).await.unwrap_or(false)
+            {
+                tables.accept_gap(name, gap, &[]).await?;
+                let what = format!("let consumer {name:?} continue; its inbox skips the events that it has processed");
+                self.steps.push(Step { kind: StepKind::ContinueConsumer, what, done: true });
                 continue;
             }
             let advice = command(format!("consumers accept-gap {}", shell_operand(name)));

@@ -1,38 +1,22 @@
 //! Connects a recorder to the stored journal: it continues that journal, or begins a new one of the right kind.
 
 use tracing::{debug, info};
+use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::comparison::{Relation, compare};
-use super::record::PendingRecord;
+use super::pending_record::PendingRecord;
+use super::record::lost_last_event;
 use super::recorder::{Notes, PAGE, Written};
 use super::republish::unfinished_repair;
-use super::{Change, Head, PageWriter, Recorder, Source, Status, StreamState};
-use crate::StreamMark;
+use super::{Change, Head, Mismatch, Opening, PageWriter, Recorder, Source, Status, StreamState, find_holes};
+use crate::StoredEvent;
 use crate::stream_mark::stream_went_back;
 
 /// The most sequences that a checkpoint waits for at the start. More are left to the [upkeep](super::upkeep).
 const READ_AT_START: u64 = 16 * PAGE;
-
-/// What happens if the journal has events that the stream lacks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mismatch {
-    /// That is a gap, which a refill closes.
-    IsGap,
-    /// The journal begins anew: an operator or a catch-up has given these sequences up.
-    IsAccepted,
-}
-
-/// What the caller knows about the stream and the publisher.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Opening<'a> {
-    /// Whether the relay publishes in `lanes` mode. With `None`, a stored journal keeps its kind.
-    pub(crate) has_lanes: Option<bool>,
-    /// The last known state of the stream.
-    pub(crate) known: Option<&'a StreamMark>,
-    /// Whether the relay has never stored an event in the stream.
-    pub(crate) is_takeover: bool,
-}
+/// How far the numbers of a record may be ahead of the stream's sequences before it is rebuilt from the stream.
+const MAX_LEAD: u64 = 16 * PAGE;
 
 impl Recorder {
     /// Returns whether the journal is attached, and is of the right kind for this publisher mode.
@@ -44,6 +28,36 @@ impl Recorder {
             Status::Unavailable => true,
             status => (status == Status::RecordOnly) == (has_lanes || notes.is_stream_unsuitable),
         }
+    }
+
+    /// Looks for lost messages if the journal is about to change its kind, because that discards the evidence. `last`
+    /// is the last event that the stream has acknowledged, and `tail` the last one that it has now.
+    ///
+    /// # Errors
+    ///
+    /// A fault of a server that may pass, or the loss.
+    pub(crate) async fn check_before_change(
+        &self,
+        has_lanes: bool,
+        (last, tail): (Option<StoredEvent>, Option<StoredEvent>),
+        now: Timestamp,
+    ) -> Result<(), Fault> {
+        let Some(event) = last.filter(|_| self.has_disk) else { return Ok(()) };
+        let (journal, stream) = (&*self.journal, &*self.stream);
+        let find_loss = async {
+            let is_affected = |head: &Head| head.is_record_only != has_lanes && head.end >= event.sequence;
+            let Some(head) = journal.head().await?.filter(is_affected) else { return Ok(None) };
+            let state = stream.state().await?;
+            if head.created != state.created {
+                return Ok(None);
+            }
+            if head.is_record_only {
+                return lost_last_event(journal, &head, (stream, &state), last, now).await;
+            }
+            let holes = find_holes(journal, stream, now).await?;
+            Ok(holes.map(|holes| holes.as_lost_end(tail).unwrap_or_else(|| holes.into_fault())))
+        };
+        find_loss.await.or_else(|fault| self.do_without(fault).map(|()| None))?.map_or(Ok(()), Err)
     }
 
     /// Like [`attach_to`](Self::attach_to), for a caller that has not opened the stream.
@@ -71,7 +85,11 @@ impl Recorder {
             let mut notes = Notes { has_lanes, is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
             let (head, up_to) = if has_lanes || notes.is_stream_unsuitable {
                 notes.status = Status::RecordOnly;
-                self.attach_record(stored, &state, opening, &mut notes.record).await?
+                let had_journal = stored.is_some();
+                // A record that has outlived its stream is numbered far ahead of the new one, and would not expire.
+                let can_rebuild = mismatch == Mismatch::IsGap && !notes.is_stream_unsuitable;
+                let stored = stored.filter(|head| !can_rebuild || head.end <= state.last + MAX_LEAD);
+                self.attach_record((stored, had_journal), &state, opening, &mut notes.record).await?
             } else {
                 let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
                 (notes.status, notes.planned_to) = (Status::On, head.reach());
@@ -106,15 +124,14 @@ impl Recorder {
     /// Returns the head of a record, and the number after which new pages begin.
     async fn attach_record(
         &self,
-        stored: Option<Head>,
+        (stored, had_journal): (Option<Head>, bool),
         state: &StreamState,
         opening: Opening<'_>,
         pending: &mut PendingRecord,
     ) -> Result<(Head, u64), Fault> {
-        let had_journal = stored.is_some();
         // Events were published while the journal was unavailable.
         if let Some(head) = stored.filter(|_| self.status() != Status::Unavailable)
-            && let Some((head, last)) = self.continue_record(head, state, opening.known).await?
+            && let Some((head, last)) = self.continue_record(head, state, opening).await?
         {
             *pending = PendingRecord::after(last);
             let end = head.end;

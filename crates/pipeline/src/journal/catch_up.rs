@@ -1,6 +1,6 @@
 //! What a catch-up asks of the journal, before and after it publishes.
 
-use waljet_event::Timestamp;
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
@@ -17,7 +17,7 @@ impl Recorder {
     /// Any fault of a server, or a hole after the journal's end, whose events would get second sequences.
     pub(crate) async fn continued(
         &self,
-        seen: Option<&StreamMark>,
+        (seen, confirmed): (Option<&StreamMark>, Lsn),
         now: Timestamp,
     ) -> Result<Option<(&dyn Journal, Head)>, Fault> {
         let Some(head) = unless_unavailable(self.journal.head().await)? else { return Ok(None) };
@@ -26,16 +26,16 @@ impl Recorder {
             let is_of_stream = head.stream == state.name
                 && (head.created == state.created || seen.is_some_and(|seen| seen.created == head.created));
             let last = last_row_entry(&*self.journal, &head).await?;
-            if !is_of_stream || head.lost_from.is_some() || !covers(&head, last.as_ref(), seen) {
+            if !is_of_stream || head.lost_from.is_some() || !covers(&head, last.as_ref(), seen, confirmed) {
                 return Ok(None);
             }
-            self.attach_to(Opening { known: seen, ..Opening::default() }, Mismatch::IsAccepted).await?;
+            self.attach_to(Opening { known: seen, confirmed, ..Opening::default() }, Mismatch::IsAccepted).await?;
             return self.reaching(state.last).await;
         }
-        let confirmed = seen.map_or(0, |seen| seen.last_sequence);
+        let seen_last = seen.map_or(0, |seen| seen.last_sequence);
         // Between the journal's end and the stream's beginning, neither would know the events.
-        let knows_all = head.end >= confirmed || state.first <= head.end + 1;
-        let has_all = state.unsuitable.is_none() && state.last >= head.end.max(confirmed);
+        let knows_all = head.end >= seen_last || state.first <= head.end + 1;
+        let has_all = state.unsuitable.is_none() && state.last >= head.end.max(seen_last);
         if !knows_all || !has_all || compare(&*self.journal, &head, &*self.stream, &state).await? != Relation::Same {
             return Ok(None);
         }
@@ -67,7 +67,9 @@ impl Recorder {
     /// Their last plan stays. If a pass could not save its end, only that plan shows that the stream has lost its events.
     pub(crate) async fn finish_catch_up(&self, before: Option<&StreamMark>, now: &StreamMark) -> Result<(), Fault> {
         let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
-        self.attach_to(Opening { has_lanes: None, known: before, is_takeover }, Mismatch::IsAccepted).await?;
+        // No event of the passes is sent again.
+        let opening = Opening { has_lanes: None, known: before, confirmed: Lsn(u64::MAX), is_takeover };
+        self.attach_to(opening, Mismatch::IsAccepted).await?;
         self.write_up_to(now.last_sequence).await
     }
 }

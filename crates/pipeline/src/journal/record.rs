@@ -8,60 +8,24 @@
 //! entry's number is not the sequence of its message, but **no message has a higher sequence than the end of its page.**
 //! That keeps the checkpoint, the cleanup and the boundary working with either kind of journal.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tracing::info;
-use waljet_event::Timestamp;
+use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 
 use super::floor::{first_younger, raise_floor};
 use super::recorder::{Compared, NOTED_PAGES, Written, is_full};
 use super::removals::{first_within_limits, has_restarted, verified};
 use super::{
-    Change, Entry, Head, Journal, JournaledStream, Mismatch, Origin, Page, PageWriter, Recorder, Source, Status,
-    StreamState,
+    Change, Entry, Head, Journal, JournaledStream, Mismatch, Opening, Origin, Page, PageWriter, Recorder, Source,
+    Status, StreamState,
 };
 use crate::stream_mark::stream_went_back;
 use crate::{StoredEvent, StreamMark};
 
 /// How long entries are kept if the stream removes consumed messages.
 const CONSUMED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// The entries that are not written yet.
-#[derive(Debug, Default)]
-pub(super) struct PendingRecord {
-    /// Pages that are numbered from 1, each with the stream's last sequence at the time of its last entry.
-    pages: VecDeque<(PageWriter, u64)>,
-    /// How many of the first pages are being written, and must not grow.
-    sealed: usize,
-    /// The last entry of the stored record when the relay started. The source sends the events up to it again.
-    stored_last: Option<Entry>,
-    /// The sequence of the last event that the stream has acknowledged.
-    last_event: Option<u64>,
-}
-
-impl PendingRecord {
-    pub(super) fn after(stored_last: Option<Entry>) -> Self {
-        Self { stored_last, ..Self::default() }
-    }
-
-    pub(super) fn has_full_page(&self) -> bool {
-        self.pages.iter().any(|(writer, _)| is_full(writer.page()))
-    }
-
-    /// Returns whether the stored record has this event already. The time tells a repeated event from a new one in a
-    /// restored cluster, whose positions are lower again.
-    fn is_stored(&self, entry: &Entry) -> bool {
-        self.stored_last.as_ref().is_some_and(|last| {
-            entry.origin == Origin::Row
-                && !entry.position.is_from_table()
-                && entry.position.history.system_id == last.position.history.system_id
-                && entry.position.at_or_before(&last.position)
-                && entry.commit_time <= last.commit_time.max(last.stored_at)
-        })
-    }
-}
 
 impl Recorder {
     /// Adds stored events to the record, in commit order. `stream` is the last known state of the stream.
@@ -148,7 +112,7 @@ impl Recorder {
         &self,
         head: Head,
         state: &StreamState,
-        known: Option<&StreamMark>,
+        Opening { known, confirmed, .. }: Opening<'_>,
     ) -> Result<Option<(Head, Option<Entry>)>, Fault> {
         // Older servers change the creation time of an edited stream, and the caller has ruled out a loss.
         let created = known.map_or(&state.created, |known| &known.created);
@@ -156,7 +120,7 @@ impl Recorder {
             return Ok(None);
         }
         let last = last_row_entry(&*self.journal, &head).await?;
-        if !covers(&head, last.as_ref(), known) {
+        if !covers(&head, last.as_ref(), known, confirmed) {
             return Ok(None);
         }
         if !head.is_record_only || head.created != state.created || head.lost_from.is_some() {
@@ -190,11 +154,19 @@ impl Recorder {
         if mismatch == Mismatch::IsGap {
             lost_last_event(&*self.journal, &head, (&*self.stream, &state), last, now).await?.map_or(Ok(()), Err)?;
         }
-        if has_restarted(&head, &state) {
-            self.journal.change(Change::Holes(state.servers.clone(), Vec::new())).await?;
+        let lacks_last_event = self.lacks_last_event(&state).await?;
+        let witness = witness(&state, lacks_last_event);
+        if head.servers.as_ref() != Some(&witness) && self.stream.state().await?.servers == state.servers {
+            self.journal.change(Change::Holes(witness, Vec::new())).await?;
         }
-        *compared = Some(Compared::new(state));
+        *compared = Some(Compared { lacks_last_event, ..Compared::new(state) });
         Ok(())
+    }
+
+    async fn lacks_last_event(&self, state: &StreamState) -> Result<bool, Fault> {
+        let last_event = self.notes().record.last_event.filter(|_| state.unsuitable.is_none());
+        let Some(sequence) = last_event else { return Ok(false) };
+        Ok(self.stream.entry_at(sequence).await?.is_none())
     }
 
     /// Removes the expired entries, and notes whether somebody has removed the last event on purpose.
@@ -207,7 +179,8 @@ impl Recorder {
             true => state.last != seen.state.last,
             false => (state.first, state.deleted) != (seen.state.first, seen.state.deleted),
         };
-        if !has_changed && !(seen.lacks_last_event && state.last != seen.state.last) {
+        let may_have_new_event = seen.lacks_last_event && state.last != seen.state.last;
+        if !has_changed && !may_have_new_event {
             return Ok(());
         }
         let Some(head) = self.journal.head().await?.filter(|head| head.created == state.created) else { return Ok(()) };
@@ -215,14 +188,9 @@ impl Recorder {
         if floor > head.floor {
             raise_floor(&*self.journal, floor).await?;
         }
-        let last_event = self.notes().record.last_event.filter(|_| state.unsuitable.is_none());
-        let lacks_last_event = match last_event {
-            Some(sequence) => self.stream.entry_at(sequence).await?.is_none(),
-            None => false,
-        };
+        let lacks_last_event = self.lacks_last_event(state).await?;
         if lacks_last_event != seen.lacks_last_event && self.stream.state().await?.servers == state.servers {
-            let witness = if lacks_last_event { String::new() } else { state.servers.clone() };
-            self.journal.change(Change::Holes(witness, Vec::new())).await?;
+            self.journal.change(Change::Holes(witness(state, lacks_last_event), Vec::new())).await?;
             seen.lacks_last_event = lacks_last_event;
         }
         seen.state = state.clone();
@@ -239,19 +207,30 @@ impl Recorder {
     }
 }
 
+/// Returns the value of [`Head::servers`]: the run of NATS in which the stream has the last event, or nothing.
+fn witness(state: &StreamState, lacks_last_event: bool) -> String {
+    if lacks_last_event { String::new() } else { state.servers.clone() }
+}
+
 /// Returns a page without entries.
 pub(super) fn empty_page(first: u64, last: u64) -> Page {
     PageWriter::new(first, Source::Recorded).finish(last)
 }
 
 /// Returns whether a journal has each event that the stream had acknowledged in a `known` state. It does not if the
-/// relay has published without a journal since. `last` is the journal's last entry.
-pub(super) fn covers(head: &Head, last: Option<&Entry>, known: Option<&StreamMark>) -> bool {
+/// relay has published without a journal since. `last` is the journal's last entry, and `confirmed` the position from
+/// which the source sends events again.
+pub(super) fn covers(head: &Head, last: Option<&Entry>, known: Option<&StreamMark>, confirmed: Lsn) -> bool {
     let Some((known, event)) = known.and_then(|known| Some((known, known.event?))) else { return true };
-    // After a loss, the numbers of a record are ahead of the sequences, and only the positions can be compared.
-    let is_later =
-        |last: &Entry| last.position.history == event.position.history && !event.position.at_or_before(&last.position);
-    head.end >= event.sequence && !(head.is_record_only && head.end > known.last_sequence && last.is_some_and(is_later))
+    // If the numbers of a record are ahead of the sequences, only the positions can be compared. An event that has
+    // overtaken an earlier one is neither confirmed nor recorded yet.
+    let is_missing = |last: &Entry| {
+        event.position.commit_lsn < confirmed
+            && last.position.history == event.position.history
+            && !event.position.at_or_before(&last.position)
+    };
+    let is_ahead = head.is_record_only && head.end > known.last_sequence;
+    head.end >= event.sequence && !(is_ahead && last.is_some_and(is_missing))
 }
 
 /// Reads the last entry that is not a dead letter, among the last pages.
@@ -271,8 +250,6 @@ pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result
 
 /// Returns the gap if a restart of NATS has taken the relay's `last` event from the stream. After a power cut, the
 /// stream can keep its last sequence, so the checkpoint alone does not show that loss.
-///
-/// [`Head::servers`] names the run of NATS in which the stream had the event, and is empty if it had been removed.
 pub(super) async fn lost_last_event(
     journal: &dyn Journal,
     head: &Head,
@@ -284,7 +261,9 @@ pub(super) async fn lost_last_event(
     let may_be_lost = was_present && has_restarted(head, state) && state.unsuitable.is_none();
     let Some(StoredEvent { sequence, position }) = last.filter(|_| may_be_lost) else { return Ok(None) };
     let state = verified(stream, state).await?;
-    let first_kept = first_within_limits(journal, head, &state, now).await?.max(head.floor);
+    // After a stream was lost, the record's numbers can be far ahead of the new stream's sequences.
+    let floor = if head.floor <= state.last + 1 { head.floor } else { 0 };
+    let first_kept = first_within_limits(journal, head, &state, now).await?.max(floor);
     if sequence < first_kept || stream.entry_at(sequence).await?.is_some() {
         return Ok(None);
     }
@@ -292,4 +271,22 @@ pub(super) async fn lost_last_event(
         "stream {:?} has lost its newest messages in a restart of NATS: the event at {position} had sequence {sequence}",
         state.name
     ))))
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::Position;
+
+    use super::*;
+
+    #[test]
+    fn a_record_that_is_ahead_of_the_stream_needs_only_the_confirmed_events() {
+        let at = |commit_lsn| Position { commit_lsn: Lsn(commit_lsn), ..Position::default() };
+        let head = Head { end: 12, is_record_only: true, ..Head::default() };
+        let last = Entry { position: at(100), ..Entry::default() };
+        let event = Some(StoredEvent { sequence: 10, position: at(300) });
+        let known = StreamMark { stream: "S".into(), created: "now".into(), last_sequence: 10, event };
+        assert!(covers(&head, Some(&last), Some(&known), Lsn(200)));
+        assert!(!covers(&head, Some(&last), Some(&known), Lsn(400)));
+    }
 }

@@ -17,7 +17,7 @@ use tracing::warn;
 use waljet_event::Timestamp;
 use waljet_fault::{Action, Fault};
 
-use super::record::PendingRecord;
+use super::pending_record::PendingRecord;
 use super::{
     Cache, Change, Copies, Entry, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
     StreamState, removals, sequences,
@@ -104,7 +104,7 @@ pub(crate) enum Status {
     RecordOnly,
 }
 
-/// What the journal of a running relay is good for. Scripts rely on the serialized names.
+/// Which jobs the journal of a running relay is doing. Scripts rely on the serialized names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JournalMode {
@@ -191,7 +191,7 @@ impl Recorder {
         self.holes.subscribe()
     }
 
-    /// Returns a view of what the journal is good for.
+    /// Returns a view of the journal's status.
     #[must_use]
     pub fn mode(&self) -> ModeView {
         ModeView(Arc::clone(&self.notes))
@@ -250,7 +250,7 @@ impl Recorder {
                 let notes = self.notes();
                 let last = notes.pages.iter().map(PageWriter::page).rfind(|page| is_full(page)).map(Page::last);
                 // Each write of a record includes all its pending pages.
-                last.or(notes.record.has_full_page().then_some(0))
+                last.or(notes.record.pages().any(is_full).then_some(0))
             };
             match full {
                 Some(last) => return last,

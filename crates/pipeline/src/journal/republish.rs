@@ -66,7 +66,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         // While NATS had the dead letters, the catch-up that follows will publish theirs again.
         let remaining = lost_dead_letters.then_some(Obstacle::DeadLettersAreLost);
         let last = last_row_entry(self.journal, &head).await?;
-        if !covers(&head, last.as_ref(), checkpoint.stream.as_ref()) {
+        if !covers(&head, last.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
             return Ok(Err(Obstacle::NotCovered(head.end + 1)));
         }
         let state = self.stream.state().await?;
@@ -192,7 +192,9 @@ fn unless_rejected(entry: &Entry, fault: Fault) -> Fault {
         return fault;
     }
     Fault::new(REFILL, format!("the stream rejects the lost event {:?}", &*entry.id))
-        .hint("raise max_payload of the server or max_msg_size of the stream, or shorten the event's row")
+        .hint(
+            "raise max_payload of the server or max_msg_size of the stream, or reduce the size of the event's payload",
+        )
         .cause(fault)
 }
 

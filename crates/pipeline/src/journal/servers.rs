@@ -266,8 +266,8 @@ pub trait JournaledStream: Debug + Send + Sync {
     /// is empty, or that belongs to waljet alone.
     fn begin_at(&self, sequence: u64) -> Call<'_, ()>;
 
-    /// Removes the messages on the relay's subjects that are before a sequence, and were stored before a time if there
-    /// is one.
+    /// Removes the messages on the relay's subjects that are before a sequence and, if a time is given, were stored
+    /// before that time.
     fn purge_own(&self, sequence: u64, _stored_before: Option<Timestamp>) -> Call<'_, ()> {
         self.begin_at(sequence)
     }

@@ -163,13 +163,18 @@ impl Recorder {
     /// A fault of a server that may pass, or a hole whose events the lane would publish again. A reader that has seen
     /// them would get them at a second sequence. `resume` has the last sequence that counts as stored, and where the lane
     /// continues, which can be before that sequence.
-    pub(crate) async fn check_holes(&self, resume: Option<(u64, Position)>, now: Timestamp) -> Result<(), Fault> {
+    pub(crate) async fn check_holes(
+        &self,
+        resume: Option<(u64, Position)>,
+        lacks_last_event: bool,
+        now: Timestamp,
+    ) -> Result<(), Fault> {
         if self.status() != Status::On || !self.has_disk {
             return Ok(());
         }
-        // Reading the whole stream is left to the next look.
+        // Reading the whole stream is left to the next look, unless a repair has to come before any newer event.
         let state = self.stream.state().await?;
-        if state.deleted <= LISTED
+        if (state.deleted <= LISTED || state.is_shared && lacks_last_event)
             && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
         {
             self.follow_removals(now).await.map(drop).or_else(|fault| self.do_without(fault))?;
@@ -308,7 +313,8 @@ pub async fn expire(
     last: u64,
 ) -> Result<(), Fault> {
     let state = stream.state().await?;
-    let Some(head) = journal.head().await?.filter(|head| head.created == state.created) else { return Ok(()) };
+    let head = journal.head().await?.filter(|head| head.created == state.created && !state.removes_consumed);
+    let Some(head) = head else { return Ok(()) };
     let last = last.min(state.last);
     let floor = first_younger(journal, &head, age, now).await?.min(last + 1);
     if floor > head.floor {
@@ -316,7 +322,7 @@ pub async fn expire(
     }
     // The journal of a takeover begins after messages that have not expired.
     let has_expired_event = floor > head.floor || head.below_floor_at.is_some();
-    if (head.is_record_only || floor > state.first && has_expired_event) && !state.removes_consumed {
+    if head.is_record_only || floor > state.first && has_expired_event {
         // A record does not know the sequences, so the stream's own timestamps decide.
         let oldest_kept = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
         match head.is_record_only {

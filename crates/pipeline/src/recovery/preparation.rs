@@ -169,7 +169,8 @@ impl Situation {
         let may_ask = !matches!(self.terms.compare, Compare::All | Compare::Chosen)
             && (!self.went_back() || self.has_lost_letters());
         let Some(recorder) = recorder.filter(|_| may_ask) else { return Ok(None) };
-        match recorder.continued(self.seen.as_ref(), now).await? {
+        let confirmed = self.stored.as_ref().map_or(Lsn::ZERO, |stored| stored.confirmed.lsn);
+        match recorder.continued((self.seen.as_ref(), confirmed), now).await? {
             Some((journal, head)) => Ledger::read(journal, head).await.map(Some),
             None => Ok(None),
         }

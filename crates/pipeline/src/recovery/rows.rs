@@ -138,6 +138,11 @@ pub trait Rows {
     /// Reads the ids of the stream's events and of the dead letters that were not published, from a position on.
     fn ids_stored(&self, from: &Position) -> impl Future<Output = Result<HashSet<IdDigest>, Fault>>;
 
+    /// Reads the ids that the rows of edited dead letters have. The journal knows such an event by its new id only.
+    fn ids_before_edits(&self) -> impl Future<Output = Result<Vec<IdDigest>, Fault>> {
+        async { Ok(Vec::new()) }
+    }
+
     /// Reads the ids of the events that the slot will send.
     fn ids_in_slot(&self, slot: &KeptSlot, each: impl FnMut(IdDigest)) -> impl Future<Output = Result<(), Fault>>;
 

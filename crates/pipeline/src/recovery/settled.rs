@@ -126,6 +126,7 @@ impl<'a> Ledger<'a> {
         if known.is_some() {
             return Ok(sorted);
         }
+        sorted.settled.extend(site.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
         // The journal has never had the expired messages of an earlier publisher, and needs none of them.
         let forgotten_to = if forgotten_to <= site.sequence_before_relay(&self.head) { 0 } else { forgotten_to };
         let reaches_boundary = forgotten_to <= settled_to;

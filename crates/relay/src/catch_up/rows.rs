@@ -79,6 +79,10 @@ impl<O> Servers<O> {
                 each(DeadLetterId { event, published_at: record.sequence });
             }
         };
+        self.list_dead_letters(scope, each).await
+    }
+
+    async fn list_dead_letters(&self, scope: &Scope, each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         let store = RelayDeadLetters::new(&self.config);
         let is_warning = |check| matches!(check, Some(Check { finding: Finding::Warning { .. }, .. }));
         match Box::pin(store.list(scope, each)).await {
@@ -243,6 +247,16 @@ impl<O> Rows for Servers<O> {
         if let Ok(dead_letters) = RelayDeadLetters::new(&self.config).load(from, with_ids).await {
             ids.extend(dead_letters.ids);
         }
+        Ok(ids)
+    }
+
+    async fn ids_before_edits(&self) -> Result<Vec<IdDigest>, Fault> {
+        let mut ids = Vec::new();
+        let each = |record: DeadLetterRecord| {
+            let first_edit = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
+            ids.extend(first_edit.and_then(|change| change.before.as_deref()).map(IdDigest::of));
+        };
+        self.list_dead_letters(&Scope::All, each).await?;
         Ok(ids)
     }
 

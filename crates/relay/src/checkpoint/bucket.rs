@@ -59,7 +59,8 @@ async fn read_in_vain(RelayOptions { source, nats, stream, .. }: &RelayOptions) 
     let client = waljet_jetstream::connect(nats).await?;
     let StreamOptions { stream, subject_space, .. } = stream;
     let tail = waljet_jetstream::read_tail(&client, nats, stream, subject_space).await?;
-    if tail.position.is_some() || !waljet_jetstream::is_whole(&client, nats, stream).await? {
+    let may_have_events = tail.position.is_some() || tail.unread_before().is_some();
+    if may_have_events || !waljet_jetstream::is_whole(&client, nats, stream).await? {
         return Ok(None);
     }
     let lsn = slot::show(&source.connect, &source.slot).await?.and_then(|slot| slot.confirmed_flush);

@@ -1,4 +1,4 @@
-//! Checks what the journal is good for, and whether a stream that loses messages can be refilled.
+//! Checks which jobs the journal is doing, and whether a stream that loses messages can be refilled.
 
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;

@@ -15,7 +15,10 @@ pub enum Restore {
     /// At their old sequences, or from the table if there is no journal.
     Refill,
     /// In the order of the journal, at new sequences.
-    Republish,
+    Republish {
+        /// The sequence of the last event that the stream still has, or 0.
+        after: u64,
+    },
     /// It does not, because the stream also removes consumed messages. The fault says what the operator can do.
     Undecidable(Fault),
 }
@@ -28,18 +31,22 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
         let Some(head) = head else { return Ok(Restore::Refill) };
         let client = waljet_jetstream::connect(&config.nats).await?;
         let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
-        let (removes_consumed, can_refill) = match stream.state().await {
-            Ok(state) => (state.removes_consumed, can_refill(&journal, &head, &stream).await?),
+        let (removes_consumed, can_refill, after) = match stream.state().await {
+            Ok(state) => {
+                let tail =
+                    waljet_jetstream::read_tail(&client, &config.nats, &state.name, &config.stream.subject_space);
+                (state.removes_consumed, can_refill(&journal, &head, &stream).await?, tail.await?.sequence)
+            }
             // The new stream gets the settings of the lost one.
             Err(fault) if fault.code == STREAM_MISSING => {
-                (waljet_jetstream::removes_consumed(&head.settings), !head.is_record_only)
+                (waljet_jetstream::removes_consumed(&head.settings), !head.is_record_only, 0)
             }
             Err(fault) => return Err(fault),
         };
         Ok(match () {
             () if removes_consumed => Restore::Undecidable(consumed_or_lost(&journal, &head).await?),
             () if can_refill => Restore::Refill,
-            () => Restore::Republish,
+            () => Restore::Republish { after },
         })
     })
 }

@@ -16,7 +16,7 @@ use super::dead_letters::Handling;
 use crate::dead_letter::Job;
 use crate::delivery::window::Entry;
 use crate::journal::{self, Mismatch, Opening, PageWriter, Recorder, Source, Status};
-use crate::{Ack, Opened, OutboundMessage, PublisherMode};
+use crate::{Ack, DeadLetter, Opened, OutboundMessage, PublisherMode};
 
 impl Queue {
     /// Lets the journal follow a stream that was opened. `None` if there is nothing left to do, or the time is over.
@@ -32,6 +32,9 @@ impl Queue {
         let known = self.stream.clone().filter(|known| known.stream == opened.stream);
         let last_event = known.as_ref().and_then(|known| known.event);
         let is_takeover = last_event.is_none() && opened.tail.is_none();
+        let lacks_last_event =
+            last_event.is_some_and(|last| opened.tail.is_none_or(|tail| tail.sequence < last.sequence));
+        let confirmed = self.publish_from().commit_lsn;
         let mismatch = if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap };
         let attach = async {
             if !is_attached {
@@ -40,13 +43,18 @@ impl Queue {
                     recorder.write_notes().await.ok();
                 }
                 // A record continues only a journal that has all earlier events.
-                if has_own_notes && (has_lanes || recorder.status() == Status::RecordOnly) {
+                if has_own_notes && recorder.status() == Status::RecordOnly {
+                    recorder.write_up_to(stored_to).await?;
+                } else if has_own_notes && has_lanes {
                     recorder.write_up_to(stored_to).await.ok();
                 }
-                let opening = Opening { has_lanes: Some(has_lanes), known: known.as_ref(), is_takeover };
+                if !is_accepted {
+                    recorder.check_before_change(has_lanes, (last_event, opened.tail), now).await?;
+                }
+                let opening = Opening { has_lanes: Some(has_lanes), known: known.as_ref(), confirmed, is_takeover };
                 recorder.attach_to(opening, mismatch).await?;
             }
-            recorder.check_holes(resume, now).await?;
+            recorder.check_holes(resume, lacks_last_event, now).await?;
             recorder.check_end((last_event, opened.tail), mismatch, now).await
         };
         self.meanwhile(Box::pin(attach)).await
@@ -65,7 +73,7 @@ impl Queue {
         }));
     }
 
-    /// Adds the stored events to a record-only journal that leave the window together with this entry.
+    /// Records the stored events that leave the window with this entry, if the journal is record-only.
     pub(super) fn note_in_record(&self, number: u64) {
         let recorder = self.recorder.as_ref().filter(|recorder| recorder.status() == Status::RecordOnly);
         let (Some(recorder), Some(stream)) = (recorder, &self.stream) else { return };
@@ -77,6 +85,17 @@ impl Queue {
             Some((journal::Entry::of(message, entry.dead_letter.is_some(), 0, now), row_time(message)))
         });
         recorder.record(stored, stream);
+    }
+
+    /// Records a dead letter that an earlier attempt has stored, and that does not pass through the window again.
+    pub(super) fn record_dead_letter(&mut self, dead_letter: &DeadLetter) {
+        let recorder = self.recorder.clone().filter(|recorder| recorder.status() == Status::RecordOnly);
+        if let Some(recorder) = recorder
+            && let Ok(message) = self.message_of(dead_letter)
+            && let Some(stream) = &self.stream
+        {
+            recorder.record([(journal::Entry::of(&message, true, 0, (self.clock)()), None)].into_iter(), stream);
+        }
     }
 
     /// Removes an entry from the window that this run does not store in the stream.
@@ -93,7 +112,7 @@ impl Queue {
     /// them again. They would then be parked behind that dead letter, although they are older.
     ///
     /// Commands take the journal's end for that of a built-in store, so it also has a dead letter before that is closed.
-    /// So does a record, since the source never sends a dead letter again.
+    /// A record needs this too, since the source never sends a dead letter again.
     pub(crate) fn write_journal_before(&self, job: &Job) -> impl Future<Output = Result<(), Fault>> + use<> {
         let comes_first = |recorder: &Arc<Recorder>| match job {
             Job::Settle(..) => recorder.cache().is_some() || recorder.status() == Status::RecordOnly,
@@ -109,7 +128,7 @@ impl Queue {
         }
     }
 
-    /// Returns whether an entry must not be sent before a new plan is written, or the backlog of a record.
+    /// Returns whether an entry must not be sent until a new plan or the record's backlog has been written.
     pub(crate) fn needs_plan(&self, number: u64) -> bool {
         let Some(recorder) = self.recorder.as_ref().filter(|_| !self.generation.is_in_group) else { return false };
         if recorder.status() == Status::RecordOnly {

@@ -230,6 +230,10 @@ impl Queue {
                     }
                     self.dead_letters.open.was_stored(dead_letter.event.key(), open);
                     self.leave(entry);
+                    // The broker has answered, and no later event may come whose acknowledgement would end the fault.
+                    if dead_letter.reason == SAME_ID.name() {
+                        self.monitor.progress();
+                    }
                 }
             }
             (Job::Settle(outcomes, _), _) => {
@@ -295,6 +299,7 @@ impl Queue {
             let id = dead_letter.sent_after.take().and_then(|_| dead_letter.event.id_digest());
             if let Some(sequence) = id.and_then(|id| sequences.get(&id)) {
                 self.dead_letters.in_transit.known_ids.remove(&number);
+                self.record_dead_letter(&dead_letter);
                 self.retry_stored(number, *sequence, None);
             } else {
                 self.dead_letters.in_transit.returning.push((number, dead_letter));
@@ -327,7 +332,7 @@ impl Queue {
         self.window.admit_dead_letter(Arc::new(message), place, admission, Instant::now());
     }
 
-    fn message_of(&mut self, dead_letter: &DeadLetter) -> Result<OutboundMessage, Fault> {
+    pub(super) fn message_of(&mut self, dead_letter: &DeadLetter) -> Result<OutboundMessage, Fault> {
         let DeadLetter { position, commit_time, event, subject, .. } = dead_letter;
         let made = self.dead_letters.composer.message(event, *position, *commit_time, subject.as_deref());
         let mut message = made.map_err(|error| {

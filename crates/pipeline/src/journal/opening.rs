@@ -1,0 +1,27 @@
+//! What the caller knows and has decided when it attaches a journal to a stream.
+
+use waljet_event::Lsn;
+
+use crate::StreamMark;
+
+/// What happens if the journal has events that the stream lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mismatch {
+    /// That is a gap, which a refill closes.
+    IsGap,
+    /// The journal begins anew: an operator or a catch-up has given these sequences up.
+    IsAccepted,
+}
+
+/// What the caller knows about the stream and the publisher.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Opening<'a> {
+    /// Whether the relay publishes in `lanes` mode. With `None`, a stored journal keeps its kind.
+    pub(crate) has_lanes: Option<bool>,
+    /// The last known state of the stream.
+    pub(crate) known: Option<&'a StreamMark>,
+    /// The position from which the source sends events again.
+    pub(crate) confirmed: Lsn,
+    /// Whether the relay has never stored an event in the stream.
+    pub(crate) is_takeover: bool,
+}
