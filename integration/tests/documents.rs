@@ -224,7 +224,7 @@ fn each_fault_names_tests_that_exist(path: &str, expected: usize) -> Result<()> 
 
 #[test]
 fn every_fault_case_names_tests_that_exist() -> Result<()> {
-    each_fault_names_tests_that_exist("integration/tests/README.md", 143)
+    each_fault_names_tests_that_exist("integration/tests/README.md", 145)
 }
 
 #[test]

@@ -33,6 +33,9 @@ pub struct ReadBack {
     /// Whether others publish to the stream, so that a known id may be that of their message.
     #[serde(skip)]
     pub has_other_publishers: bool,
+    /// Whether the stream may remove a message before the sink has verified its acknowledgement.
+    #[serde(skip)]
+    pub removes_at_once: bool,
 }
 
 /// Why a stream does not show for every event past a position whether it was stored.

@@ -293,6 +293,11 @@ impl Api {
         opened.map_or_else(|_| self.clone(), |connection| Self::new(&connection, options, self.timeout))
     }
 
+    /// Like [`apart`](Self::apart), for a caller that keeps the connection. Its consumers open no further one.
+    pub(crate) async fn dedicated(&self) -> Self {
+        Self { origin: None, ..self.apart().await }
+    }
+
     /// Returns whether the server's streams have `metadata`.
     pub(crate) fn has_metadata(&self) -> bool {
         version(&self.client.server_info().version).is_some_and(|version| version >= METADATA_SINCE)

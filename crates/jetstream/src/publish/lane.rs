@@ -1,5 +1,8 @@
 //! The state of the sink: its connections, the current generation, and the state that survives it.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
 use tokio::sync::watch;
 use tokio::time::Instant;
 use waljet_event::Position;
@@ -17,6 +20,7 @@ use crate::publish::guard::{self, Guard};
 use crate::publish::mode::ModeChooser;
 use crate::publish::path_limit::PathLimit;
 use crate::publish::snapshot::SinkWatch;
+use crate::publish::verifier::Recognized;
 use crate::read::removed::Memory;
 
 /// A lane to one JetStream stream.
@@ -48,8 +52,10 @@ pub struct JetStreamSink {
     pub(crate) history_end: u64,
     /// The unconfirmed events that an earlier process may have stored under other subjects, once they were read.
     pub(crate) former_events: Option<Vec<(IdDigest, Position)>>,
-    /// The duplicates that have turned out to be their events, for the next read-back.
-    pub(crate) recognized: Vec<IdDigest>,
+    /// The duplicates that have turned out to be their events, until they are confirmed.
+    pub(crate) recognized: Vec<Recognized>,
+    /// Whether a verification has shown that other publishers can hide a duplicate in a batch.
+    pub(crate) reads_all_batches: Arc<AtomicBool>,
     /// The sequence in the last acknowledgement, if that reported a duplicate.
     pub(crate) last_duplicate: Option<u64>,
     pub(crate) generation: Option<Generation>,
@@ -94,6 +100,7 @@ impl JetStreamSink {
             history_end: 0,
             former_events: None,
             recognized: Vec::new(),
+            reads_all_batches: Arc::default(),
             last_duplicate: None,
             generation: None,
             guard: Guard::new(guard::Rules::default(), Instant::now()),

@@ -1,9 +1,11 @@
 //! Opens a generation: it connects, reads the state of the stream and the events that it already contains, and chooses
 //! the mode.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::Client;
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
@@ -78,6 +80,9 @@ impl JetStreamSink {
             space: subject_space.clone(),
             compares_subjects: scope.compares_subjects,
             started_at,
+            reads_all: Arc::clone(&self.reads_all_batches),
+            reader: OnceCell::new(),
+            is_consumer_refused: false.into(),
         };
         if self.lane.matching == Matching::Position {
             stored.ids.extend(Box::pin(self.former_events(&api, (&info, &tail), seen, from)).await?);
@@ -86,10 +91,12 @@ impl JetStreamSink {
         {
             read_back.missing = Some(Missing::Between);
         }
-        stored.ids.extend(self.recognized.drain(..));
+        self.recognized.retain(|(_, position)| from.at_or_before(position));
+        stored.ids.extend(self.recognized.iter().map(|(id, _)| *id));
         let mode = self.choose(&info, shared)?;
         let id = inbox.rsplit('.').next().unwrap_or_default();
         let others = shared || tail.copies || self.watch.borrow().foreign_publisher;
+        let removes_at_once = info.removes_consumed() || info.config.max_msgs_per_subject > 0;
         let batches = (mode == PublisherMode::Fast).then(|| {
             Batches::new(Rules {
                 id: id.to_owned(),
@@ -100,7 +107,7 @@ impl JetStreamSink {
             })
             .verified_by(match copies {
                 true => Verification::None,
-                false if info.removes_consumed() || info.config.max_msgs_per_subject > 0 => Verification::Impossible,
+                false if removes_at_once => Verification::Impossible,
                 false => Verification::ReadBack,
             })
         });
@@ -135,7 +142,7 @@ impl JetStreamSink {
             last_sequence: base,
             tail: tail.event(),
             stored,
-            read_back: ReadBack { took: began.elapsed(), has_other_publishers: others, ..read_back },
+            read_back: ReadBack { took: began.elapsed(), has_other_publishers: others, removes_at_once, ..read_back },
             max_in_flight,
             max_batch: if mode == PublisherMode::Atomic { self.atomic.most } else { 1 },
         })

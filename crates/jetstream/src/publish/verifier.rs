@@ -13,17 +13,20 @@
 //!
 //! Reading every header would halve the throughput of a backlog. So a long run of events counts as stored if it took
 //! exactly as many sequences as it has events, begins with its first event, and no other subject has a message among
-//! them. That proves nothing about publishers on the relay's own subjects, so it does not apply after one was seen.
+//! them. That proves nothing about publishers on the relay's own subjects, so the sink stops doing that once it has
+//! seen such a publisher, or a batch with a duplicate.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join_all};
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
-use waljet_event::SubjectSpace;
+use waljet_event::{Position, SubjectSpace};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::error::SAME_ID;
@@ -43,8 +46,6 @@ const LONG_RUN_BYTES: usize = 1024 * 1024;
 const MAX_SINGLE_READS: u64 = 32;
 /// The maximum number of other subject filters that are searched for foreign messages.
 const MAX_PROBES: usize = 16;
-/// For how long all headers are read after a foreign message on the relay's subjects.
-const FULL_READ_PERIOD: Duration = Duration::from_secs(1);
 /// The longest pause after a taken id. Nothing has failed that would need time to recover.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -61,7 +62,17 @@ pub(crate) struct SharedStream {
     pub(crate) compares_subjects: bool,
     /// The stream's last sequence when this process first opened it. Earlier events may have other subjects.
     pub(crate) started_at: u64,
+    /// Whether long runs are read in full, too. This outlasts the generation.
+    pub(crate) reads_all: Arc<AtomicBool>,
+    /// The connection for reading ranges, once it was needed.
+    pub(crate) reader: OnceCell<Api>,
+    /// Whether the server has refused a consumer on that connection. Each further attempt could take a timeout.
+    pub(crate) is_consumer_refused: AtomicBool,
 }
+
+/// A duplicate that has turned out to be the event itself: the digest under which a read-back has to report it, since
+/// its message may be outside of the read range, and its position.
+pub(crate) type Recognized = (IdDigest, Position);
 
 /// What an acknowledgement leaves open.
 #[derive(Debug)]
@@ -72,17 +83,8 @@ pub(crate) enum Unverified {
     Batch { base: u64, events: Vec<Arc<OutboundMessage>> },
 }
 
-/// The result of a successful verification.
-#[derive(Debug, Default)]
-struct Verified {
-    /// A duplicate that has turned out to be the event itself.
-    recognized: Option<IdDigest>,
-    /// Whether another publisher has written to the relay's subjects.
-    has_foreign_message: bool,
-}
-
 /// A verification in progress, and the number of acknowledgements that it covers.
-struct Running(Mutex<BoxFuture<'static, Result<Verified, Rejection>>>, usize);
+struct Running(Mutex<BoxFuture<'static, Result<Option<Recognized>, Rejection>>>, usize);
 
 impl fmt::Debug for Running {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -101,7 +103,6 @@ pub(crate) struct Verifier {
     waiting: (usize, usize),
     running: Option<Running>,
     next_start: Instant,
-    reads_all_until: Instant,
 }
 
 impl Verifier {
@@ -113,7 +114,6 @@ impl Verifier {
             waiting: (0, 0),
             running: None,
             next_start: now,
-            reads_all_until: now,
         }
     }
 
@@ -143,8 +143,7 @@ impl Verifier {
         if self.has_verified() { self.held.pop_front().map(|(ack, _)| ack) } else { None }
     }
 
-    /// Verifies the oldest acknowledgements, and never returns if none is held. Returns the digest under which a
-    /// read-back has to report a duplicate that is the event itself: its message may be outside of the read range.
+    /// Verifies the oldest acknowledgements, and never returns if none is held.
     ///
     /// # Errors
     ///
@@ -153,7 +152,7 @@ impl Verifier {
     /// # Cancel safety
     ///
     /// After a cancelled call, the next one continues the same verification.
-    pub(crate) async fn verify(&mut self) -> Result<Option<IdDigest>, Rejection> {
+    pub(crate) async fn verify(&mut self) -> Result<Option<Recognized>, Rejection> {
         if self.running.is_none() {
             let may_wait = matches!(self.held.front(), Some((_, Some(Unverified::Batch { .. }))))
                 && self.waiting.0 < self.enough
@@ -167,11 +166,8 @@ impl Verifier {
         let result = future.get_mut().unwrap_or_else(PoisonError::into_inner).await;
         let count = *count;
         self.running = None;
-        let Verified { recognized, has_foreign_message } = result?;
+        let recognized = result?;
         self.held.iter_mut().take(count).for_each(|(_, unverified)| *unverified = None);
-        if has_foreign_message {
-            self.reads_all_until = Instant::now() + FULL_READ_PERIOD;
-        }
         Ok(recognized)
     }
 
@@ -197,11 +193,11 @@ impl Verifier {
         }
         let is_gapless = last.sequence == base + first_len + (last.token - first.token);
         let is_long = all.len() >= LONG_RUN || payload_bytes(&all) >= LONG_RUN_BYTES;
-        let may_probe = is_gapless && is_long && now >= self.reads_all_until;
+        let may_probe = is_gapless && is_long && !stream.reads_all.load(Relaxed);
         (self.waiting, self.next_start) = ((0, 0), now + VERIFY_INTERVAL);
         let verify = async move {
             let verified = stream.batches(base + 1..=last.sequence, &all, may_probe).await;
-            verified.map_err(|fault| Rejection { token: None, fault })
+            verified.map(|()| None).map_err(|fault| Rejection { token: None, fault })
         };
         Some(Running(Mutex::new(Box::pin(verify)), count))
     }
@@ -209,22 +205,21 @@ impl Verifier {
 
 impl SharedStream {
     /// Rejects an event if the message with its id is another publisher's. The pipeline decides about all other cases.
-    async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Verified, Rejection> {
+    async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Option<Recognized>, Rejection> {
         let found = self.api.head(&self.name, ack.sequence).await;
         let found = found.map_err(|error| Rejection { token: None, fault: self.failed(error) })?;
-        let Some(found) = found else { return Ok(Verified::default()) };
+        let Some(found) = found else { return Ok(None) };
         let stored = found.stored_headers();
         let is_own_subject = self.stored_subjects().covers(&found.subject);
         let is_event = match stored.position.or(stored.late) {
             Some(position) if position == event.position => is_own_subject || ack.sequence <= self.started_at,
-            Some(_) if is_own_subject => return Ok(Verified::default()),
+            Some(_) if is_own_subject => return Ok(None),
             Some(_) => false,
             // The relay that waljet replaces may have published the event.
             None => is_own_subject && (!self.compares_subjects || found.subject == event.subject.as_str()),
         };
         if is_event {
-            let recognized = Some(IdDigest::of(&event.id).at(event.position.commit_lsn));
-            return Ok(Verified { recognized, ..Verified::default() });
+            return Ok(Some((IdDigest::of(&event.id).at(event.position.commit_lsn), event.position)));
         }
         let what = format!(
             "message {} of stream {:?} is from another publisher and has the id of this event, so the broker dropped \
@@ -244,19 +239,19 @@ impl SharedStream {
         range: RangeInclusive<u64>,
         events: &[Arc<OutboundMessage>],
         may_probe: bool,
-    ) -> Result<Verified, Fault> {
+    ) -> Result<(), Fault> {
         if may_probe && self.has_only_events(&range, events).await? {
-            return Ok(Verified::default());
+            return Ok(());
         }
-        let (mut expected, mut verified) = (events.iter().peekable(), Verified::default());
+        let mut expected = events.iter().peekable();
         let mut take = |stored: &StoredHeaders| {
             let position = stored.position.or(stored.late);
-            verified.has_foreign_message |= position.is_none();
+            self.reads_all.fetch_or(position.is_none() && stored.copy.is_none(), Relaxed);
             expected.next_if(|event| position == Some(event.position));
             ControlFlow::Continue(())
         };
         let length = (range.end() + 1).saturating_sub(*range.start());
-        if length <= MAX_SINGLE_READS && payload_bytes(events) < LONG_RUN_BYTES {
+        if length <= MAX_SINGLE_READS && payload_bytes(events) < LONG_RUN_BYTES && !self.api.requests().is_remote() {
             let heads = try_join_all(range.map(|sequence| self.api.head(&self.name, sequence))).await;
             let subjects = self.stored_subjects();
             for head in heads.map_err(|error| self.failed(error))?.into_iter().flatten() {
@@ -265,9 +260,17 @@ impl SharedStream {
                 }
             }
         } else {
-            Scan::new(&self.api, &self.name, &self.space, &self.info).read(range, &mut take).await?;
+            let reader = self.reader.get_or_init(|| self.api.dedicated()).await;
+            let mut scan = Scan::new(reader, &self.name, &self.space, &self.info);
+            scan.is_consumer_refused = self.is_consumer_refused.load(Relaxed);
+            scan.read(range, &mut take).await?;
+            self.is_consumer_refused.store(scan.is_consumer_refused, Relaxed);
         }
-        if expected.peek().is_some() { Err(incomplete_batch(&self.name)) } else { Ok(verified) }
+        if expected.peek().is_none() {
+            return Ok(());
+        }
+        self.reads_all.store(true, Relaxed);
+        Err(incomplete_batch(&self.name))
     }
 
     /// Returns whether a range begins with the first event, and has no message on another subject.

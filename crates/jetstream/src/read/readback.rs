@@ -119,7 +119,7 @@ pub(crate) async fn read_back_within(
         duplicate_window: nanos(info.config.duplicate_window),
         first_sequence: info.state.first_seq,
         complete_since,
-        has_other_publishers: false,
+        ..ReadBack::default()
     };
     tracing::debug!(%stream, from = start, to = tail.marked, complete = stored.through.is_none(), "stream read back");
     Ok((stored, read_back))
@@ -223,7 +223,7 @@ pub(crate) async fn find_dead_letters(
 }
 
 /// Reads the events at or past `from` under all subjects, since the relay's subjects may have changed after it stored
-/// them. Each digest includes the transaction, so it does not match an event of another relay.
+/// them. Each digest includes the transaction, so only a relay whose ids collide within one transaction could match.
 pub(crate) async fn read_any_subject(
     api: &Api,
     (stream, info): (&str, &StreamInfo),

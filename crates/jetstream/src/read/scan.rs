@@ -75,6 +75,8 @@ pub(crate) struct Scan<'a> {
     at_once: u64,
     messages: u64,
     last_logged: Instant,
+    /// Whether the server has refused a consumer, so that each message is requested from the leader.
+    pub(crate) is_consumer_refused: bool,
 }
 
 impl<'a> Scan<'a> {
@@ -83,7 +85,16 @@ impl<'a> Scan<'a> {
         let filters = places(space, info.config.subject_transform.as_ref());
         let size = info.state.bytes / info.state.messages.max(1);
         let at_once = (BYTES_AT_ONCE / size.max(1)).clamp(1, AT_ONCE);
-        Self { api, stream, info, filters, at_once, messages: 0, last_logged: Instant::now() }
+        Self {
+            api,
+            stream,
+            info,
+            filters,
+            at_once,
+            messages: 0,
+            last_logged: Instant::now(),
+            is_consumer_refused: false,
+        }
     }
 
     /// Creates a reader for all messages of `stream`.
@@ -165,7 +176,7 @@ impl<'a> Scan<'a> {
         range: RangeInclusive<u64>,
         take: &mut TakeHead<'_>,
     ) -> Result<(), Fault> {
-        if self.info.removes_consumed() {
+        if self.info.removes_consumed() || self.is_consumer_refused {
             return self.read_singly(range, take).await;
         }
         let (mut from, end) = range.into_inner();
@@ -186,6 +197,7 @@ impl<'a> Scan<'a> {
             let opened = Box::pin(Cursor::open(requests, selection, BATCH.min(end + 1 - from))).await;
             let Ok(mut cursor) = opened else {
                 tracing::debug!(stream = self.stream, "no consumer to read the stream back: asking for each message");
+                self.is_consumer_refused = true;
                 return self.read_singly(from..=end, take).await;
             };
             let before = from;

@@ -203,7 +203,12 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                 biased;
                 // 1. Acknowledgements free space, and a refusal must stop the sending.
                 ack = self.sink.ack() => match ack {
-                    Ok(ack) => queue.acknowledged(ack),
+                    Ok(ack) => {
+                        queue.acknowledged(ack);
+                        if queue.generation.void && queue.awaits_first_answers() {
+                            return Ok(self.end_after_duplicate().await);
+                        }
+                    }
                     Err(rejection) => return Ok(End::Failed(queue.rejected(rejection))),
                 },
                 // 2. Answers of the store of dead letters free space, too, or release events.
@@ -228,6 +233,17 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                 }
             }
         }
+    }
+
+    /// Receives the acknowledgements that the next generation needs.
+    async fn end_after_duplicate(&mut self) -> End {
+        while self.queue.awaits_first_answers() {
+            match self.sink.ack().await {
+                Ok(ack) => self.queue.acknowledged(ack),
+                Err(rejection) => return End::Failed(self.queue.rejected(rejection)),
+            }
+        }
+        End::Void
     }
 
     /// Lets dead letters return to the lane, unless an earlier attempt stored them in the stream. This is checked as
@@ -292,6 +308,10 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
                     queue.hold(number);
                     break;
                 }
+            }
+            if queue.waits_for_first_attempt(number) {
+                queue.hold(number);
+                break;
             }
             if queue.lacks_credit() || queue.needs_plan(number) {
                 queue.hold(number);

@@ -9,12 +9,12 @@ use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use futures_util::StreamExt;
 use serde_json::Value;
 use waljet_integration::{
-    LIMIT, broker, edit_stream, fails, found, insert, messages, newest, oldest, rig, run_cli, slot_free, sql_on,
-    status, stored, stream_config, until_true,
+    LIMIT, broker, edit_stream, fails, found, insert, messages, newest, oldest, repair, rig, run_cli, slot_free,
+    sql_on, status, stored, stream_config, until_true,
 };
 use waljet_testbed::{Rig, STREAM, wait_for};
 
-use crate::common::dead_letters::wait_for_dead_letters;
+use crate::common::dead_letters::{does, wait_for_dead_letters};
 
 /// Returns the settings of a stream for `outbox.>` and other subjects.
 fn shared_stream(allow_batch_publish: bool) -> Config {
@@ -199,6 +199,30 @@ async fn an_event_whose_id_another_publisher_has_taken_is_a_dead_letter_in_each_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_event_that_was_stored_under_another_id_is_not_published_again_after_a_lost_slot() -> Result<()> {
+    let mut rig = numbered_outbox(shared_stream(false)).await?;
+    let detected = run_cli(&rig, &["config", "detect"]).await?.out;
+    ensure!(detected.contains("set id_prefix") && !detected.contains("id_prefix ="), "{detected}");
+    rig.up().await?;
+    publish(&rig, "billing.paid", "1").await?;
+    commit(&rig, 1, 1).await?;
+    wait_for_dead_letters(&rig, 1, 0).await?;
+    rig.ready().await?;
+    does(&rig, &["edit", "1", "--set", "id=order-1", "--reason", "collision"]).await?;
+    does(&rig, &["retry", "1"]).await?;
+    wait_for_dead_letters(&rig, 0, 0).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    sql_on(&rig, "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await?;
+    commit(&rig, 2, 2).await?;
+    repair(&rig, &[]).await?;
+    assert_eq!(messages(&rig).await?.len(), 3);
+    let listed = run_cli(&rig, &["dead-letters", "list"]).await?.out;
+    ensure!(!listed.contains("same-id"), "{listed}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn foreign_messages_within_a_batch_hide_no_dropped_event_in_fast_mode() -> Result<()> {
     let mut rig = numbered_outbox(shared_stream(true)).await?;
     rig.up().await?;
@@ -223,20 +247,33 @@ async fn foreign_messages_within_a_batch_hide_no_dropped_event_in_fast_mode() ->
     only_taken_ids_are_dead_letters(&rig, 3_000, &taken).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_id_that_a_consumed_message_has_taken_is_a_dead_letter_in_fast_mode() -> Result<()> {
-    let mut rig = numbered_outbox(Config { retention: RetentionPolicy::WorkQueue, ..shared_stream(true) }).await?;
+async fn ids_that_consumed_messages_have_taken_are_dead_letters(allow_batch_publish: bool) -> Result<()> {
+    let work_queue = Config { retention: RetentionPolicy::WorkQueue, ..shared_stream(allow_batch_publish) };
+    let mut rig = numbered_outbox(work_queue).await?;
     rig.up().await?;
-    publish(&rig, "billing.paid", "2").await?;
     let stream = broker(&rig).await?.get_stream(STREAM).await?;
     let consumer =
         stream.create_consumer(pull::Config { durable_name: Some("all".into()), ..Default::default() }).await?;
-    let message = consumer.messages().await?.next().await.context("no message")??;
-    message.double_ack().await.map_err(|error| anyhow::anyhow!(error))?;
+    let mut messages = consumer.messages().await?;
+    for id in ["2", "3", "5"] {
+        publish(&rig, "billing.paid", id).await?;
+        let message = messages.next().await.context("no message")??;
+        message.double_ack().await.map_err(|error| anyhow::anyhow!(error))?;
+    }
     stored(&rig, 0).await?;
-    commit(&rig, 1, 3).await?;
-    wait_for_dead_letters(&rig, 1, 0).await?;
-    stored(&rig, 2).await
+    commit(&rig, 1, 6).await?;
+    wait_for_dead_letters(&rig, 3, 0).await?;
+    stored(&rig, 3).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_fast_mode() -> Result<()> {
+    ids_that_consumed_messages_have_taken_are_dead_letters(true).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_that_consumed_messages_have_taken_are_dead_letters_in_lanes_mode() -> Result<()> {
+    ids_that_consumed_messages_have_taken_are_dead_letters(false).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,6 +24,8 @@ pub(crate) struct Generation {
     pub(super) missing: Option<Missing>,
     /// Whether others publish to the stream.
     pub(super) has_other_publishers: bool,
+    /// Whether the stream may remove a message before its acknowledgement is verified.
+    pub(super) removes_at_once: bool,
     /// The stream's last sequence at the start: everything that was stored up to there is known.
     pub(super) opened_at: u64,
     /// The stream's first sequence at the start.
@@ -86,6 +88,7 @@ impl Generation {
             stored: StoredIds::default(),
             missing: None,
             has_other_publishers: false,
+            removes_at_once: false,
             opened_at: 0,
             first_sequence: 0,
             tail: None,
@@ -124,6 +127,7 @@ impl Generation {
             stored,
             missing: read_back.missing,
             has_other_publishers: read_back.has_other_publishers,
+            removes_at_once: read_back.removes_at_once,
             opened_at: last_sequence,
             first_sequence: read_back.first_sequence,
             tail: tail.map(|tail| tail.position),

@@ -106,10 +106,33 @@ impl Queue {
                 Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
                 None => entry.known_id = Some(known),
             }
+            if self.needs_first_answers() {
+                self.generation.in_flight.stored(token);
+            }
         }
         self.generation.void = true;
         self.allowance = Allowance::ONE;
         true
+    }
+
+    /// Returns whether a generation must receive more acknowledgements before it ends. A duplicate at a second attempt
+    /// may be the event itself, so only the first answer shows that another publisher has taken an id.
+    pub(crate) fn awaits_first_answers(&self) -> bool {
+        self.needs_first_answers() && !self.generation.in_flight.is_empty()
+    }
+
+    /// Returns whether an entry has to wait until nothing is in flight. The sink would send it alone anyway, and a
+    /// duplicate before it must not use up its first attempt.
+    pub(crate) fn waits_for_first_attempt(&self, number: u64) -> bool {
+        let generation = &self.generation;
+        generation.mode == PublisherMode::Fast
+            && generation.removes_at_once
+            && !generation.in_flight.is_empty()
+            && self.window.get(number).is_some_and(|entry| self.may_collide(entry))
+    }
+
+    fn needs_first_answers(&self) -> bool {
+        self.generation.mode == PublisherMode::Lanes && self.generation.has_other_publishers
     }
 
     /// Decides about an event that is not in the stream, although the broker knows its id. Returns whether it is still
@@ -128,9 +151,12 @@ impl Queue {
 
     /// Returns whether a duplicate cannot be the event itself, even if the stream no longer shows whose it was.
     fn is_id_of_another_publisher(&self, entry: &Entry) -> bool {
+        self.may_collide(entry) && entry.attempts == 1 && entry.position.commit_lsn >= self.takeover.wal_end
+    }
+
+    /// Returns whether another publisher may use the same id.
+    fn may_collide(&self, entry: &Entry) -> bool {
         self.generation.has_other_publishers
-            && entry.attempts == 1
-            && entry.position.commit_lsn >= self.takeover.wal_end
             && entry.message.as_ref().is_some_and(|message| uuid(&message.id).is_none())
     }
 
