@@ -40,6 +40,8 @@ async fn rig(pair: &Pair, change: impl FnOnce(&mut Config)) -> Result<(Rig, Prox
     let mut rig = Rig::start(options).await?;
     let proxy = Proxy::start(rig.postgres.port())?;
     rig.set("postgres.url", &rig.postgres.url_at(proxy.port()))?;
+    // The proxy stalls queries as well, and events would wait for them.
+    rig.set_raw("postgres.wait_until_visible", "false")?;
     rig.set("nats.duplicate_window", "1s")?;
     rig.init().await?;
     let broker = broker(&rig).await?;

@@ -248,6 +248,8 @@ async fn an_account_that_allows_only_three_replicas_and_a_user_with_its_own_max_
     rig.use_broker(&cluster.url())?;
     rig.set("nats.credentials", &credentials.to_string_lossy())?;
     rig.set("postgres.url", &rig.postgres.url_at(proxy.port()))?;
+    // The proxy stalls queries as well, and events would wait for them.
+    rig.set_raw("postgres.wait_until_visible", "false")?;
     rig.set("dead_letter.store", "nats")?;
     rig.set_raw("nats.replicas", "1")?;
     ensure!(rig.init().await.is_err(), "the account allows one replica");

@@ -231,6 +231,8 @@ async fn events_that_an_earlier_version_stored_under_ids_in_utf_8_are_not_stored
     let mut rig = Rig::start(options).await?;
     let proxy = Proxy::start(rig.postgres.port())?;
     rig.set("postgres.url", &rig.postgres.url_at(proxy.port()))?;
+    // The proxy stalls queries as well, and events would wait for them.
+    rig.set_raw("postgres.wait_until_visible", "false")?;
     rig.set("nats.duplicate_window", "1s")?;
     let client = up(&mut rig).await?;
     proxy.set(Mode::Stall(Direction::ToServer))?;

@@ -1,7 +1,7 @@
 //! All commands through PgBouncer in transaction mode.
 
 use anyhow::{Result, ensure};
-use waljet_integration::{LIMIT, fails, load, next_phase, oldest, sql_on, stored};
+use waljet_integration::{LIMIT, fails, load, next_phase, oldest, run_cli, sql_on, stored};
 use waljet_testbed::{Pooler, Program, ProgramOptions, connect, wait_for};
 
 use super::{all_stored, done, events, init_for_role, polled, url, wait_for_count};
@@ -48,7 +48,8 @@ async fn all_commands_work_through_a_pooler_and_leave_nothing_in_its_sessions() 
     wait_for("the dispatcher to refuse", LIMIT, async || anyhow::Ok(dispatcher.log().contains("dispatch-pooler")))
         .await?;
     dispatcher.terminate(LIMIT)?;
-    fails(&rig, &["replay", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no journal", "lanes"]);
+    let dry_run = run_cli(&rig, &["replay", "--from-lsn", "0/1"]).await?;
+    ensure!(dry_run.code == 2 && dry_run.err.contains("7 events"), "{}{}", dry_run.out, dry_run.err);
     fails(&rig, &["replay", "--from", "wal", "--from-lsn", "0/1"], 1, "replay").await?.says(&["no WAL"]);
     ensure!(done(&rig, &["status"]).await?.contains("polling"));
     rig.relay()?.terminate(LIMIT)?;

@@ -9,11 +9,12 @@ use waljet_config::keys::KEYS;
 use super::Cli;
 
 /// Words that follow the program's name in sentences. Any other word after it counts as a command.
-const SENTENCES: [&str; 41] = [
+const SENTENCES: [&str; 43] = [
     "and",
     "answers",
     "called",
     "cannot",
+    "compares",
     "confirms",
     "connects",
     "continues",
@@ -44,6 +45,7 @@ const SENTENCES: [&str; 41] = [
     "stores",
     "supports",
     "takes",
+    "then",
     "to",
     "tries",
     "used",
