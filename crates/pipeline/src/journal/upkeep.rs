@@ -313,8 +313,7 @@ pub async fn expire(
     last: u64,
 ) -> Result<(), Fault> {
     let state = stream.state().await?;
-    let head = journal.head().await?.filter(|head| head.created == state.created && !state.removes_consumed);
-    let Some(head) = head else { return Ok(()) };
+    let Some(head) = journal.head().await?.filter(|head| head.created == state.created) else { return Ok(()) };
     let last = last.min(state.last);
     let floor = first_younger(journal, &head, age, now).await?.min(last + 1);
     if floor > head.floor {
@@ -322,7 +321,7 @@ pub async fn expire(
     }
     // The journal of a takeover begins after messages that have not expired.
     let has_expired_event = floor > head.floor || head.below_floor_at.is_some();
-    if head.is_record_only || floor > state.first && has_expired_event {
+    if (head.is_record_only || floor > state.first && has_expired_event) && !state.removes_consumed {
         // A record does not know the sequences, so the stream's own timestamps decide.
         let oldest_kept = Timestamp(now.0.saturating_sub(age.as_micros().try_into().unwrap_or(i64::MAX)));
         match head.is_record_only {
