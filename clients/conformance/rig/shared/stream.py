@@ -105,6 +105,10 @@ class Stream:
         self.nats.kill()
         self._start()
 
+    def restart(self) -> None:
+        self.nats.servers[0].stop()
+        self._start()
+
     def back_up(self) -> None:
         self.nats.servers[0].stop()
         shutil.copytree(self._store, self._backup)

@@ -26,6 +26,8 @@ pub(crate) struct Generation {
     pub(super) has_other_publishers: bool,
     /// Whether the stream may remove a message before its acknowledgement is verified.
     pub(super) removes_at_once: bool,
+    /// Whether another publisher has taken an id, so that the remaining acknowledgements are received before the end.
+    pub(super) is_draining: bool,
     /// The stream's last sequence at the start: everything that was stored up to there is known.
     pub(super) opened_at: u64,
     /// The stream's first sequence at the start.
@@ -89,6 +91,7 @@ impl Generation {
             missing: None,
             has_other_publishers: false,
             removes_at_once: false,
+            is_draining: false,
             opened_at: 0,
             first_sequence: 0,
             tail: None,
@@ -128,6 +131,7 @@ impl Generation {
             missing: read_back.missing,
             has_other_publishers: read_back.has_other_publishers,
             removes_at_once: read_back.removes_at_once,
+            is_draining: false,
             opened_at: last_sequence,
             first_sequence: read_back.first_sequence,
             tail: tail.map(|tail| tail.position),

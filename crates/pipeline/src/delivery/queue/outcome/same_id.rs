@@ -96,6 +96,9 @@ impl Queue {
         }
         debug!("the broker had the id of an event already: checking whether the stream has the event");
         let known = if tokens.start() == tokens.end() { KnownId::Its } else { KnownId::OneOfBatch };
+        let first = self.generation.in_flight.number(*tokens.start()).and_then(|number| self.window.get(number));
+        let is_taken = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
+        self.generation.is_draining |= is_taken && self.generation.mode == PublisherMode::Lanes;
         for token in tokens {
             let Some(entry) = self.generation.in_flight.number(token).and_then(|number| self.window.get_mut(number))
             else {
@@ -106,7 +109,7 @@ impl Queue {
                 Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
                 None => entry.known_id = Some(known),
             }
-            if self.needs_first_answers() {
+            if self.generation.is_draining {
                 self.generation.in_flight.stored(token);
             }
         }
@@ -118,7 +121,7 @@ impl Queue {
     /// Returns whether a generation must receive more acknowledgements before it ends. A duplicate at a second attempt
     /// may be the event itself, so only the first answer shows that another publisher has taken an id.
     pub(crate) fn awaits_first_answers(&self) -> bool {
-        self.needs_first_answers() && !self.generation.in_flight.is_empty()
+        self.generation.is_draining && !self.generation.in_flight.is_empty()
     }
 
     /// Returns whether an entry has to wait until nothing is in flight. The sink would send it alone anyway, and a
@@ -129,10 +132,6 @@ impl Queue {
             && generation.removes_at_once
             && !generation.in_flight.is_empty()
             && self.window.get(number).is_some_and(|entry| self.may_collide(entry))
-    }
-
-    fn needs_first_answers(&self) -> bool {
-        self.generation.mode == PublisherMode::Lanes && self.generation.has_other_publishers
     }
 
     /// Decides about an event that is not in the stream, although the broker knows its id. Returns whether it is still
