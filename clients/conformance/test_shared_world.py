@@ -191,5 +191,5 @@ def test_no_event_is_lost_and_no_foreign_message_is_touched(kind: str) -> None:
     ],
 )
 def test_the_same_holds_on_older_servers(version: str, kind: str) -> None:
-    # On 2.11, the worker takes the restored stream for a new one, and the repair asks before it lets it continue.
-    play(nats_server(version), kind, *(["--accept-gap"] if version == "2.11" else []))
+    # Older servers change the creation time of an edited stream, so a worker may take the restored one for new.
+    play(nats_server(version), kind, *(["--accept-gap"] if version != "2.14" else []))
