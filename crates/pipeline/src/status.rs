@@ -442,6 +442,15 @@ impl Monitor {
         self.lock().sink.state = end;
     }
 
+    /// Notes that a generation is being opened. If the last one has ended without a failure, for example after a
+    /// replay, the sink is still connected and the relay stays ready.
+    pub(crate) fn sink_opening(&self) {
+        let sink = &mut self.lock().sink;
+        if sink.state != ConnectionState::Open {
+            sink.state = ConnectionState::Connecting;
+        }
+    }
+
     pub(crate) fn sink_opened(&self, opened: &Opened) {
         self.metrics.read_back(&opened.read_back);
         let mut state = self.lock();

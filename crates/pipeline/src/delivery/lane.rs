@@ -111,7 +111,7 @@ impl<K: Sink, D: DeadLetters> Lane<K, D> {
             if self.queue.finished() {
                 return Ok(None);
             }
-            self.queue.monitor.sink_state(ConnectionState::Connecting);
+            self.queue.monitor.sink_opening();
             let from = self.queue.read_from();
             let Some(opened) = self.queue.open(&mut self.sink, &from).await? else { return Ok(None) };
             let opened = match opened {

@@ -1,20 +1,21 @@
 //! Two rows with the same id are two events: the broker regards the second one as a duplicate, but the relay must not.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
+use waljet_pipeline::status::Monitor;
 use waljet_pipeline::testing::{
     Broker, BrokerFaults, Database, Fence, MemoryDeadLetters, SimulatedSink, SourceFaults, Transaction, monitor,
     options,
 };
 use waljet_pipeline::{
-    Ack, DeadLetterState, IdDigest, Missing, NoCheckpoints, Opened, OutboundMessage, Pipeline, PipelineParts,
-    Placement, ReadBack, Rejection, Sink, StoredIds, StreamMark, WindowOptions,
+    Ack, DeadLetterState, IdDigest, NoCheckpoints, Opened, OutboundMessage, Pipeline, PipelineParts, Placement,
+    ReadBack, Rejection, Sink, StoredIds, StreamMark, WindowOptions,
 };
 
 /// One transaction a second.
@@ -50,19 +51,20 @@ impl Outcome {
 async fn run<K: Sink>(
     fence: Fence,
     all: &[&[&str]],
-    sink: impl FnOnce(SimulatedSink) -> K,
+    sink: impl FnOnce(SimulatedSink, Arc<Monitor>) -> K,
     operate: impl AsyncFnOnce(&Outcome),
 ) -> Outcome {
     let broker = Broker::new(fence, BrokerFaults::default(), Duration::from_secs(120), 1);
     let database = Database::new(transactions(all), broker.clone(), SourceFaults::default(), 1);
     let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), 1);
+    let monitor = monitor(WindowOptions::default());
     let ends = PipelineParts {
         source: database.source(),
-        sink: sink(broker.sink()),
+        sink: sink(broker.sink(), Arc::clone(&monitor)),
         checkpoints: NoCheckpoints,
         dead_letters: dead_letters.clone(),
     };
-    let pipeline = Pipeline::new(ends, options(), monitor(WindowOptions::default()), 1);
+    let pipeline = Pipeline::new(ends, options(), monitor, 1);
     let (stop, stopped) = watch::channel(false);
     let outcome = Outcome { broker, dead_letters, database };
     let script = async {
@@ -84,7 +86,7 @@ async fn the_second_event_with_an_id_is_a_dead_letter_until_it_gets_a_unique_id(
         let outcome = run(
             fence,
             &all,
-            |sink| sink,
+            |sink, _| sink,
             async |outcome| {
                 assert_eq!(outcome.dead(), ["event-1"], "{fence:?}");
                 assert_eq!(outcome.broker.stored(), ["event-1", "event-2", "event-4", "event-5"], "{fence:?}");
@@ -108,21 +110,30 @@ async fn the_second_event_with_the_same_id_in_a_transaction_is_a_dead_letter() {
     // The simulated broker does not check ids within one atomic batch.
     for fence in EVERY_MODE.into_iter().filter(|fence| *fence != Fence::Atomic) {
         let all: [&[&str]; 2] = [&["event-1", "event-2", "event-1"], &["event-3"]];
-        let outcome = run(fence, &all, |sink| sink, async |_| {}).await;
+        let outcome = run(fence, &all, |sink, _| sink, async |_| {}).await;
         assert_eq!(outcome.broker.stored(), ["event-1", "event-2", "event-3"], "{fence:?}");
         assert_eq!(outcome.dead(), ["event-1"], "{fence:?}");
     }
 }
 
-/// A sink whose stream is read back once.
-struct ReadBackOnce(SimulatedSink, Option<(HashSet<IdDigest>, Option<Missing>)>);
+/// A sink that lets a test observe and change what each opening returns.
+struct OnOpen<F>(SimulatedSink, F);
 
-impl Sink for ReadBackOnce {
+/// Returns a sink whose first read-back finds these ids.
+fn read_back_once(sink: SimulatedSink, ids: HashSet<IdDigest>) -> impl Sink {
+    let mut ids = Some(ids);
+    OnOpen(sink, move |opened: Opened| match ids.take() {
+        Some(ids) => {
+            let read_back = ReadBack { missing: None, ..opened.read_back };
+            Opened { stored: StoredIds { ids, ..opened.stored }, read_back, ..opened }
+        }
+        None => opened,
+    })
+}
+
+impl<F: FnMut(Opened) -> Opened + Send + 'static> Sink for OnOpen<F> {
     async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
-        let opened = self.0.open(from, seen).await?;
-        let Some((ids, missing)) = self.1.take() else { return Ok(opened) };
-        let read_back = ReadBack { missing, ..opened.read_back };
-        Ok(Opened { stored: StoredIds { ids, ..opened.stored }, read_back, ..opened })
+        self.0.open(from, seen).await.map(&mut self.1)
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, place: Placement) -> Result<(), Fault> {
@@ -151,7 +162,7 @@ async fn one_stored_message_counts_for_only_one_of_two_events_with_the_same_id()
     // An earlier process has stored the first.
     let stored = HashSet::from([IdDigest::of("event-1").at(Lsn(100))]);
     let all: [&[&str]; 1] = [&["event-1", "event-1"]];
-    let sink = |sink| ReadBackOnce(sink, Some((stored, None)));
+    let sink = |sink, _| read_back_once(sink, stored);
     let outcome = run(Fence::ExpectedSequence, &all, sink, async |_| {}).await;
     assert_eq!(outcome.broker.stored(), ["event-1"]);
 }
@@ -160,7 +171,20 @@ async fn one_stored_message_counts_for_only_one_of_two_events_with_the_same_id()
 async fn an_event_that_an_earlier_version_has_stored_without_its_blanks_is_not_stored_again() {
     let stored = HashSet::from([IdDigest::of("event-1").at(Lsn(100))]);
     let all: [&[&str]; 2] = [&["event-1 "], &["event-1 "]];
-    let sink = |sink| ReadBackOnce(sink, Some((stored, None)));
+    let sink = |sink, _| read_back_once(sink, stored);
     let outcome = run(Fence::ExpectedSequence, &all, sink, async |_| {}).await;
     assert_eq!(outcome.broker.stored(), ["event-1 "], "the second is another event");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_relay_stays_ready_while_it_reads_the_stream_back_without_a_failure() {
+    let (observe, readiness) = mpsc::channel();
+    let sink = |sink, monitor: Arc<Monitor>| {
+        OnOpen(sink, move |opened| {
+            observe.send(monitor.status().ready).unwrap();
+            opened
+        })
+    };
+    run(Fence::OneInFlight, &[&["event-1"], &["event-1"]], sink, async |_| {}).await;
+    assert_eq!(Vec::from_iter(readiness.try_iter()), [false, true], "at the start, and after the duplicate");
 }
