@@ -302,7 +302,7 @@ impl Batches {
     fn begin(&mut self, messages: &InFlight, base: u64, now: Instant) {
         let mut len = self.waiting(messages).min(self.most()) as u64;
         if self.rules.shared && self.verification == Verification::Impossible {
-            let has_uuid = |token: &u64| messages.get(*token).is_some_and(|sent| is_uuid(&sent.message.id));
+            let has_uuid = |token: &u64| messages.get(*token).is_some_and(|sent| sent.message.has_uuid());
             len = len.min((self.next..self.next + len).take_while(has_uuid).count().max(1) as u64);
         }
         let last = len.checked_sub(1).and_then(|last| messages.get(self.next + last));
@@ -440,13 +440,6 @@ impl Batches {
     fn id(&self) -> String {
         format!("{}-{}", self.rules.id, self.begun)
     }
-}
-
-/// Returns whether an id has the form of a UUID, perhaps after a prefix.
-fn is_uuid(id: &str) -> bool {
-    let fits =
-        |(at, byte): (usize, &u8)| if [8, 13, 18, 23].contains(&at) { *byte == b'-' } else { byte.is_ascii_hexdigit() };
-    id.as_bytes().last_chunk::<36>().is_some_and(|text| text.iter().enumerate().all(fits))
 }
 
 /// Creates the fault for a batch that ended before its last message.

@@ -11,10 +11,10 @@
 //!
 //! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order.
 //!
-//! Reading every header would halve the throughput of a backlog. So a long run of events counts as stored if it took
-//! exactly as many sequences as it has events, begins with its first event, and no other subject has a message among
-//! them. That proves nothing about publishers on the relay's own subjects, so the sink stops doing that once it has
-//! seen such a publisher, or a batch with a duplicate.
+//! Reading every header costs a quarter of a backlog's throughput. So a long run of events with UUIDs, which no other
+//! publisher uses by chance, is only probed: it must take exactly as many sequences as it has events, begin with its
+//! first event, and have no message of another subject among them. The sink reads these runs in full, too, once it has
+//! seen a publisher on the relay's own subjects, or a batch with a duplicate.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -193,7 +193,8 @@ impl Verifier {
         }
         let is_gapless = last.sequence == base + first_len + (last.token - first.token);
         let is_long = all.len() >= LONG_RUN || payload_bytes(&all) >= LONG_RUN_BYTES;
-        let may_probe = is_gapless && is_long && !stream.reads_all.load(Relaxed);
+        let may_probe =
+            is_gapless && is_long && !stream.reads_all.load(Relaxed) && all.iter().all(|event| event.has_uuid());
         (self.waiting, self.next_start) = ((0, 0), now + VERIFY_INTERVAL);
         let verify = async move {
             let verified = stream.batches(base + 1..=last.sequence, &all, may_probe).await;

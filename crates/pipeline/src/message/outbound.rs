@@ -31,6 +31,16 @@ pub struct OutboundMessage {
 }
 
 impl OutboundMessage {
+    /// Returns whether its id is a UUID, perhaps after a prefix. Another publisher does not use such an id by chance.
+    #[must_use]
+    pub fn has_uuid(&self) -> bool {
+        let fits = |(at, byte): (usize, &u8)| match at {
+            8 | 13 | 18 | 23 => *byte == b'-',
+            _ => byte.is_ascii_hexdigit(),
+        };
+        self.id.as_bytes().last_chunk::<36>().is_some_and(|text| text.iter().enumerate().all(fits))
+    }
+
     /// Returns the bytes that count for the window: all memory that the message holds.
     #[must_use]
     pub fn size(&self) -> usize {

@@ -247,6 +247,22 @@ async fn foreign_messages_within_a_batch_hide_no_dropped_event_in_fast_mode() ->
     only_taken_ids_are_dead_letters(&rig, 3_000, &taken).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn one_message_on_the_relays_own_subjects_hides_no_dropped_event_in_fast_mode() -> Result<()> {
+    let mut rig = numbered_outbox(shared_stream(true)).await?;
+    rig.up().await?;
+    rig.ready().await?;
+    publish(&rig, "billing.paid", "2500").await?;
+    let client = async_nats::connect(rig.nats.url()).await?;
+    let mut events = client.subscribe("outbox.order.changed").await?.skip(1_500);
+    client.flush().await?;
+    commit(&rig, 1, 4_000).await?;
+    // This message takes the sequence that the dropped event leaves unused, so the batch looks complete.
+    tokio::time::timeout(LIMIT, events.next()).await?;
+    client.request("outbox.other", "{}".into()).await?;
+    only_taken_ids_are_dead_letters(&rig, 4_000, &[2_500]).await
+}
+
 async fn ids_that_consumed_messages_have_taken_are_dead_letters(allow_batch_publish: bool) -> Result<()> {
     let work_queue = Config { retention: RetentionPolicy::WorkQueue, ..shared_stream(allow_batch_publish) };
     let mut rig = numbered_outbox(work_queue).await?;

@@ -23,7 +23,6 @@ use waljet_fault::{Action, Fault, hint};
 use crate::delivery::queue::Queue;
 use crate::delivery::queue::allowance::Allowance;
 use crate::delivery::window::{Entry, KnownId};
-use crate::journal::page::uuid;
 use crate::{Ack, PublisherMode, error};
 
 /// A running batch reports its progress more often than this. It is a little less than the time after which the relay
@@ -99,6 +98,9 @@ impl Queue {
         let first = self.generation.in_flight.number(*tokens.start()).and_then(|number| self.window.get(number));
         let is_taken = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
         self.generation.is_draining |= is_taken && self.generation.mode == PublisherMode::Lanes;
+        // The next read-back looks only for the message of the last duplicate. An event that may be its own duplicate
+        // is therefore sent again, and gets a read-back of its own.
+        let is_sent_again = self.generation.is_draining && !is_taken;
         for token in tokens {
             let Some(entry) = self.generation.in_flight.number(token).and_then(|number| self.window.get_mut(number))
             else {
@@ -107,7 +109,7 @@ impl Queue {
             match entry.dead_letter {
                 // It leaves the lane. Before it returns, the relay checks whether it is stored.
                 Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
-                None => entry.known_id = Some(known),
+                None => entry.known_id = Some(known).filter(|_| !is_sent_again),
             }
             if self.generation.is_draining {
                 self.generation.in_flight.stored(token);
@@ -155,8 +157,7 @@ impl Queue {
 
     /// Returns whether another publisher may use the same id.
     fn may_collide(&self, entry: &Entry) -> bool {
-        self.generation.has_other_publishers
-            && entry.message.as_ref().is_some_and(|message| uuid(&message.id).is_none())
+        self.generation.has_other_publishers && entry.message.as_ref().is_some_and(|message| !message.has_uuid())
     }
 
     /// Lets an event leave the window whose id the broker knows, and whose message the stream may have removed.
