@@ -134,7 +134,7 @@ impl StreamMark {
 /// Creates the fault for a stream that lost acknowledged messages.
 pub(crate) fn stream_went_back(message: String) -> Fault {
     Fault::new(STREAM_WENT_BACK, message)
-        .hint(hint!("{} publishes from the table what the stream lost", CatchUp))
+        .hint(hint!("{} publishes the lost events again from the table", CatchUp))
         .asking_for(CatchUp)
 }
 

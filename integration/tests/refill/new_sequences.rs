@@ -12,7 +12,7 @@ use waljet_integration::{
 };
 use waljet_testbed::{Rig, STREAM};
 
-use super::losses::cut_power;
+use super::losses::{cut_power, until_holes};
 use super::team_stream::{
     Mode, check_events, commit, content, pay, publish, run_printed, team_stream, until_confirmed, until_without_events,
 };
@@ -206,6 +206,31 @@ async fn a_power_cut_that_keeps_the_last_sequence_stops_the_relay_in_serial_mode
 async fn a_change_of_the_publisher_mode_does_not_hide_a_power_cut() -> Result<()> {
     power_cut_is_repaired(Mode::Lanes, "serial").await?;
     power_cut_is_repaired(Mode::Serial, "lanes").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_hole_does_not_hide_a_power_cut() -> Result<()> {
+    let mut rig = team_stream(Mode::Serial, |_| {}).await?;
+    rig.start_relay()?;
+    let mut committed = publish(&rig, 4).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    broker(&rig).await?.get_stream(STREAM).await?.purge().filter("outbox.>").keep(3).await?;
+    committed.remove(0);
+    rig.nats.restart().await?;
+    rig.start_relay()?;
+    until_holes(&rig).await?;
+    committed.extend(publish(&rig, 20).await?);
+    rig.relay()?.terminate(LIMIT)?;
+    rig.nats.restart().await?;
+    cut_power(&rig.nats, 0.3).await?;
+    let survivors = content(&rig).await?.events;
+    committed.extend(commit(&rig, 3).await?);
+    run_ends(&mut rig, 4, "stream-went-back").await?;
+    assert_eq!(content(&rig).await?.events, survivors);
+
+    let repaired = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!(repaired.code == 0 && repaired.err.contains("also lacks 1 of the events"), "{}", repaired.err);
+    check_events(&rig, &content(&rig).await?.events, &committed).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

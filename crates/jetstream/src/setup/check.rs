@@ -359,7 +359,7 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
     let raise = format!("nats stream edit {} --replicas=3", shell_word(stream));
     let can_refill = info.allows_journal() && if options.notes { info.note().is_some() } else { options.has_journal };
     let loss = if can_refill {
-        "after a power failure, the stream needs a refill from the journal"
+        "after a power failure, the relay has to publish the lost events again"
     } else {
         "a power failure can destroy acknowledged events"
     };

@@ -70,11 +70,16 @@ impl Holes {
         Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(remedy)
     }
 
-    /// Returns a gap if these are the newest events of a shared stream, whose last event is `tail` now. A repair can
+    /// Returns a gap if these include the newest events of a shared stream, whose last event is `tail` now. A repair can
     /// publish them again in order, as long as the relay has published nothing newer.
     pub(super) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
-        let is_at_end = tail.is_none_or(|tail| tail.sequence < self.first_sequence);
+        let is_at_end = tail.is_none_or(|tail| tail.sequence < self.last_sequence);
         (self.is_in_shared_stream && is_at_end).then(|| stream_went_back(self.describe()))
+    }
+
+    /// Returns how many of the missing events had a lower sequence.
+    pub(super) fn count_before(&self, sequence: u64) -> u64 {
+        self.events - sequences::count(&sequences::after(&self.sequences, sequence.saturating_sub(1)))
     }
 
     /// If these holes were accepted, a catch-up would give their events second sequences.

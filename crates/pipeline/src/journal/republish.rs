@@ -87,6 +87,10 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= first) {
             return Ok(Err(Obstacle::NotCovered(*missing.end())));
         }
+        // A journal that only records keeps no holes, so this is the last report of the older ones.
+        if let Some(holes) = find_holes(self.journal, self.stream, now).await? {
+            warn_of_older_events(&holes.stream, holes.count_before(first), first);
+        }
         let (stream, created) = (state.name.clone(), state.created.clone());
         self.journal.change(Change::RecordOnly { stream, created, lost_from: Some(first) }).await?;
         // The stream was created for a refill, and readers would wait for that.
@@ -183,6 +187,16 @@ impl Counts {
                  lack them, publish copies with waljet replay"
             );
         }
+    }
+}
+
+fn warn_of_older_events(stream: &str, events: u64, before: u64) {
+    if events > 0 {
+        warn!(
+            code = %STREAM_WENT_BACK, stream, not_restored = events,
+            "the stream also lacks {events} of the events before sequence {before}; they are not restored, because \
+             somebody may have deleted them; if consumers lack them, publish copies with waljet replay"
+        );
     }
 }
 
