@@ -33,8 +33,8 @@ class World:
         self.stream = Stream(folder, cleanup, server, STREAMS[kind])
         self.foreign: dict[int, Message] = {}
         """The foreign messages that the stream must have, by sequence."""
-        self.repair_flags: tuple[str, ...] = ()
-        """What the repair of a lost end needs besides `--yes`."""
+        self.is_old_server = False
+        """Whether nats-server is older than 2.14."""
         self._foreign_ids = 0
         self.services = [
             Service(folder, cleanup, self.stream, own, is_queue=self.is_queue) for own in (ORDERS, PAYMENTS)
@@ -121,7 +121,8 @@ def lose_the_end_of_the_stream(world: World) -> None:
     late = [message for n, message in world.stream.messages().items() if n > end and n not in world.foreign]
     assert not late, "a relay has published after the loss"
     for service in world.random.sample(world.services, k=2):
-        service.waljet("repair", "--yes", *world.repair_flags)
+        # Older servers change the creation time of an edited stream, so a worker may take the restored one for new.
+        service.waljet("repair", "--yes", *(["--accept-gap"] if world.is_old_server else []))
         service.relay.start()
     world.check()
     stored = [message.header("Nats-Msg-Id") for n, message in world.stream.messages().items() if n > end]
@@ -135,8 +136,12 @@ def purge_the_foreign_subjects(world: World) -> None:
     world.let_readers_reach_the_end()
     world.stream.api(f"STREAM.PURGE.{NAME}", {"filter": "audit.>"})
     world.foreign.clear()
-    # After a restart, the purged sequences look like lost messages. If 2.10 is killed instead, some of them return.
-    world.stream.restart()
+    # After a restart, the purged sequences look like lost messages.
+    if world.is_old_server:
+        # A killed nats-server 2.10 brings some purged messages back.
+        world.stream.restart()
+    else:
+        world.stream.crash()
 
 
 def replay_from_an_lsn(world: World) -> None:
@@ -153,7 +158,7 @@ def replay_from_an_lsn(world: World) -> None:
     assert not faults, f"the copies differ from the events since {lsn}: {faults}"
 
 
-def play(server: Path, kind: str, *repair_flags: str) -> None:
+def play(server: Path, kind: str, *, is_old_server: bool = False) -> None:
     seed = int(os.environ.get("WALJET_SEED", list(STREAMS).index(kind) + 1))
     schedule: list[Callable[[World], None]] = [
         kill_a_relay,
@@ -165,7 +170,7 @@ def play(server: Path, kind: str, *repair_flags: str) -> None:
     schedule += [kill_a_relay] if kind == "queue" else [kill_a_worker, lose_the_end_of_the_stream]
     with temporary_folder() as folder, contextlib.ExitStack() as cleanup:
         world = World(folder, cleanup, server, kind, seed)
-        world.repair_flags = repair_flags
+        world.is_old_server = is_old_server
         for incident in world.random.sample(schedule, k=len(schedule)):
             print(f"seed {seed}: {incident.__name__}")
             world.traffic()
@@ -191,5 +196,4 @@ def test_no_event_is_lost_and_no_foreign_message_is_touched(kind: str) -> None:
     ],
 )
 def test_the_same_holds_on_older_servers(version: str, kind: str) -> None:
-    # Older servers change the creation time of an edited stream, so a worker may take the restored one for new.
-    play(nats_server(version), kind, *(["--accept-gap"] if version != "2.14" else []))
+    play(nats_server(version), kind, is_old_server=version != "2.14")
