@@ -23,6 +23,7 @@ pub mod trial;
 
 pub use async_nats::Client;
 pub use connect::client::connect;
+pub use connect::foreign_id::ForeignId;
 pub use connect::version::Version;
 pub use error::CODES;
 pub use journal::StreamOfJournal;

@@ -3,6 +3,7 @@
 mod all_faults;
 mod condition;
 mod earlier_rows;
+mod foreign_ids;
 mod order;
 
 use std::ops::RangeInclusive;

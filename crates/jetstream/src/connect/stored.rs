@@ -6,6 +6,8 @@ use waljet_pipeline::IdDigest;
 use waljet_stream::answer::{self, AnswerError, EncodedMessage};
 use waljet_stream::headers::value as header;
 
+use super::foreign_id::ForeignId;
+
 /// The information about a stored message that a publisher needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredHeaders {
@@ -17,7 +19,7 @@ pub(crate) struct StoredHeaders {
     pub(crate) unreadable: bool,
     /// When its event was committed, if it contains that.
     pub(crate) commit_time: Option<Timestamp>,
-    /// Its id.
+    /// Its event id, in whichever form its publisher has sent it.
     pub(crate) id: Option<IdDigest>,
     /// The original id, if the message is a copy that a replay published. Such a copy has neither the id nor the
     /// position of an event.
@@ -34,11 +36,15 @@ impl StoredHeaders {
 
     /// Reads the headers; `header` returns a value by its name.
     pub(crate) fn new<'a>(sequence: u64, header: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let id = header(headers::MSG_ID).map(|sent| IdDigest::of(&headers::decoded(sent)));
+        let own_id = || header(headers::MSG_ID).map(|sent| IdDigest::of(&headers::decoded(sent)));
         if header(headers::REPLAY).is_some() {
-            return Self { sequence, copy: id, ..Self::default() };
+            return Self { sequence, copy: own_id(), ..Self::default() };
         }
         let position = header(headers::POSITION);
+        let id = match position {
+            Some(_) => own_id(),
+            None => ForeignId::find(&header).filter(|found| !found.is_ambiguous).map(|found| IdDigest::of(&found.id)),
+        };
         let parsed: Option<Position> = position.and_then(|text| text.parse().ok());
         let commit_time = header(headers::COMMIT_TIME).and_then(headers::parse_commit_time);
         if header(headers::DEAD_LETTER).is_some() {
@@ -131,6 +137,13 @@ mod tests {
         }
         assert_eq!(id("=?UTF-8?Q?a_?="), Some(IdDigest::of("a ")));
         assert_ne!(id("a"), id("=?UTF-8?Q?a_?="));
+    }
+
+    #[test]
+    fn quotes_are_part_of_an_id_only_in_a_message_of_waljet() {
+        let id = |block: &str| StoredHeaders::read(7, format!("NATS/1.0\r\n{block}\r\n\r\n").as_bytes()).id;
+        assert_eq!(id("Nats-Msg-Id: \"a\""), Some(IdDigest::of("a")));
+        assert_eq!(id("Nats-Msg-Id: \"a\"\r\nWaljet-Position: 1:1:0/5:2"), Some(IdDigest::of("\"a\"")));
     }
 
     #[test]
