@@ -1,13 +1,15 @@
 //! Turns rows and messages into entries.
 
+use std::borrow::Cow;
+
 use waljet_event::{History, Position, Timestamp, headers};
 use waljet_fault::Fault;
-use waljet_jetstream::StreamMessage;
+use waljet_jetstream::{ForeignId, StreamMessage};
 use waljet_pipeline::{OutboundMessage, Step};
 use waljet_postgres::ScannedRow;
 
 use super::digest::{self, HeaderDigest, header_lines};
-use super::entry::{Content, Entry, Kind, WalPosition};
+use super::entry::{Content, Entry, Kind, Metadata, WalPosition};
 use super::schemas::Schemas;
 use super::sort::Sorter;
 use super::subjects::Subjects;
@@ -23,6 +25,8 @@ pub(super) struct Collector {
     /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own
     /// way.
     pub(super) other_relay: bool,
+    /// Whether the subjects and headers of another relay's messages are compared with those that waljet would send.
+    pub(super) compares_metadata: bool,
     /// Whether the messages have the subjects to which they were published.
     pub(super) has_subjects: bool,
     /// Whether payloads are inside CloudEvents.
@@ -84,9 +88,11 @@ impl Collector {
                 data,
             )
         });
-        let content = self.content(data, Some((Some(message.subject.as_str().as_bytes()), digest)));
+        let subject = Some(message.subject.as_str().as_bytes());
+        let content = self.content(data, Some((subject, digest)));
         Entry {
             id: String::from(&*message.id),
+            metadata: self.compares_metadata.then(|| Metadata::new(subject, message.headers.as_str())),
             key: digest::of(message.key),
             subject: self.subjects.as_ref().map_or(0, |_| digest::of(message.subject.as_str().as_bytes())),
             content: Some(content),
@@ -101,14 +107,10 @@ impl Collector {
         let block =
             std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
         let (mut event, mut digest) = (Described::default(), HeaderDigest::default());
-        let mut of_watermill = None;
         for (name, value) in header_lines(&block) {
             digest.add(name, value);
             match name {
                 headers::MSG_ID => event.id = Some(value),
-                // Debezium's outbox event router, and CloudEvents in NATS and in Kafka.
-                "id" | "ce-id" | "ce_id" if self.other_relay => event.id = event.id.or(Some(value)),
-                "_watermill_message_uuid" if self.other_relay => of_watermill = Some(value),
                 headers::REPLAY_ID => event.copy_of = Some(value),
                 headers::POSITION => event.position = value.parse().ok(),
                 headers::COMMIT_TIME => event.commit_time = Some(value),
@@ -125,8 +127,8 @@ impl Collector {
             let time = stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
             subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
         }
-        let (kind, id) = match (event.copy_of, event.id.or(of_watermill)) {
-            (Some(id), _) => (Kind::Copy, id),
+        let (kind, id) = match (event.copy_of, self.event_id(&event, &block)) {
+            (Some(id), _) => (Kind::Copy, headers::decoded(id)),
             (None, Some(id)) => (if event.retried { Kind::Retried } else { Kind::Message }, id),
             (None, None) => {
                 self.without_id += 1;
@@ -146,18 +148,39 @@ impl Collector {
             ordinal: position.ordinal,
             from_table: position.is_from_table(),
         });
+        let is_foreign = kind != Kind::Copy && (self.other_relay || position.is_none());
+        // After a takeover, the stream still has the previous relay's messages, whose JSON is formatted differently.
+        let is_comparable = event.id.is_some() || self.compares_json();
         self.push(&Entry {
-            id: headers::decoded(id).into_owned(),
+            id: id.into_owned(),
             kind: kind.into(),
             sequence: i64::try_from(message.sequence).ok(),
             time: stored_at.map(|at| at.0),
             // Without a position, it comes from a replay or another publisher, which choose their own subjects and
             // headers.
-            content: Some(self.content(data, position.map(|_| (subject, digest)))),
+            content: is_comparable.then(|| self.content(data, position.map(|_| (subject, digest)))),
+            metadata: (self.compares_metadata && is_foreign).then(|| Metadata::new(subject, &block)),
             position,
             violation,
             ..Entry::default()
         })
+    }
+
+    fn event_id<'a>(&self, event: &Described<'a>, block: &'a str) -> Option<Cow<'a, str>> {
+        if event.position.is_some() {
+            return event.id.map(headers::decoded);
+        }
+        let header = |name: &str| match name {
+            headers::MSG_ID => event.id,
+            _ => header_lines(block).find(|(found, _)| *found == name).map(|(_, value)| value),
+        };
+        // With `--against`, the user has said that the messages are those of the rows.
+        ForeignId::find(header).filter(|found| self.compares_json() || !found.is_ambiguous).map(|found| found.id)
+    }
+
+    /// Returns whether payloads are compared as JSON documents, because another relay may have written them.
+    fn compares_json(&self) -> bool {
+        self.other_relay || self.compares_metadata
     }
 
     /// Adds a reason why an event may be absent or different.
@@ -166,7 +189,7 @@ impl Collector {
     }
 
     fn content(&self, data: &[u8], subject_and_headers: Option<(Option<&[u8]>, HeaderDigest)>) -> Content {
-        let payload = if self.other_relay { digest::of_json(data) } else { digest::of(data) };
+        let payload = if self.compares_json() { digest::of_json(data) } else { digest::of(data) };
         match subject_and_headers.filter(|_| !self.other_relay) {
             Some((subject, headers)) => Content {
                 payload,

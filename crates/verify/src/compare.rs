@@ -31,6 +31,9 @@ pub(super) struct Limits {
     pub(super) cleaned: Option<i64>,
     /// Whether some subjects of another relay's stream were not read. A row that waljet refuses may have one of them.
     pub(super) omits_subjects: bool,
+    /// Whether another subject or header value in another relay's message is a difference, and not only a note. A
+    /// shadow stream has other subjects on purpose.
+    pub(super) requires_same_metadata: bool,
     /// How far the times in the rows may be ahead of UTC.
     pub(super) zone_margin: i64,
     /// The digest of each earlier history, with the LSN from which the database lacks its commits.
@@ -136,8 +139,13 @@ impl Comparison<'_> {
 
     fn check_content(&mut self, row: &Entry, message: &Entry) {
         let difference = row.content.zip(message.content).and_then(|(row, message)| row.difference(&message));
-        if let Some(part) = difference.filter(|_| self.other(Kind::Edited).is_none()) {
-            self.report.add(Difference::Changed, &row.id, message.sequence, || format!("has {part} than its row"));
+        if self.other(Kind::Edited).is_none() {
+            let metadata = row.metadata.as_ref().zip(message.metadata.as_ref());
+            let change = metadata.and_then(|(expected, found)| self.report.metadata.compare(expected, found));
+            let change = change.filter(|_| self.limits.requires_same_metadata);
+            if let Some(detail) = difference.map(|part| format!("has {part} than its row")).or(change) {
+                self.report.add(Difference::Changed, &row.id, message.sequence, || detail);
+            }
         }
         let validated = if difference.is_none() && row.content.is_some() { row } else { message };
         self.check_schema(validated.violation.as_deref(), message);
@@ -224,6 +232,7 @@ mod tests {
 
     const LIMITS: Limits = Limits {
         omits_subjects: false,
+        requires_same_metadata: false,
         span: 0..100,
         expired: None,
         overdue: 0,

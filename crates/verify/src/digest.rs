@@ -58,7 +58,19 @@ impl HeaderDigest {
     }
 }
 
-/// Returns a digest that ignores how JSON is written: blanks, the order of members, escapes, and the form of numbers.
+/// Returns the digest of a header's value as it is sent. Equal JSON documents and equal instants have the same one.
+pub(super) fn of_header(value: &str) -> u64 {
+    if value.starts_with(['{', '[', '"']) { of_json(value.as_bytes()) } else { of_text(value) }
+}
+
+/// Returns the digest of a text, or of its instant if it is an RFC 3339 timestamp.
+fn of_text(text: &str) -> u64 {
+    let instant = text.get(10..11).filter(|separator| *separator == "T").and_then(|_| headers::parse_commit_time(text));
+    instant.map_or_else(|| of(text), |instant| of(instant.0))
+}
+
+/// Returns a digest that ignores how JSON is written: blanks, the order of members, escapes, and the form of numbers
+/// and timestamps.
 pub(super) fn of_json(payload: &[u8]) -> u64 {
     // Relays send SQL NULL as an empty message, or as `null`.
     let json: &[u8] = if payload.is_empty() { b"null" } else { payload };
@@ -77,7 +89,7 @@ fn of_value(value: &RawValue, depth: usize) -> Option<u64> {
             let items: Vec<&RawValue> = serde_json::from_str(text).ok()?;
             items.into_iter().try_fold(2, |before, item| Some(of((before, inner(item)?))))
         }
-        b'"' => Some(of((3, serde_json::from_str::<Cow<'_, str>>(text).ok()?))),
+        b'"' => Some(of((3, of_text(&serde_json::from_str::<Cow<'_, str>>(text).ok()?)))),
         b'-' | b'0'..=b'9' => of_number(text),
         _ => Some(of(text)),
     }

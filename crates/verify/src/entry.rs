@@ -33,6 +33,28 @@ pub(super) struct Entry {
     /// The digest of a row's subject, if the stream has a limit for each subject.
     #[prost(fixed64)]
     pub(super) subject: u64,
+    /// Only if the stream of another relay is compared.
+    #[prost(message, optional)]
+    pub(super) metadata: Option<Metadata>,
+}
+
+/// The subject and headers of a message.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Metadata {
+    /// `None` if the stream has transformed it.
+    #[prost(string, optional, tag = "1")]
+    pub(super) subject: Option<String>,
+    #[prost(message, repeated)]
+    pub(super) headers: Vec<Header>,
+}
+
+/// A header with the digest of its value.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Header {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(fixed64)]
+    pub(super) value: u64,
 }
 
 /// Where an entry comes from.

@@ -16,6 +16,7 @@ mod digest;
 pub mod dump;
 mod entry;
 pub mod error;
+mod metadata;
 mod order;
 mod pace;
 mod pending;

@@ -7,6 +7,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint};
 
 use super::entry::Entry;
+use super::metadata::MetadataChanges;
 use super::schemas::MAX_LEVELS;
 
 /// A kind of difference.
@@ -69,6 +70,9 @@ pub struct Report {
     /// The number of differences of each kind, and some of them.
     #[serde(skip)]
     found: [(u64, Vec<Finding>); Difference::ALL.len()],
+    /// How the subjects and headers of another relay differ from those of waljet.
+    #[serde(skip)]
+    pub(super) metadata: MetadataChanges,
     /// How many differences of each kind are listed.
     #[serde(skip)]
     pub(super) limit: u64,
@@ -289,6 +293,11 @@ impl Report {
             (
                 self.count(Difference::Changed) > 0 && own,
                 "if you changed subjects or headers in the configuration, set --since to the time of that change"
+                    .into(),
+            ),
+            (
+                self.count(Difference::Changed) > 0 && !own,
+                "to send what the other relay sends, adjust route.subject, outbox.body, headers.text or headers.json"
                     .into(),
             ),
             (

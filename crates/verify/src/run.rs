@@ -82,10 +82,9 @@ async fn read_and_compare(
     reporter: &dyn Reporter,
 ) -> Result<Report, Failure> {
     let began = server_time(&config.source.connect).await?;
-    let against = match against {
-        Against::Stream(name) if name == config.stream.stream && is_set_up(config).await? => Against::Own,
-        against => against,
-    };
+    let compares_metadata = matches!(against, Against::Stream(_));
+    let is_configured_stream = matches!(&against, Against::Stream(name) if *name == config.stream.stream);
+    let against = if is_configured_stream && is_set_up(config).await? { Against::Own } else { against };
     let mut report = Report::default();
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
     report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
@@ -93,10 +92,12 @@ async fn read_and_compare(
     report.other_relay = !matches!(against, Against::Own);
     let structured =
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
-    let collector = Collector { schemas, other_relay: report.other_relay, structured, ..Collector::default() };
+    let collector =
+        Collector { schemas, other_relay: report.other_relay, compares_metadata, structured, ..Collector::default() };
     let limits = Limits {
         span: options.since.map_or(i64::MIN, |since| since.0)..options.until.map_or(i64::MAX, |until| until.0),
         overdue: before(began, options.max_lag).0,
+        requires_same_metadata: is_configured_stream,
         ..Limits::default()
     };
     let mut run = Run { config, reporter, options, collector, limits, report };
@@ -113,6 +114,7 @@ async fn read_and_compare(
         report.doubt_other_relay();
     }
     report.doubts.extend(report.schemas.as_ref().and_then(SchemaCounts::doubt).map(Hint::from));
+    report.notes.extend(report.metadata.notes());
     let mut note = |text: &str| report.notes.push(text.to_owned());
     if report.other_relay && report.rows.dropped > 0 {
         note("rows that a rule drops are not compared: to check them, use a configuration without route.rules");

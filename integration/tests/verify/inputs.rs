@@ -1,6 +1,7 @@
 //! The output of other relays, schemas, and inputs that are refused.
 
 mod files;
+mod metadata;
 mod schemas;
 
 use std::net::TcpListener;
