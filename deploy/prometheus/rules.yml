@@ -58,7 +58,8 @@ groups:
           summary: No relay runs for slot {{ $labels.slot }} of {{ $labels.database }}
           description: >-
             Prometheus reaches no relay of this slot. Start one: waljet run. PostgreSQL keeps WAL until then; if the slot is not
-            wanted any more, drop it: waljet slot drop --yes.
+            wanted any more, drop it: waljet slot drop --yes. It may hold the only copy of unsent events, and may
+            belong to another program.
           runbook: docs/reference/alerts.md#waljetgone
 
       - alert: WaljetStalled

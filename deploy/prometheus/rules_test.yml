@@ -163,7 +163,8 @@ tests:
               summary: No relay runs for slot waljet of db:5432/shop
               description: >-
                 Prometheus reaches no relay of this slot. Start one: waljet run. PostgreSQL keeps WAL until then; if the slot is not
-                wanted any more, drop it: waljet slot drop --yes.
+                wanted any more, drop it: waljet slot drop --yes. It may hold the only copy of unsent events, and may
+                belong to another program.
               runbook: docs/reference/alerts.md#waljetgone
 
   - name: no relay at all

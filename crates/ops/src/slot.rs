@@ -10,6 +10,7 @@ use waljet_fault::{Fault, Hint, hint};
 use waljet_job::units::human_bytes;
 use waljet_job::{Reporter, halt};
 use waljet_pipeline::Confirmed;
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_postgres::error::{SLOT_DATABASE, SLOT_MISSING};
 use waljet_postgres::slot::{self, waits};
 use waljet_postgres::{Failover, SlotState, SourceOptions, WalHolder, identify};
@@ -96,8 +97,10 @@ pub async fn reporting_waits<T>(reporter: &dyn Reporter, work: impl Future<Outpu
 pub fn drop(relay: &RelayOptions, effect: Effect) -> Operation<'_, SlotBefore> {
     Box::pin(async move {
         let (state, name) = (existing(&relay.source).await?, &relay.source.slot);
-        let confirmed =
-            effect.confirm(&format!("dropping slot {name:?} loses what was committed {}", range(&state, None)));
+        let confirmed = effect.confirm(&format!(
+            "dropping slot {name:?} loses what was committed {} ({DROP_SLOT_WARNING})",
+            range(&state, None)
+        ));
         let outcome = with_unread(relay, state, None).await;
         if confirmed.is_err() {
             return Ok(outcome.and(confirmed));
@@ -229,7 +232,8 @@ pub(crate) async fn why_unreadable(relay: &RelayOptions) -> Option<Hint> {
     let why = Box::pin(identify(&relay.source.connect)).await.err()?.summary();
     Some(hint!(
         "the slot cannot be read at this address, as behind a pooler ({why}), and keeps all WAL until it is read; let \
-         the relay connect to PostgreSQL directly, or set WALJET_POSTGRES__SOURCE=poll after: {}",
+         the relay connect to PostgreSQL directly, or set WALJET_POSTGRES__SOURCE=poll after you drop the slot \
+         ({DROP_SLOT_WARNING}): {}",
         command("slot drop --yes")
     ))
 }

@@ -3,6 +3,10 @@
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Code, Hint, hint};
 
+/// The warning that accompanies any advice to drop a usable slot. waljet cannot tell who else reads a slot, or whether
+/// the service has deleted the rows of its events.
+pub const DROP_SLOT_WARNING: &str = "a slot may hold the only copy of unsent events, and may belong to another program";
+
 /// A replication message is not what the protocol describes.
 pub const UNDECODABLE: Code = Code::retry("undecodable-message");
 /// Replication messages came in an order that the protocol does not allow.

@@ -184,7 +184,11 @@ pub const CODES: &[(Code, &str)] = &[
         "All connections or WAL senders are in use. End idle sessions, or raise the limit that the hint names: \
          max_connections, max_wal_senders, or the CONNECTION LIMIT of the role or the database.",
     ),
-    (SLOTS_EXHAUSTED, "All replication slots are in use. Drop an unused slot or raise max_replication_slots."),
+    (
+        SLOTS_EXHAUSTED,
+        "All replication slots are in use. Raise max_replication_slots, or drop an unused slot. Even an inactive slot \
+         may hold the only copy of unsent events, and may belong to another program.",
+    ),
     (UNSUPPORTED, "The server does not support the operation. Its message gives the reason."),
     (
         PROTOCOL,
@@ -250,13 +254,15 @@ pub const CODES: &[(Code, &str)] = &[
     (
         SLOT_PLUGIN,
         "A slot with the name in `postgres.slot` exists, but it is a physical slot, or its output plugin is not \
-         pgoutput. Choose another slot name, or drop the slot.",
+         pgoutput. Choose another slot name, or drop the slot. Before you drop it, consider that it may hold the only \
+         copy of unsent events, and may belong to another program.",
     ),
     (SLOT_DATABASE, "The slot belongs to another database. Connect to that database, or choose another slot name."),
     (
         SLOT_TWO_PHASE,
         "The slot has the option `two_phase`. Such a slot sends transactions when they are prepared, even if they are \
-         rolled back later. Drop the slot, and create it again with `two_phase` off.",
+         rolled back later. Drop the slot, and create it again with `two_phase` off. Before you drop it, consider that \
+         it may hold the only copy of unsent events, and may belong to another program.",
     ),
     (
         SLOT_INVALIDATED,

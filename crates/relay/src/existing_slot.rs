@@ -4,7 +4,7 @@ use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, Remedy, hint};
-use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
 use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
 use waljet_postgres::{SourceOptions, unread_events};
@@ -14,7 +14,7 @@ use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
 /// Returns the way out if a slot cannot send its events.
 pub fn start_anew() -> Hint {
     let [drop, init] = ["slot drop --yes", "init --backfill"].map(command);
-    hint!("replace the slot, and publish all rows of the outbox: {}, then {}", drop, init)
+    hint!("replace the slot ({DROP_SLOT_WARNING}), and publish all rows of the outbox: {}, then {}", drop, init)
 }
 
 /// What `waljet init` does about the slot.

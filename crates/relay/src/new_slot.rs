@@ -4,6 +4,7 @@
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControl, identify, slot};
@@ -35,7 +36,8 @@ impl BeforeNewSlot {
         Box::pin(async move {
             let fault = self.store_gap(config).await.err()?;
             Some(hint!(
-                "the checkpoint could not be compared ({}); if the database was restored, run {}, then {}",
+                "the checkpoint could not be compared ({}); if the database was restored, replace the slot \
+                 ({DROP_SLOT_WARNING}): run {}, then {}",
                 fault.summary(),
                 command("slot drop --yes"),
                 CatchUp

@@ -131,7 +131,11 @@ async fn without_a_working_replication_command_init_warns_and_serve_polls() -> R
         rig.set("postgres.url", &rig.postgres.url_at(port))?;
         for command in [&["init"][..], &["slot", "create"]] {
             let created = run_cli(&rig, command).await?;
-            ensure!(created.code == 0 && created.err.contains("after: waljet slot drop --yes"), "{}", created.err);
+            ensure!(
+                created.code == 0 && created.err.contains("another program): waljet slot drop --yes"),
+                "{}",
+                created.err
+            );
             assert_eq!(run_cli(&rig, &["slot", "drop", "--yes"]).await?.code, 0);
         }
         rig.start_relay_with(&["serve"])?;

@@ -131,11 +131,11 @@ async fn init_names_the_slot_that_a_failed_step_or_a_change_to_polling_leaves() 
         CREATE EVENT TRIGGER refuse ON ddl_command_start EXECUTE FUNCTION refuse()";
     sql_on(&rig, refuse_grants).await?;
     let failed = run_cli(&rig, &["init", "--grant-to", "relay"]).await?;
-    ensure!(failed.code == 1 && failed.err.contains("if none ever will: waljet slot drop --yes"), "{}", failed.err);
+    ensure!(failed.code == 1 && failed.err.contains("another program): waljet slot drop --yes"), "{}", failed.err);
 
     sql_on(&rig, "DROP EVENT TRIGGER refuse").await?;
     rig.set("postgres.source", "poll")?;
-    let left = "a polling relay does not read it; waljet slot drop --yes";
+    let left = "a polling relay does not read it; drop it (a slot may hold the only copy of unsent events";
     ensure!(succeeds(&rig, &["init"]).await?.contains(left) && run_cli(&rig, &["status"]).await?.out.contains(left));
     succeeds(&rig, &["slot", "drop", "--yes"]).await?;
     ensure!(!run_cli(&rig, &["status"]).await?.out.contains(left));

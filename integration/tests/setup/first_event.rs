@@ -64,7 +64,7 @@ async fn init_says_which_rows_will_not_be_published_and_how_they_are() -> Result
     let init = run_cli(&rig, &["init"]).await?;
     let warning = "warning: public.outbox had 3 rows before slot \"waljet\" was created: they will not be published";
     ensure!(init.code == 0 && init.err.starts_with(warning), "{}", init.err);
-    let (_, commands) = init.err.split_once("to publish them, too: waljet ").context("it names no commands")?;
+    let (_, commands) = init.err.split_once("another program): waljet ").context("it names no commands")?;
     let (first, second) =
         commands.lines().next().and_then(|line| line.split_once(", then waljet ")).context("one command")?;
     for command in [first, second] {

@@ -1,6 +1,7 @@
 //! Finds another slot through which a relay publishes the same table to the same stream.
 
 use waljet_fault::Check;
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_postgres::installation::{Installation, Relays};
 use waljet_postgres::sql::quote_literal;
 use waljet_relay::RelayOptions;
@@ -20,7 +21,9 @@ pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
     let (kept, spare) = if own.is_none() || other.is_active? { (slot, configured) } else { (configured, slot) };
     let mut hint = format!("give all relays and commands of this table the same slot, with --slot {kept}");
     if installation.usable_slots().await.ok()?.contains(spare) {
-        hint = format!("{hint}; then: SELECT pg_drop_replication_slot({});", quote_literal(spare));
+        let spare = quote_literal(spare);
+        hint =
+            format!("{hint}; then drop the other one ({DROP_SLOT_WARNING}): SELECT pg_drop_replication_slot({spare});");
     }
     let what = format!("slot {slot:?} also leads from this outbox to stream {stream:?}: {risk}");
     Some(Check::warning(NAME, what, hint))

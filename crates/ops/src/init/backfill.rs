@@ -6,7 +6,7 @@ use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
-use waljet_pipeline::error::{CHECKPOINT_MISSING, ROWS_IN_DOUBT};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING, ROWS_IN_DOUBT};
 use waljet_pipeline::recovery::{Compare, Terms};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill::{backfill_command, unmark};
@@ -73,8 +73,11 @@ pub(super) async fn has_finished_slot(relay: &RelayOptions) -> Result<bool, Faul
 async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
     if has_finished_slot(relay).await? {
         let what = format!("slot {:?} exists: it sends what was committed since it was created", relay.source.slot);
-        let hint =
-            hint!("if no relay has ever read from it: {}, then {}", command("slot drop --yes"), backfill_command(None));
+        let hint = hint!(
+            "if no relay has ever read from it ({DROP_SLOT_WARNING}): {}, then {}",
+            command("slot drop --yes"),
+            backfill_command(None)
+        );
         return Err(halt(CATCH_UP, what).hint(hint));
     }
     Ok(())

@@ -5,6 +5,7 @@ use waljet_fault::Remedy::StartRelay;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Failure, halt};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_postgres::error::{CATCH_UP, PRIVILEGE, SLOT_ACTIVE, TABLE_MISSING};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::backfill::{backfill_command, check_condition, obstacle, unfinished};
@@ -60,7 +61,8 @@ async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fau
         let what =
             format!("nothing was changed: slot {:?} exists, and sends each row since its position", relay.source.slot);
         return Err(halt(CATCH_UP, what).hint(hint!(
-            "if the backfill has finished: {}; if it has never run, or your poller has run since: {}, then {}",
+            "if the backfill has finished: {}; if it has never run, or your poller has run since \
+             ({DROP_SLOT_WARNING}): {}, then {}",
             StartRelay,
             command("slot drop --yes"),
             backfill_command(Some(condition))

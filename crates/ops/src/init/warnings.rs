@@ -5,7 +5,7 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
 use waljet_job::{Job, Reporter};
-use waljet_pipeline::error::own_stream;
+use waljet_pipeline::error::{DROP_SLOT_WARNING, own_stream};
 use waljet_postgres::risks::{self, Risks};
 use waljet_postgres::{
     ConnectOptions, ExistingRows, Failover, MANY_ROWS, ProvisionOptions, SourceOptions, slot, subscribers,
@@ -59,7 +59,10 @@ pub(super) async fn warn_of_unread_slot(relay: &RelayOptions, reporter: &dyn Rep
     let SourceOptions { connect, slot: name, .. } = &relay.source;
     if !relay.polls() && matches!(slot::show(connect, name).await, Ok(Some(slot)) if slot.active_pid.is_none()) {
         let drop = command("slot drop --yes");
-        reporter.warn(&hint!("slot {name:?} keeps all WAL until a relay reads it; if none ever will: {}", drop));
+        reporter.warn(&hint!(
+            "slot {name:?} keeps all WAL until a relay reads it; if none ever will, drop it ({DROP_SLOT_WARNING}): {}",
+            drop
+        ));
     }
 }
 
@@ -93,7 +96,7 @@ pub(super) async fn of_slot(
         };
         hint!(
             "{table} {rows} before slot {name:?} was created{why}: they will not be published; {ONLY_SOME}; \
-             to publish them, too: {}, then {}",
+             to publish them, too, replace the slot ({DROP_SLOT_WARNING}): {}, then {}",
             command("slot drop --yes"),
             command(format!("init {flags}"))
         )

@@ -11,6 +11,7 @@ use tokio_postgres::error::DbError;
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Code, Fault, Hint, LOCK_NOT_AVAILABLE, QUERY_CANCELED, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::error::{
     AUTHENTICATION, CONNECT_OPTIONS, CONNECTION_LOST, DATABASE_MISSING, POOLER, PRIVILEGE, PROTOCOL,
@@ -199,8 +200,10 @@ impl ServerError {
             }
             (TOO_MANY_CONNECTIONS, _) => "raise max_connections or max_wal_senders, or end idle sessions",
             (SLOTS_EXHAUSTED, _) => {
-                "drop an unused slot (SELECT slot_name, active FROM pg_replication_slots), or raise \
-                 max_replication_slots"
+                return Some(hint!(
+                    "raise max_replication_slots, or drop an unused slot ({DROP_SLOT_WARNING}); to list them: SELECT \
+                     slot_name, active FROM pg_replication_slots"
+                ));
             }
             (SLOT_MISSING, _) => {
                 return Some(hint!(
@@ -211,7 +214,8 @@ impl ServerError {
                 ));
             }
             (SLOT_INVALIDATED, _) => {
-                "drop the slot: it cannot be used any more; see SELECT slot_name, wal_status FROM pg_replication_slots"
+                "the slot cannot send its events any more, so drop it unless it belongs to another program; see \
+                 SELECT slot_name, wal_status FROM pg_replication_slots"
             }
             (STANDBY, _) => "connect to the primary",
             (PUBLICATION_MISSING, _) => {

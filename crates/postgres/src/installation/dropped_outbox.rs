@@ -3,6 +3,7 @@
 //! That slot would send the dropped rows, and none of those that the new outbox has got so far.
 
 use waljet_fault::{Action, Fault};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_pipeline::poll::POLLED;
 
 use super::Installation;
@@ -44,7 +45,9 @@ impl Installation {
         }
         let sql = statements.join(" ");
         let dropped = self.control.rows(CONTEXT, &sql).await;
-        dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, format!("let an administrator run: {sql}")))
+        let warning = if remains.has_slot { format!(" ({DROP_SLOT_WARNING})") } else { String::new() };
+        let hint = format!("let an administrator run{warning}: {sql}");
+        dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
     }
 
     /// The mark alone proves nothing, because a relay may not have been allowed to remove it.

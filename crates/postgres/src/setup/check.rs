@@ -8,6 +8,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::commands::identify_system;
 use crate::connect::control::Control;
@@ -73,7 +74,10 @@ pub async fn check_with<F: Future<Output = Vec<Check>>>(
 /// Suggests polling if the checks show that no slot can be read.
 fn with_suggestion(options: &SourceOptions, mut checks: Vec<Check>) -> Vec<Check> {
     let Some(reason) = checks.iter().find_map(why_no_slot).filter(|_| options.polled.is_none()) else { return checks };
-    let hint = hint!("{POLL_INSTEAD}; if the slot exists, drop it after that change: {}", command("slot drop --yes"));
+    let hint = hint!(
+        "{POLL_INSTEAD}; if the slot exists, drop it after that change ({DROP_SLOT_WARNING}): {}",
+        command("slot drop --yes")
+    );
     checks.push(Check::warning("source", format!("no slot can be read ({reason}), but the table can be polled"), hint));
     checks
 }

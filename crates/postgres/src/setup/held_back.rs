@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::control::Control;
 use crate::connect::row::{optional, text};
@@ -62,7 +63,8 @@ pub(crate) async fn read(control: &Control, slot: &str) -> Result<Vec<WalHolder>
         WalHolder {
             what: format!("slot {name:?}, which nobody reads; it keeps {more} bytes more WAL than this slot"),
             remedy: format!(
-                "start its reader; if the reader does not exist any more: SELECT pg_drop_replication_slot({});",
+                "start its reader; if the reader does not exist any more ({DROP_SLOT_WARNING}): \
+                 SELECT pg_drop_replication_slot({});",
                 quote_literal(name)
             ),
         }

@@ -7,8 +7,8 @@ mod sequence;
 use futures_util::future::BoxFuture;
 use waljet_fault::Remedy::{Grant, Init};
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault};
-use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_fault::{Action, Check, Fault, hint};
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
 use crate::connect::control::Control;
@@ -77,7 +77,7 @@ pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Res
 /// Returns the warning for the slot that remains after a change to polling.
 pub(super) fn left_over(slot: &str) -> Check {
     let what = format!("slot {slot:?} exists and keeps WAL, but a polling relay does not read it");
-    Check::warning("slot", what, command("slot drop --yes"))
+    Check::warning("slot", what, hint!("drop it ({DROP_SLOT_WARNING}): {}", command("slot drop --yes")))
 }
 
 /// Returns why a relay with this role would refuse to poll the tables.

@@ -15,7 +15,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::error::JOURNAL;
+use waljet_pipeline::error::{DROP_SLOT_WARNING, JOURNAL};
 use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Page, Source};
 
 use crate::PolledDatabase;
@@ -219,7 +219,7 @@ impl JournalTable {
         } else if self.privileges != READ && tables.iter().any(|table| flag(table, "is_standby")) {
             let what = "the server is a standby, and the journal cannot be written there";
             Err(Fault::acting(JOURNAL, Action::Halt, what)
-                .hint("connect to the primary, and drop the slot on the standby"))
+                .hint(format!("connect to the primary, and drop the slot on the standby ({DROP_SLOT_WARNING})")))
         } else if tables.iter().all(|table| flag(table, "is_granted")) {
             Ok(())
         } else {

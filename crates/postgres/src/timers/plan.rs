@@ -3,6 +3,7 @@
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint, shell_option};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use super::statement::{Column, MoveStatement};
 use super::{TimerOptions, Timers, table};
@@ -57,7 +58,11 @@ impl Timers {
             let what = "timers cannot be moved on a standby".to_owned();
             return blocked(
                 what,
-                "if you use timers, connect the relay to the primary, and drop the slot on the standby".into(),
+                format!(
+                    "if you use timers, connect the relay to the primary, and drop the slot on the standby \
+                     ({DROP_SLOT_WARNING})"
+                )
+                .into(),
             );
         }
         if is_read_only {

@@ -11,7 +11,7 @@ use waljet_ops::consumers::database_name;
 use waljet_ops::error::{MAY_BE_COPY, SERVE};
 use waljet_ops::init::{self, Changes, InitRequest, Parts, Roles, first_start};
 use waljet_ops::repair::AFTER_RESTORE;
-use waljet_pipeline::error::CHECKPOINT_MISSING;
+use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
 use waljet_postgres::installation::Installation;
 use waljet_postgres::installation::served::{LastStart, Served, Source};
 use waljet_postgres::provision::set_up_alone;
@@ -204,7 +204,7 @@ fn explain_slot_without_checkpoint(fault: Fault) -> Fault {
     }
     fault.hint(hint!(
         "the slot is that of an earlier relay; to continue its stream, set NATS_URL; to begin anew, without the present \
-         rows of the outbox: {}",
+         rows of the outbox ({DROP_SLOT_WARNING}): {}",
         command("slot drop --yes")
     ))
 }
@@ -218,7 +218,8 @@ fn report(source: &Source) {
         ),
         Source::Slot | Source::Kept { .. } => info!(
             "the outbox is read through a slot, because the server and the role allow one: while waljet does not run, \
-             PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good: {}",
+             PostgreSQL keeps WAL for it; later starts keep this source; to remove the slot for good \
+             ({DROP_SLOT_WARNING}): {}",
             command("slot drop --yes").printed()
         ),
     }

@@ -158,7 +158,9 @@ async fn are_named(rig: Rig) -> Result<()> {
     sql_on(&rig, "INSERT INTO other VALUES (1)").await?;
     let out = good(&rig).await?;
     ensure!(!out.contains("skip earlier rows"), "{out}");
-    found_warning(&rig, "nobody reads slot \"earlier\"", "SELECT pg_drop_replication_slot('earlier');").await?;
+    let hint =
+        "only copy of unsent events, and may belong to another program): SELECT pg_drop_replication_slot('earlier');";
+    found_warning(&rig, "nobody reads slot \"earlier\"", hint).await?;
     sql_on(&rig, "SELECT pg_drop_replication_slot('earlier')").await?;
     sql_on(&rig, "BEGIN; INSERT INTO other VALUES (1); PREPARE TRANSACTION 'it''s'").await?;
     wait_for("the transaction to be named", LIMIT, async || {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::control::Control;
 use crate::connect::row::{flag, text};
@@ -109,7 +110,8 @@ fn standby(control: &Control) -> Check {
             "the server is a standby: the slot is lost if the primary lowers wal_level, or removes catalogue rows that \
              the slot needs",
             hint!(
-                "set hot_standby_feedback = on; if you change to the primary, drop the slot here: {}",
+                "set hot_standby_feedback = on; if you change to the primary, drop the slot here \
+                 ({DROP_SLOT_WARNING}): {}",
                 command("slot drop --yes")
             ),
         ),

@@ -2,6 +2,7 @@
 
 use waljet_fault::Remedy::{Init, StartRelay};
 use waljet_fault::{Action, Check, Fault, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use super::server::Settings;
 use crate::connect::control::Control;
@@ -68,7 +69,7 @@ async fn existing(control: &Control, options: &SourceOptions, name: String, stat
         checks.push(Check::warning(
             name.clone(),
             "is temporary: it is dropped at the end of its session",
-            hint!("drop it, then run {}", Init),
+            hint!("drop it ({DROP_SLOT_WARNING}), then run {}", Init),
         ));
     }
     if let Some(status @ ("extended" | "unreserved")) = state.wal_status.as_deref() {
@@ -160,7 +161,10 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
 pub(super) fn room_for_slot(settings: &Settings) -> Option<Check> {
     let limit = settings.number("max_replication_slots").filter(|limit| settings.slots >= *limit)?;
     let fault = Fault::new(SLOTS_EXHAUSTED, format!("all {limit} replication slots are in use"));
-    let hint = format!("drop an unused slot, or ALTER SYSTEM SET max_replication_slots = {}; and restart", limit + 5);
+    let hint = format!(
+        "drop an unused slot ({DROP_SLOT_WARNING}), or ALTER SYSTEM SET max_replication_slots = {}; and restart",
+        limit + 5
+    );
     Some(Check::fault("max_replication_slots", fault.hint(hint)))
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waljet_fault::{Check, Fault};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::control::Control;
 use crate::connect::row::text;
@@ -62,7 +63,10 @@ async fn slots(control: &Control, ours: &str) -> Result<Vec<Check>, Fault> {
         Check::warning(
             "other slots",
             format!("nobody reads slot {name:?}, and the server keeps {bytes} bytes of WAL for it"),
-            format!("if it belongs to an earlier relay: SELECT pg_drop_replication_slot({});", quote_literal(name)),
+            format!(
+                "if you are sure that it is obsolete ({DROP_SLOT_WARNING}): SELECT pg_drop_replication_slot({});",
+                quote_literal(name)
+            ),
         )
     });
     Ok(each.collect())

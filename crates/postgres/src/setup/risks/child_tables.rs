@@ -9,6 +9,7 @@
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::control::Control;
 use crate::connect::row::{flag, optional, parsed, text};
@@ -81,10 +82,16 @@ impl ChildTables {
         let drop = command("slot drop --yes");
         if self.are_partitions {
             let first = self.set_logged.as_deref().unwrap_or("replace them by ordinary tables;");
-            return hint!("stop the relay; then {first} then {forget} then {}; then {}", drop, CatchUp);
+            return hint!(
+                "these steps drop the slot ({DROP_SLOT_WARNING}): stop the relay; then {first} \
+                 then {forget} then {}; then {}",
+                drop,
+                CatchUp
+            );
         }
         hint!(
-            "change to polling (a start of serve takes the last two steps itself): stop the relay; then {forget} then \
+            "these steps drop the slot ({DROP_SLOT_WARNING}); \
+             change to polling (a start of serve takes the last two steps itself): stop the relay; then {forget} then \
              export WALJET_POSTGRES__SOURCE=poll; then {}; then {}; then {}",
             drop,
             Init,

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use waljet_event::Lsn;
 use waljet_fault::{Check, Fault};
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use super::{Risks, patroni};
 use crate::connect::control::Control;
@@ -121,5 +122,6 @@ fn unread(host: &Endpoint, slot: &SlotState) -> Check {
          slot while it exists"
     );
     let drop = format!("SELECT pg_drop_replication_slot({});", quote_literal(name));
-    Check::warning("unread slot", what, format!("unless another relay or tool advances it, run on {host}: {drop}"))
+    let hint = format!("unless another relay or tool advances it ({DROP_SLOT_WARNING}), run on {host}: {drop}");
+    Check::warning("unread slot", what, hint)
 }

@@ -7,6 +7,7 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_pipeline::as_text;
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::row::optional;
 use crate::error::{SLOT_DATABASE, SLOT_INVALIDATED, SLOT_PLUGIN, SLOT_TWO_PHASE, SLOT_WAITS, STANDBY};
@@ -139,7 +140,8 @@ impl SlotState {
         if self.plugin.as_deref() != Some("pgoutput") {
             let found = self.plugin.as_deref().unwrap_or("no plugin (a physical slot)");
             let message = format!("slot {name:?}: expected the plugin pgoutput, found {found}");
-            let mut hint = hint!("choose another postgres.slot, or, if nobody needs what it has not sent, {drop}");
+            let mut hint =
+                hint!("choose another postgres.slot, or, if nobody needs this slot ({DROP_SLOT_WARNING}), {drop}");
             if self.plugin.is_some() && self.database.as_deref() == Some(database) {
                 let copy = suffixed(name, "_pgoutput");
                 hint = hint!(
@@ -171,7 +173,10 @@ impl SlotState {
         if self.two_phase {
             let message =
                 format!("slot {name:?} sends transactions when they are prepared, even if they are rolled back later");
-            return Some(Fault::new(SLOT_TWO_PHASE, message).hint(hint!("{drop} and {}", Init)));
+            return Some(
+                Fault::new(SLOT_TWO_PHASE, message)
+                    .hint(hint!("replace it ({DROP_SLOT_WARNING}): {drop} and {}", Init)),
+            );
         }
         None
     }
@@ -205,7 +210,8 @@ impl SlotState {
         let at = self.confirmed_flush.map_or_else(|| "an unrecorded position".to_owned(), |lsn| lsn.to_string());
         let message = format!("slot {name:?} was invalidated ({reason}); events committed since {at} are not in it");
         let hint = hint!(
-            "SELECT pg_drop_replication_slot({}); then {}, and publish the missing events from the table",
+            "unless it belongs to another program: SELECT pg_drop_replication_slot({}); then {}, \
+             and publish the missing events from the table",
             quote_literal(name),
             command("slot create")
         );
