@@ -15,7 +15,7 @@ use waljet_fault::{Action, Fault, Hint, hint};
 
 use super::plan::Past;
 use super::{KeptSlot, Remains, RowAge};
-use crate::error::{CATCH_UP_BLIND, PUBLICATION_MISSING, SAME_ID};
+use crate::error::{CATCH_UP_BLIND, DROP_SLOT_WARNING, PUBLICATION_MISSING, SAME_ID};
 use crate::journal::{Head, Limits};
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
 
@@ -230,7 +230,7 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         .hint(hint!(
             "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
              replay only if you name its --run in deliver.replays or .replay() before), then continue with {}; if \
-             the slot is lost, {} and {} come before that",
+             the slot is lost, {} and {} come before that ({DROP_SLOT_WARNING})",
             command("replay --since TIME --yes"),
             AcceptGap,
             command("slot drop --yes"),
@@ -260,7 +260,7 @@ pub(super) async fn check_ids_in_slot(
     let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
     ids.find(site, stored).await?.map_or(Ok(()), |fault| {
         Err(fault.hint(hint!(
-            "{COMPARE}; drop the slot, which has the old ids: {}; then repeat: {}",
+            "{COMPARE}; drop the slot, which has the old ids ({DROP_SLOT_WARNING}): {}; then repeat: {}",
             command("slot drop --yes"),
             CatchUp
         )))
