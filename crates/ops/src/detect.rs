@@ -4,8 +4,9 @@
 //! tries it on the sampled rows.
 
 mod columns;
-mod mark;
+pub(crate) mod mark;
 mod names;
+mod next_steps;
 pub(crate) mod plan;
 mod preview;
 pub(crate) mod setting;
@@ -30,6 +31,7 @@ use waljet_relay::{RelayOptions, gap};
 
 use self::columns::Essentials;
 pub use self::mark::Mark;
+use self::next_steps::{Handover, Slots};
 pub use self::preview::{Message, Preview};
 pub use self::setting::Setting;
 use crate::servers::Choice;
@@ -72,7 +74,8 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
 
         add_servers(&mut settings, &given);
         let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
-        let has_slot = Box::pin(add_slot(&mut settings, &source, &given)).await?;
+        let slots = Box::pin(add_slot(&mut settings, &source, &given)).await?;
+        let handover = Box::pin(Handover::inspect(&source.connect, &tables, named, slots)).await;
         let mut lines = Vec::new();
         if let Some(why) = unread {
             lines.push(format!("warning: the streams could not be read: {why}"));
@@ -95,8 +98,8 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         let redaction = Redaction::of(&choice.config);
         let tables: Vec<_> =
             tables.iter().map(|table| Preview::of(table, &detected, &redaction)).collect::<Result<_, _>>()?;
-        let next = preview::next_steps(&tables, stream.as_ref().and_then(Value::as_str), has_slot);
-        lines.extend(tables.iter().flat_map(Preview::lines));
+        let next = handover.next_steps(stream.as_ref().and_then(Value::as_str));
+        lines.extend(tables.iter().flat_map(Preview::lines).chain(handover.lines()));
         lines.push("next, read the comments in the configuration, and then:".to_owned());
         let steps = next.iter().map(|step| hint!("  {}", step));
         let remarks: Vec<_> = lines.into_iter().map(|line| Hint::from(line).escaped()).chain(steps).collect();
@@ -152,21 +155,23 @@ fn add_servers(settings: &mut Vec<Setting>, given: &Effective) {
     }
 }
 
-/// Adds the publication of a named slot, and returns whether that slot exists. Other slots are only proposed: reading
-/// one takes its changes away from the program to which it belongs.
-async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &Effective) -> Result<bool, Fault> {
-    if !given.is_given("postgres.slot") {
-        for slot in Installation::inspect(source).await?.usable_slots().await? {
-            let doubt =
-                format!("If slot {slot:?} is that of your present relay, repeat the detection with --slot {slot}.");
-            settings.push(Setting::new("postgres.slot", Value::Null).doubt(doubt));
+/// Adds the publication of a named slot, if that slot exists. Other slots are only proposed: reading one
+/// takes its changes away from the program to which it belongs.
+async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &Effective) -> Result<Slots, Fault> {
+    let is_named = given.is_given("postgres.slot");
+    let Some(slot) = (if is_named { existing_slot::inspect(source).await? } else { None }) else {
+        let mut add_doubt = |doubt: String| settings.push(Setting::new("postgres.slot", Value::Null).doubt(doubt));
+        if is_named {
+            add_doubt("This database has no usable slot of that name, and a new one has no earlier events.".to_owned());
         }
-        return Ok(false);
-    }
-    let Some(slot) = existing_slot::inspect(source).await? else {
-        let doubt = "This database has no usable slot of that name, and a new one has no earlier events.";
-        settings.push(Setting::new("postgres.slot", Value::Null).doubt(doubt));
-        return Ok(false);
+        let mut others = Installation::inspect(source).await?.usable_slots().await?;
+        for slot in &others {
+            add_doubt(format!(
+                "If slot {slot:?} is that of your present relay, repeat the detection with --slot {slot}."
+            ));
+        }
+        others.retain(|slot| *slot != source.slot);
+        return Ok(Slots::Others(others));
     };
     if let [first, others @ ..] = slot.others.as_slice()
         && slot.configured != Configured::Fits
@@ -175,5 +180,5 @@ async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &E
         let doubt = "Several publications send the outbox. Name the one that your present relay reads.";
         settings.push(Setting::new("postgres.publication", first.name.as_str()).doubt_if(!others.is_empty(), doubt));
     }
-    Ok(true)
+    Ok(Slots::Named)
 }

@@ -3,6 +3,7 @@
 mod backfill;
 mod changes;
 mod condition;
+mod excluded_rows;
 pub mod first_start;
 mod outbox;
 mod parts;

@@ -7,7 +7,7 @@ use waljet_postgres::SampledColumn;
 use waljet_postgres::sql::quote_literal;
 
 use super::columns::TIMES;
-use super::names::{self, has_type, is_one_of, named, texts};
+use super::names::{self, has_type, is_filled, is_one_of, named, texts};
 
 /// Values of a status with which a row waits, and those with which a poller has given it up.
 const WAITING: &str = "pending new created scheduled ready queued waiting unsent unpublished unprocessed notpublished";
@@ -25,14 +25,18 @@ pub struct Mark {
 }
 
 /// Prefers a time or a flag to a status, which can have values that the sample lacks.
-pub(super) fn find(columns: &[SampledColumn]) -> Option<Mark> {
+pub(crate) fn find(columns: &[SampledColumn]) -> Option<Mark> {
     let status = named(columns, names::STATUS).find(|column| has_type(column, "text int2 int4 int8 bool"));
     let has_values = |column: &SampledColumn| texts(column).next().is_some();
     let has_other_mark = status.into_iter().flat_map(texts).any(|value| !is_one_of(value, WAITING))
         || named(columns, names::SENT).any(|column| has_values(column) && unset(column).is_some());
     // A poller that has a status or a flag may leave the time empty.
     let is_kept = |column: &&SampledColumn| !has_other_mark || has_values(column);
-    let direct = named(columns, names::SENT).filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
+    // `enqueued_at` is the time of the insert, unless some rows lack it, or another column has that time.
+    let has_creation_time = named(columns, names::CREATED_AT).any(|column| !is_one_of(&column.name, names::ENQUEUED));
+    let is_mark = |column: &&SampledColumn| !is_filled(column) || has_creation_time && status.is_none();
+    let candidates = named(columns, names::SENT).chain(named(columns, names::ENQUEUED).filter(is_mark));
+    let direct = candidates.filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
     let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting(status))))?;
     let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
     Some(Mark { column: column.name.clone(), unsent, status })
@@ -40,7 +44,12 @@ pub(super) fn find(columns: &[SampledColumn]) -> Option<Mark> {
 
 /// Returns the column with a time before which a poller would not send a row.
 pub(super) fn due_at(columns: &[SampledColumn]) -> Option<String> {
-    named(columns, names::DUE_AT).find(|column| has_type(column, TIMES)).map(|column| column.name.clone())
+    due_times(columns).next().map(|column| column.name.clone())
+}
+
+/// Returns all columns with a due time. A table can have one for scheduled events and another one for retries.
+pub(crate) fn due_times(columns: &[SampledColumn]) -> impl Iterator<Item = &SampledColumn> {
+    named(columns, names::DUE_AT).filter(|column| has_type(column, TIMES))
 }
 
 fn unset(column: &SampledColumn) -> Option<String> {

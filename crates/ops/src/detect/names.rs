@@ -20,9 +20,12 @@ pub(super) const CREATED_AT: &str =
     "created creation create inserted added enqueued captured occurred occured timestamp";
 /// The name of a mark, or a value of a status.
 pub(super) const SENT: &str = "published sent processed dispatched delivered relayed completed completion done \
-    succeeded success";
+    succeeded success pushed consumed acked acknowledged";
+/// The time at which a poller has passed a row on to the broker, or else the time of the insert.
+pub(super) const ENQUEUED: &str = "enqueued";
 pub(super) const STATUS: &str = "status state publishstatus deliverystatus";
-pub(super) const DUE_AT: &str = "available scheduled due visible notbefore deliver publish send process run";
+pub(super) const DUE_AT: &str = "available scheduled due visible notbefore deliver publish send process run \
+    next nextattempt nextretry nexttry retry";
 
 /// What a name may have around it, as in `event_payload_json` and `OccurredOnUtc`.
 const BEFORE: &str = "event message msg outbox record nats kafka serialized target destination is date";

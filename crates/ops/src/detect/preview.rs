@@ -1,10 +1,9 @@
-//! Shows what the relay would make of the sampled rows, and how to go on.
+//! Shows what the relay would make of the sampled rows.
 
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_event::headers::AGGREGATE_ID;
-use waljet_fault::hint::command;
-use waljet_fault::{Fault, Hint, Remedy, hint, shell_option, shell_word};
+use waljet_fault::Fault;
 use waljet_pipeline::Step;
 use waljet_postgres::TableSample;
 
@@ -94,35 +93,9 @@ impl Preview {
             ));
         }
         if let Some(Mark { status: Some(status), .. }) = &self.mark {
-            lines.push(format!("note: the same holds for {status:?}; if your poller selects by it, use it in --where"));
+            lines
+                .push(format!("note: the same holds for {status:?}; if your poller selects by it, so must a backfill"));
         }
         lines
     }
-}
-
-/// Returns the steps of the move. `stream` is the one that exists, and `has_slot` says the same of the named slot.
-pub(super) fn next_steps(tables: &[Preview], stream: Option<&str>, has_slot: bool) -> Vec<Hint> {
-    let backfill = |condition: &str| command(format!("init --backfill {}", shell_option("--where", condition)));
-    let conditions: Vec<_> = tables.iter().map(|table| table.mark.as_ref()?.unsent.as_deref()).collect();
-    let mut steps = Vec::new();
-    if let Some(stream) = stream {
-        steps.push("# see whether your present relay loses events, or sends other bodies (changed)".into());
-        steps.push(command(format!("verify --since 24h --until 1m --against stream:{}", shell_word(stream))));
-    }
-    steps.push("# stop your present relay".into());
-    let (advice, init) = match conditions.as_slice() {
-        _ if has_slot => (hint!("the slot has the events that it has not sent"), command("init")),
-        [Some(first), others @ ..] if others.iter().all(|other| *other == Some(*first)) => {
-            (hint!("publish what it has not sent; compare the condition with its query"), backfill(first))
-        }
-        _ if tables.iter().all(|table| table.mark.is_none()) => (
-            hint!("this publishes no present row; if that relay deletes what it has sent, type {}", backfill("true")),
-            command("init"),
-        ),
-        _ => {
-            (hint!("replace CONDITION by SQL for the rows that it has not sent, in each table"), backfill("CONDITION"))
-        }
-    };
-    steps.extend([hint!("# {}", advice), init, Remedy::StartRelay.into()]);
-    steps
 }

@@ -113,12 +113,28 @@ fn the_mark_gives_the_condition_for_unsent_rows() {
         ("state int4 default:f()", ""),
         ("state int4 = 0 | 2", ""),
         ("times_sent int4", ""),
+        ("pushed bool", "pushed IS NOT TRUE"),
+        ("consumed_at timestamp null", "consumed_at IS NULL"),
+        ("is_acked bool", "is_acked IS NOT TRUE"),
+        ("created_at timestamp = x; enqueued_at timestamp null = x", "enqueued_at IS NULL"),
+        ("enqueued_at timestamp null = x | NULL", "enqueued_at IS NULL"),
+        ("enqueued_at timestamp null = x | x", ""),
+        ("created_at timestamp = x; enqueued_at timestamp null = x; status text = done", "status NOT IN ('done')"),
+        ("status text = enqueued | sent", "status NOT IN ('sent')"),
     ] {
         let found = mark::find(&table(columns).columns).and_then(|mark| mark.unsent);
         assert_eq!(found.unwrap_or_default(), expected, "{columns}");
     }
     let beside = |columns: &str| mark::find(&table(columns).columns).unwrap().status;
     assert_eq!(["state text; sent bool", "state text"].map(beside), [Some("state".to_owned()), None]);
+}
+
+#[test]
+fn due_times_are_recognized_by_their_names_and_types() {
+    for name in ["available_at", "next_at", "next_attempt", "NextRetryAt", "retry_after"] {
+        let columns = table(&format!("next_attempt_no int4; retried_at timestamp; {name} timestamptz")).columns;
+        assert_eq!(Vec::from_iter(mark::due_times(&columns).map(|column| column.name.as_str())), [name]);
+    }
 }
 
 #[test]

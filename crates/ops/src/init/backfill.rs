@@ -19,6 +19,7 @@ use waljet_relay::process_state::ProcessState;
 use waljet_relay::takeover::Unsent;
 use waljet_relay::{RelayOptions, checkpoint, takeover};
 
+use super::excluded_rows::warn_of_unsent;
 use super::warnings::warn_of_unread_slot;
 use super::{InitRequest, Step, StepReporter};
 use crate::problem::{counted, dead_letters};
@@ -86,6 +87,9 @@ async fn check_no_slot(relay: &RelayOptions) -> Result<(), Fault> {
 async fn choose_matching(relay: &RelayOptions, condition: &str, reporter: &dyn Reporter) -> Result<Compare, Fault> {
     let excluded = takeover::record_excluded(relay, condition).await?;
     reporter.remark(&format!("--where excludes {}, which will never be published", counted(excluded.rows, "row")));
+    if excluded.rows > 0 {
+        Box::pin(warn_of_unsent(relay, condition, reporter)).await;
+    }
     if excluded.stream_has_all {
         return Ok(Compare::Chosen);
     }

@@ -9,7 +9,7 @@ use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_pipeline::error::GAP_PENDING;
 
 use crate::connect::control::Control;
-use crate::connect::row::text;
+use crate::connect::row::{parsed, text};
 use crate::connect::shared_control::SharedControl;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::{SourceOptions, TableName};
@@ -38,6 +38,22 @@ pub async fn check_condition(source: &SourceOptions, table: &TableName, conditio
     let parsed = parse.await;
     parsed.map_err(|error| control.failed(&context, error))?;
     control.rows_within(&context, &enclosed, NEXT_ROW).await.map(drop)
+}
+
+/// Counts the rows that a [checked](check_condition) condition excludes, among those that meet `filter`.
+pub async fn count_excluded(
+    source: &SourceOptions,
+    table: &TableName,
+    condition: &str,
+    filter: &str,
+) -> Result<u64, Fault> {
+    let control = Control::connect(&source.connect).await?;
+    control.forbid_writes().await?;
+    control.set(&[("statement_timeout", "0")]).await?;
+    // The line break ends a comment.
+    let sql = format!("SELECT count(*) FROM {} WHERE ({condition}\n) IS NOT TRUE AND ({filter})", table.quoted());
+    let rows = control.rows_within(&format!("count the excluded rows of {table}"), &sql, NEXT_ROW).await?;
+    rows.first().map_or(Ok(0), |row| parsed(row, "count"))
 }
 
 /// Returns the command that runs or continues a backfill.

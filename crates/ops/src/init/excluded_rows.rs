@@ -1,0 +1,60 @@
+//! Warns if the condition of `--backfill --where` excludes rows that a poller has yet to send.
+//!
+//! A poller's own condition usually leaves out the rows that wait for a retry. The poller would come back to those
+//! rows, but a backfill applies its condition only once.
+
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
+use waljet_job::Reporter;
+use waljet_postgres::installation::backfill::{backfill_command, count_excluded};
+use waljet_postgres::{TableName, TableSample};
+use waljet_relay::RelayOptions;
+
+use crate::detect::mark::{self, Mark};
+use crate::problem::counted;
+
+/// Checks each table. A failed check is a warning, too: the backfill does not depend on it.
+pub(super) async fn warn_of_unsent(relay: &RelayOptions, condition: &str, reporter: &dyn Reporter) {
+    for (_, table) in relay.tables() {
+        match warning(relay, table, condition).await {
+            Ok(None) => {}
+            Ok(Some(warning)) => reporter.warn(&warning),
+            Err(fault) => reporter.warn(&hint!("--where may exclude unsent rows of {table}: {}", fault.summary())),
+        }
+    }
+}
+
+async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Result<Option<Hint>, Fault> {
+    let mut sample = TableSample::without_rows(&relay.source.connect, table).await?;
+    sample.read_rows(&relay.source.connect).await?;
+    let due_later: Vec<_> = mark::due_times(&sample.columns).map(|due| format!("{} > now()", due.sql_name)).collect();
+    let (unsent, state) = match mark::find(&sample.columns) {
+        Some(Mark { unsent: Some(unsent), column, .. }) => (unsent, format!("not marked as sent in {column:?}")),
+        Some(Mark { column, .. }) => {
+            let count = count_excluded(&relay.source, table, condition, "true").await?;
+            return Ok((count > 0).then(|| {
+                hint!(
+                    "waljet cannot tell which values of {column:?} mean that a row of {table} was sent; check that \
+                     --where excludes no row that waits for a retry"
+                )
+            }));
+        }
+        None if due_later.is_empty() => return Ok(None),
+        None => (due_later.join(" OR "), "due later".to_owned()),
+    };
+    let count = count_excluded(&relay.source, table, condition, &unsent).await?;
+    let (is, them) = if count == 1 { ("is", "it") } else { ("are", "them") };
+    // The user's condition comes last, because it may end with a comment.
+    let mut again = backfill_command(Some(&format!("{unsent} OR {condition}")));
+    if !relay.polls() {
+        again = hint!("{}, then {}", command("slot drop --yes"), again);
+    }
+    Ok((count > 0).then(|| {
+        hint!(
+            "--where excludes {} of {table} that {is} {state}, and waljet will never publish {them}; to include \
+             {them}, run this after the backfill and before you start the relay: {}",
+            counted(count, "row"),
+            again
+        )
+    }))
+}
