@@ -87,7 +87,7 @@ async fn more_rows(rig: &Rig, client: &Client) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_replace_a_poller_and_the_way_back_sends_no_row_twice() -> Result<()> {
-    let (rig, page) = (newest().await?, Page::read("docs/advanced/migrate-from-nats.md")?);
+    let (rig, page) = (newest().await?, Page::read("docs/relay/migrate-from-a-poller.md")?);
     sql_on(&rig, TABLE).await?;
     let subjects = vec!["orders.>".to_owned(), "payments.>".to_owned()];
     let stream = Config { name: "SHOP".to_owned(), subjects, ..stream_config("") };
@@ -97,7 +97,8 @@ async fn three_commands_replace_a_poller_and_the_way_back_sends_no_row_twice() -
     let (mut poller, mut relay) = (start_poller(&rig).await?, None);
     until_true(&rig, "SELECT count(published_at) >= 20 FROM outbox").await?;
 
-    for block in page.blocks("Replace a poller")?.into_iter().chain(page.blocks("Go back to the poller")?) {
+    let detect = page.blocks("Generate the configuration")?.into_iter().take(1);
+    for block in detect.chain(page.blocks("Switch\n")?).chain(page.blocks("Switch back")?) {
         for line in block.text.lines() {
             match line {
                 "# stop the old poller" => {

@@ -25,6 +25,7 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/advanced/rebuild-events.md", "integration/tests/migration/backfill.rs"),
     ("docs/run/serve.md", "clients/conformance/test_serve.py"),
     ("docs/advanced/staging.md", "integration/tests/copies/staging.rs"),
+    ("docs/relay/migrate-from-a-poller.md", "clients/conformance/test_poller.py"),
     ("docs/advanced/migrate.md", "clients/conformance/test_migration.py"),
     ("docs/advanced/migrate-from-nats.md", "integration/tests/migration/mod.rs"),
 ];
