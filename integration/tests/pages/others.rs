@@ -18,6 +18,7 @@ const OWN_TEST: &[(&str, &str)] = &[
     ("docs/start/install.md", "clients/conformance/test_install.py"),
     ("docs/start/job-queues.md", "clients/conformance/test_job_pages.py"),
     ("docs/start/relay.md", "clients/conformance/test_readme.py"),
+    ("docs/relay/migrate-from-debezium.md", "clients/conformance/debezium_server.py"),
     ("docs/start/tutorial.md", "integration/tests/pages/tutorial.rs"),
     ("docs/build/webhooks.md", "integration/tests/webhooks/examples.rs"),
     ("docs/advanced/webhooks-operation.md", "integration/tests/webhooks/examples.rs"),
