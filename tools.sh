@@ -11,6 +11,8 @@
 #   ./tools.sh --matrix   one line with a pair for each supported version of each server
 #   ./tools.sh --nextest | --mutants | --mdbook | --shellcheck | --wrk | --debezium
 #                         only that tool, such as WALJET_NEXTEST
+#   ./tools.sh --debezium-server
+#                         WALJET_DEBEZIUM_SERVER (a download of 780 MB), and WALJET_JAVA, which can run it
 #   ./tools.sh --postgres 14
 #                         only WALJET_PG_BIN, in that version, and not from a third party
 #   ./tools.sh --nats 2.10
@@ -108,6 +110,10 @@ case $* in
 --shellcheck) required WALJET_SHELLCHECK get_shellcheck ;;
 --wrk) required WALJET_WRK get_wrk ;;
 --debezium) required WALJET_DEBEZIUM get_debezium ;;
+--debezium-server)
+    required WALJET_JAVA get_java
+    required WALJET_DEBEZIUM_SERVER get_debezium_server
+    ;;
 --install-browser) required WALJET_CHROMIUM get_browser ;;
 *) sed -n '2,/^set -eu/{/^#/s/^# \{0,1\}//p;}' "$0" >&2 && exit 2 ;;
 esac

@@ -56,6 +56,21 @@ get_debezium() {
     obtain "find_fetched maven/$name" "maven $name" || die "cannot fetch Debezium, which needs Maven (Debian: apt-get install maven)"
 }
 
+# Prints the directory with Debezium Server's runner and its lib directory.
+get_debezium_server() {
+    name=debezium-server-3.6.0
+    artifact=io.debezium:debezium-server-dist:3.6.0.Final:tar.gz
+    sha256=901ce7b0b75b4dafaac4aa57dac6dfcad5937f96fb7159e25d22759bbf5192e4
+    obtain "find_fetched maven_archive/$name" "maven_archive $name $artifact $sha256" ||
+        die "cannot fetch Debezium Server, which needs Maven (Debian: apt-get install maven) and 2 GB of disk space"
+}
+
+get_java() {
+    obtain find_java "conda openjdk-21" || die "there is no Java 21 or later: install it, install micromamba, or set WALJET_JAVA"
+}
+find_java() { { printenv WALJET_JAVA; candidates java; printf '%s\n' /usr/lib/jvm/*/bin/java; } | first_that is_recent_java; }
+is_recent_java() { version "$1" | grep -E '^(2[1-9]|[3-9][0-9])'; }
+
 # get_package PACKAGE: prints the folder with its programs.
 get_package() {
     unpacked=$(obtain "find_fetched system/$1" "system $1") || die "apt-get cannot fetch the package $1 on this machine"

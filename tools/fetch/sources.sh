@@ -145,6 +145,21 @@ from_maven() {
             -DoutputDirectory="$folder" dependency:copy-dependencies
 }
 
+# from_maven_archive NAME ARTIFACT SHA256: unpacks a tar.gz artifact, without its top-level directory.
+from_maven_archive() {
+    command -v mvn >/dev/null || return 1
+    say "fetching $2 with Maven into $folder"
+    # Later versions of the plugin also need the artifact's parent POM, which is not always available. The temporary
+    # repository keeps a second copy of the archive out of the user's own.
+    mkdir -p "$folder/download" && (
+        cd "$folder/download" &&
+            mvn --batch-mode --quiet -Dmaven.repo.local="$PWD/repository" -Dartifact="$2" -DoutputDirectory="$PWD" \
+                org.apache.maven.plugins:maven-dependency-plugin:2.10:copy &&
+            rm -rf repository && echo "$3  $(echo ./*.tar.gz)" | sha256sum --check --quiet &&
+            tar -xzf ./*.tar.gz -C .. --strip-components=1
+    ) && rm -rf "$folder/download"
+}
+
 # from_pip PINS [FOLDER]: fetches the package of tools/PINS.txt. FOLDER has its programs, unless they are in bin.
 from_pip() {
     [ -f "$here/tools/$1.txt" ] && command -v python3 >/dev/null || return 1

@@ -10,13 +10,13 @@ years=conformance/test_year.py
 files_that_run_alone='/test_(examples|faults|first_invoice|go|install|providers|readme|two_services_under_load)\.py'
 
 # Each of these is a function.
-forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real hosts mutants'
+forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real hosts debezium mutants'
 
 # long [NAME [ARGUMENT...]]
 long() {
     case ${1:-} in
     '') side_by_side each_form_with_servers simulations_in_idle_time && return ;;
-    heavy | soak | workers | newest | real | hosts | mutants) ;;
+    heavy | soak | workers | newest | real | hosts | debezium | mutants) ;;
     simulations | matrix | poll | recipes | streaming | webhooks | year) [ $# = 1 ] || die "--long $1 takes no arguments" ;;
     *) die "there is no long form $1; the names are: simulations $forms_with_servers" ;;
     esac
@@ -161,6 +161,15 @@ hosts() {
     [ $# = 0 ] || return 0
     install_libraries
     stage "the workers of each language on such hosts" pytest --only-long -raP conformance/test_vanished_hosts.py
+}
+
+# debezium [ARGUMENT...]
+debezium() {
+    use_tools --debezium-server
+    use_servers
+    use_program release
+    keep_files_in_memory
+    stage "replacing Debezium Server, and going back" pytest --only-long -raP conformance/debezium_server.py "$@"
 }
 
 # mutants [NAME...]
