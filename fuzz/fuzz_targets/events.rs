@@ -21,7 +21,7 @@ const OWN: [&str; 4] = [headers::MSG_ID, headers::POSITION, headers::COMMIT_TIME
 /// Makes an assembler as the first byte of an input says.
 fn assembler(choice: u8) -> Assembler {
     let columns = Columns::waljet();
-    let table = OutboxTable { schema: "public".into(), name: "outbox".into(), columns, json_only: choice & 1 != 0, id_prefix: None };
+    let table = OutboxTable { schema: "public".into(), name: "outbox".into(), columns, json_only: choice & 1 != 0, id_prefix: None, body: None };
     let outbox = OutboxOptions { tables: vec![table], message_prefix: Some("m".into()), message_members: Vec::new() };
     let token = if choice & 2 == 0 { UnsafeToken::Escape } else { UnsafeToken::Refuse };
     let route = Route::new("outbox.{aggregate_type}.{event_type}", token).expect("a template");
@@ -34,6 +34,7 @@ fn assembler(choice: u8) -> Assembler {
         tenant_id: FromColumn::Unclaimed,
         content_type: Some("application/json".into()),
         columns: Vec::new(),
+        templates: Vec::new(),
         cloud_events: (choice & 8 != 0).then_some(cloud_events),
     };
     Assembler::new(&outbox, route, headers)

@@ -24,7 +24,7 @@ use super::resolve::{Effective, Entry};
 use super::servers::Servers;
 use super::value::Value;
 use super::values::column_names;
-use super::{Config, Log, check, deliver, libpq, otlp};
+use super::{Config, Log, check, deliver, libpq, otlp, templates};
 
 /// Builds the result from values that have been checked.
 pub(super) fn build(values: &Effective) -> Config {
@@ -210,7 +210,7 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
             name: TableName::new(&table.schema, &table.name),
             columns: all,
             assumed,
-            further: columns.further.clone(),
+            further: columns.further.iter().chain(&columns.optional_in_templates).cloned().collect(),
             plain_ids: outbox.event_ids(table) == EventIds::Plain,
         }
     };
@@ -245,6 +245,7 @@ fn build_headers(values: &Effective) -> HeaderOptions {
         tenant_id: values.header("headers.tenant_id"),
         content_type: values.text_if("headers.content_type"),
         columns: values.named_columns("headers.columns"),
+        templates: templates::headers(values),
         cloud_events: mode.map(|mode| CloudEventOptions {
             mode,
             source: values.text("cloudevents.source"),
@@ -268,6 +269,9 @@ const COLUMN_KEYS: [&str; 10] = [
     "xid",
 ];
 
+/// The constant that stands in for the payload of a table whose body template needs none.
+const NO_PAYLOAD: &str = "={}";
+
 /// Builds `[outbox]` and `[[outbox.tables]]`; the presets have filled in the columns.
 fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> OutboxOptions {
     let extensions = headers.cloud_events.iter().flat_map(|options| &options.extensions);
@@ -276,7 +280,15 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
         let all: BTreeSet<&str> = route.columns_of(table).into_iter().chain(of_headers.iter().copied()).collect();
         all.into_iter().map(str::to_owned).collect::<Vec<_>>()
     };
+    let (tables, message_prefix) = (check::tables(values), values.text_if("outbox.message_prefix"));
+    let of_header_templates: BTreeSet<&str> =
+        headers.templates.iter().flat_map(|header| header.value.columns()).collect();
+    // Header templates apply to all tables and messages, of which only some may have a column.
+    let is_only_source = tables.len() == 1 && message_prefix.is_none();
     let table = |(prefix, TableName { schema, name }): (String, TableName)| {
+        let body = templates::body(values, &prefix);
+        let mut in_templates: BTreeSet<&str> = body.iter().flat_map(|body| body.columns()).collect();
+        in_templates.extend(of_header_templates.iter().filter(|_| is_only_source));
         let text = |column: &str| column_names(&values.text(&format!("{prefix}.columns.{column}"))).0;
         let text_if = |column: &str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{column}"))?).0);
         let earlier = |key: &&str| Some(column_names(&values.text_if(&format!("{prefix}.columns.{key}"))?).1);
@@ -288,7 +300,7 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
             aggregate_id: text("aggregate_id"),
             allows_null_key: values.is(&format!("{prefix}.null_key"), "own"),
             event_type: text("event_type"),
-            payload: text("payload"),
+            payload: text_if("payload").unwrap_or_else(|| NO_PAYLOAD.to_owned()),
             headers: text_if("headers"),
             tenant_id: text_if("tenant_id"),
             schema_version: text_if("schema_version"),
@@ -296,16 +308,22 @@ fn build_outbox(values: &Effective, route: &Route, headers: &HeaderOptions) -> O
             xid: text_if("xid"),
             created_at: text_if("created_at"),
             further: further(&format!("{schema}.{name}")),
+            optional_in_templates: of_header_templates.difference(&in_templates).map(ToString::to_string).collect(),
+            in_templates: in_templates.into_iter().map(str::to_owned).collect(),
             earlier: COLUMN_KEYS.iter().filter_map(earlier).flatten().chain(renamed).collect(),
         };
         let json_only = values.text(&format!("{prefix}.payload_format")) == "json";
         let id_prefix = values.plain(&format!("{prefix}.id_prefix"));
-        OutboxTable { schema, name, columns, json_only, id_prefix }
+        OutboxTable { schema, name, columns, json_only, id_prefix, body }
     };
-    let message_prefix = values.text_if("outbox.message_prefix");
+    let members = |prefix: &String| {
+        let is_further = |name: &&&str| Columns::waljet().required().all(|field| field != **name);
+        let of_templates = of_header_templates.iter().filter(is_further).map(ToString::to_string);
+        further(&format!("message:{prefix}")).into_iter().chain(of_templates).collect::<BTreeSet<_>>()
+    };
     OutboxOptions {
-        tables: check::tables(values).into_iter().map(table).collect(),
-        message_members: message_prefix.iter().flat_map(|prefix| further(&format!("message:{prefix}"))).collect(),
+        tables: tables.into_iter().map(table).collect(),
+        message_members: message_prefix.iter().flat_map(members).collect(),
         message_prefix,
     }
 }

@@ -36,6 +36,7 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     subjects_and_headers(values, faults);
     types_of_rules(values, faults);
     cloud_events(values, faults);
+    super::templates::check(values, faults);
     polling::check(values, faults);
     retention(values, faults);
     nats(values, faults);
@@ -55,11 +56,8 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let text = |path: &str| effective.plain(path);
     let refuse = text("route.unsafe_token").as_deref() == Some("refuse");
     let unsafe_token = if refuse { UnsafeToken::Refuse } else { UnsafeToken::Escape };
-    let mut route = Route::new(&text("route.subject").unwrap_or_default(), unsafe_token)?;
-    let bounds = effective.list(bounds::KEY);
-    if !bounds.is_empty() {
-        route = route.within(bounds.into());
-    }
+    let bounds = Some(effective.list(bounds::KEY)).filter(|filters| !filters.is_empty());
+    let route = Route::within(&text("route.subject").unwrap_or_default(), unsafe_token, bounds.map(Into::into))?;
     let mut own = Vec::new();
     for (prefix, table) in tables(effective) {
         let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).0);
@@ -225,7 +223,7 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     let is_template = |path: &&String| path.ends_with(".subject") && !path.ends_with(".columns.subject");
     for path in values.entries.iter().map(|entry| &entry.path).filter(is_template) {
         let template = values.plain(path).unwrap_or_default();
-        if let Some(error) = (!template.is_empty()).then(|| template.parse::<Template>().err()).flatten() {
+        if let Some(error) = (!template.is_empty()).then(|| bounds::check_template(values, &template).err()).flatten() {
             let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
             faults.push(values.wrong(path, &what).cause(error));
         }

@@ -34,6 +34,7 @@ mod servers;
 mod show;
 pub mod spelling;
 mod stored;
+mod templates;
 mod token;
 mod typed;
 mod value;

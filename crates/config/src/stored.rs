@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::key::{Key, Kind};
 use super::origin::{Given, ValueOrigin};
 use super::resolve::{Effective, Entry, File};
-use super::value::Raw;
+use super::templates;
+use super::value::{Raw, Value};
 
 /// The sections and keys that say what the events are, and who gets them. None of them names a server, a file or an
 /// allowed network, so whoever can write to the database cannot direct a command anywhere.
@@ -49,7 +50,10 @@ pub struct StoredSettings {
     /// The values that are not defaults, by their keys, as in `waljet config show --json`.
     values: BTreeMap<String, Json>,
     /// The keys of further databases that the process has.
-    withheld: Vec<String>,
+    ///
+    /// If templates are set, the list also has an object. Releases without templates ignore unknown keys, and would
+    /// replay events with other bodies. They expect only strings here, so they stop with an error instead.
+    withheld: Vec<Json>,
 }
 
 impl StoredSettings {
@@ -59,15 +63,23 @@ impl StoredSettings {
         let value = |Entry { path, value, origin, .. }: &Entry| {
             let is_default = matches!(origin, ValueOrigin::Default | ValueOrigin::Preset(_));
             stored_key(path).filter(|_| !is_default)?;
-            Some((path.clone(), value.as_ref()?.to_json()))
+            // `to_json` hides parts of a text that looks like a URL with a password, which would change a template.
+            let json = match value.as_ref()? {
+                Value::Text(text) if templates::is_key(path) => json!(text),
+                Value::List(items) if templates::is_key(path) => json!(items),
+                value => value.to_json(),
+            };
+            Some((path.clone(), json))
         };
-        let withheld = WITHHELD.into_iter().filter(|key| effective.is_set(key)).map(str::to_owned).collect();
-        Self { values: effective.entries.iter().filter_map(value).collect(), withheld }
+        let values: BTreeMap<_, _> = effective.entries.iter().filter_map(value).collect();
+        let withheld = WITHHELD.into_iter().filter(|key| effective.is_set(key)).map(Json::from);
+        let marker = values.keys().any(|path| templates::is_key(path)).then(|| json!({ "requires": "templates" }));
+        Self { withheld: withheld.chain(marker).collect(), values }
     }
 
     /// Returns the key of further databases that the process has, and a command has not.
     pub(crate) fn missing_in(&self, effective: &Effective) -> Option<&'static str> {
-        WITHHELD.into_iter().find(|key| self.withheld.iter().any(|own| own == key) && !effective.is_set(key))
+        WITHHELD.into_iter().find(|key| self.withheld.iter().any(|own| own == *key) && !effective.is_set(key))
     }
 
     /// Adds the values as a layer below the command's own. Those that only a later release knows are left out.
@@ -139,6 +151,22 @@ mod tests {
                         targets.0.url targets.0.headers";
         assert_eq!(others.join(" "), expected);
         assert_eq!((stored.missing_in(&command), stored.missing_in(&process)), (Some("dispatch.databases"), None));
+    }
+
+    #[test]
+    fn templates_are_stored_unchanged_and_a_release_without_them_cannot_read_the_settings() {
+        let text = r#"
+            postgres.url = 'postgres://u@h/d'
+            outbox.body = '{"@context": "https://a.example/?password=1", "id": "{column.id}"}'
+            headers.json = ['id: {"a": "{column.id}", "b": 1}']
+        "#;
+        let process = read(text, &StoredSettings::default());
+        let json = serde_json::to_value(StoredSettings::of(&process)).unwrap();
+        assert!(Vec::<String>::deserialize(&json["withheld"]).is_err());
+        let command = read("postgres.url = 'postgres://u@h/d'", &serde_json::from_value(json).unwrap());
+        for key in ["outbox.body", "headers.json"] {
+            assert_eq!(command.plain(key), process.plain(key));
+        }
     }
 
     #[test]

@@ -348,7 +348,9 @@ impl InitRequest {
         let own = Columns::waljet();
         let has = |column: &str| own.required().any(|name| name == column);
         let table = |(table, name): (&OutboxTable, &TableName)| {
-            let ours = !table.columns.has_whole_type() && table.columns.required().all(has);
+            // A template may also use the optional columns of that table.
+            let fields = Columns { in_templates: Vec::new(), ..table.columns.clone() };
+            let ours = !fields.has_whole_type() && fields.required().all(has);
             ProvisionTable { name: name.clone(), form: ours.then_some(form) }
         };
         let tables = relay.tables().map(table).collect();

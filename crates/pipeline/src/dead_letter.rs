@@ -26,7 +26,7 @@ use std::time::Duration;
 pub use loss_check::{Counted, LossChecked};
 pub use open::Waiting;
 pub(crate) use open::{Admission, OpenLetters};
-pub use record::{Change, DeadLetterRecord, Decision, Edit, HistoryEntry, Scope, TEXT_FIELDS};
+pub use record::{COLUMN_FIELD, Change, DeadLetterRecord, Decision, Edit, HistoryEntry, Scope, TEXT_FIELDS};
 pub use search::LetterSearch;
 use serde::{Deserialize, Serialize};
 use waljet_event::{Lsn, OrderingKey, Position, Timestamp};

@@ -141,7 +141,8 @@ pub const CODES: &[(Code, &str)] = &[
         ROW_UNREADABLE,
         "A column of the row could not be read: it is not UTF-8, it is a `bytea` in another form than hexadecimal, or \
          the server did not send it. The event is a dead letter; correct it with `waljet dead-letters edit --set \
-         COLUMN=VALUE`.",
+         COLUMN=VALUE`. A retry also fails with this code if [a template](messages.md#dead-letters) uses a column that \
+         the dead letter lacks.",
     ),
     (
         MESSAGE_UNREADABLE,
@@ -167,7 +168,9 @@ pub const CODES: &[(Code, &str)] = &[
         PAYLOAD_INVALID,
         "The payload is not JSON, although it must be. Either `outbox.payload_format` is \"json\", or the message is a \
          structured CloudEvent whose content type is JSON. Correct the payload of the dead letter with `waljet \
-         dead-letters edit --payload FILE`, or correct its `Content-Type` with `--set headers=JSON`.",
+         dead-letters edit --payload FILE`, or correct its `Content-Type` with `--set headers=JSON`. The code also \
+         applies to any column that [a template](messages.md#templates) embeds with `:json`. Correct such a column with \
+         `--set column.NAME=JSON`.",
     ),
     (
         HEADER_RESERVED,

@@ -83,6 +83,7 @@ pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions}
 pub use gap_text::pending_gap;
 pub use id_digest::{IdDigest, KnownRows};
 pub use identity::{Confirmed, Identity, LastCommit, Resume};
+pub use message::column_template::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
 pub use message::compose::{MessageOptions, preview, samples};
 pub use message::event_id::EventIds;
 pub use message::header_lines::Headers;

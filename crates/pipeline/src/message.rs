@@ -2,6 +2,7 @@
 
 pub mod binary;
 pub mod cloud_event;
+pub(crate) mod column_template;
 pub(crate) mod compose;
 pub(crate) mod event_id;
 pub(crate) mod header_lines;

@@ -21,6 +21,12 @@ pub(crate) const PUBLICATION: &str = "waljet";
 const FOREIGN_SUBJECT: &str = "billing.paid";
 const FOREIGN_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A typical envelope, with a uuid, two strings, a timestamp and the embedded payload.
+const BODY_TEMPLATE: &str = concat!(
+    r#"{"id":"{column.id}","type":"{column.event_type}","key":"{column.aggregate_id}","#,
+    r#""time":"{column.created_at}","data":"{column.payload}"}"#
+);
+
 /// The program of another build that takes part.
 fn other_build() -> Option<PathBuf> {
     std::env::var_os("WALJET_OTHER_BUILD").map(PathBuf::from)
@@ -75,6 +81,8 @@ pub(crate) enum Contestant {
     WithoutJournal,
     /// The relay in mode `fast`, with the same subjects from a column of their own.
     SubjectColumn,
+    /// The relay in mode `fast`, with a body template of five columns.
+    BodyTemplate,
     /// Another build of the relay, such as one from before a change.
     OtherWaljet(&'static str),
     /// The relay with the settings of `waljet config detect`, on a stream to which others publish, too.
@@ -111,6 +119,7 @@ impl Contestant {
             .flatten()
             .chain([
                 Self::SubjectColumn,
+                Self::BodyTemplate,
                 Self::WithoutJournal,
                 Self::PollingWaljet,
                 Self::Straightforward,
@@ -178,6 +187,7 @@ impl Contestant {
             Self::WithoutTypeHeaders => "waljet (fast) without type headers",
             Self::WithoutJournal => "waljet without a journal",
             Self::SubjectColumn => "waljet with a subject column",
+            Self::BodyTemplate => "waljet with a body template",
             Self::Straightforward => "WAL client + publish",
             Self::PollingWaljet => "waljet (poll)",
             Self::Polling => "SQL polling",
@@ -253,6 +263,10 @@ impl Contestant {
             rig.set("outbox.columns.event_type", "event_type")?;
             rig.set("route.subjects", "outbox.>")?;
         }
+        if self == Self::BodyTemplate {
+            rig.set("publisher.mode", "fast")?;
+            rig.set("outbox.body", BODY_TEMPLATE)?;
+        }
         if self == Self::Polling {
             let client = connect(&rig.postgres.url()).await?;
             client.batch_execute(&format!("SELECT pg_drop_replication_slot('{SLOT}')")).await?;
@@ -283,6 +297,7 @@ impl Contestant {
             | Self::WithoutTypeHeaders
             | Self::WithoutJournal
             | Self::SubjectColumn
+            | Self::BodyTemplate
             | Self::PollingWaljet => rig.program_options(&["run"]),
             Self::Straightforward => own("straightforward", &[postgres, nats])?,
             Self::Polling => own("polling", &[postgres, nats])?,

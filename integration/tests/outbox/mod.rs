@@ -12,6 +12,7 @@ mod producers;
 mod retention;
 mod routes;
 mod subject_column;
+mod templates;
 mod values;
 
 use anyhow::{Context, Result, ensure};

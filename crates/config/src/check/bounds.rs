@@ -3,7 +3,7 @@
 use waljet_event::SubjectSpace;
 use waljet_event::filter::overlap;
 use waljet_fault::Fault;
-use waljet_pipeline::{Template, check_subject_filter};
+use waljet_pipeline::{InvalidTemplate, Template, check_subject_filter};
 
 use super::filter_tree::FilterTree;
 use crate::resolve::Effective;
@@ -27,6 +27,12 @@ pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fa
         filters(values, bounds.filters(), faults);
         templates(values, sections, &bounds, faults);
     }
+}
+
+/// Checks a subject template, which may begin with a placeholder only if `route.subjects` limits its subjects.
+pub(super) fn check_template(values: &Effective, text: &str) -> Result<(), InvalidTemplate> {
+    let template: Template = text.parse()?;
+    if values.is_set(KEY) { Ok(()) } else { template.check_prefix() }
 }
 
 /// Returns the key with the template of a table's subjects; `None` if a column has them.

@@ -149,6 +149,12 @@ pub(super) const KEYS: &[Key] = &[
         "any",
         "`json`: an event whose payload is not JSON becomes a dead letter.",
     ),
+    unset(
+        "outbox.body",
+        Kind::Text,
+        "A [template](messages.md#templates) for the message body: a JSON document whose strings can contain \
+         `{column.NAME}`. If it is not set, the body is the payload.",
+    ),
     key(
         "outbox.null_key",
         Kind::Choice(&["refuse", "own"]),
@@ -195,8 +201,9 @@ pub(super) const KEYS: &[Key] = &[
     ),
     unset(
         "outbox.columns.payload",
-        Kind::Column,
-        "The body of the message; the column can have any type. After you \
+        Kind::OptionalColumn,
+        "The body of the message; the column can have any type. Set `\"\"` if the table has none, and `outbox.body` \
+         builds the body from other columns. After you \
          [rename](../advanced/outbox.md#rename-the-table-or-a-column) any column of this section, give both names, as \
          in `body\\|payload`.",
     ),
@@ -227,7 +234,7 @@ pub(super) const KEYS: &[Key] = &[
     unset(
         "outbox.columns.renamed",
         Kind::List,
-        "Earlier names of other columns that the subject or a header uses. `region\\|area` reads `region`, and `area` \
+        "Earlier names of other columns that a template, a rule or a header uses. `region\\|area` reads `region`, and `area` \
          in rows from before the renaming. `region\\|` says that older rows had no such column.",
     ),
     unset(
@@ -237,6 +244,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key("outbox.tables.*.preset", Kind::Choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
     key("outbox.tables.*.payload_format", Kind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
+    unset("outbox.tables.*.body", Kind::Text, "As `outbox.body`, which does not apply to this table."),
     key("outbox.tables.*.null_key", Kind::Choice(&["refuse", "own"]), "refuse", "As `outbox.null_key`."),
     unset(
         "outbox.tables.*.id_prefix",
@@ -254,7 +262,7 @@ pub(super) const KEYS: &[Key] = &[
     unset("outbox.tables.*.columns.aggregate_id", Kind::Column, "As `outbox.columns.aggregate_id`."),
     unset("outbox.tables.*.columns.event_type", Kind::Column, "As `outbox.columns.event_type`."),
     unset("outbox.tables.*.columns.subject", Kind::OptionalColumn, "As `outbox.columns.subject`."),
-    unset("outbox.tables.*.columns.payload", Kind::Column, "As `outbox.columns.payload`."),
+    unset("outbox.tables.*.columns.payload", Kind::OptionalColumn, "As `outbox.columns.payload`."),
     unset("outbox.tables.*.columns.headers", Kind::OptionalColumn, "As `outbox.columns.headers`."),
     unset("outbox.tables.*.columns.tenant_id", Kind::OptionalColumn, "As `outbox.columns.tenant_id`."),
     unset("outbox.tables.*.columns.schema_version", Kind::OptionalColumn, "As `outbox.columns.schema_version`."),
@@ -268,7 +276,8 @@ pub(super) const KEYS: &[Key] = &[
         "outbox.{aggregate_type}.{event_type}",
         "The template for subjects. These names in braces are replaced: `id`, `aggregate_type`, `aggregate_id`, \
          `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and `header.NAME` for a \
-         header of the row. `{partition:N}` divides the aggregates into N groups, and gives the group's number.",
+         header of the row. `{partition:N}` divides the aggregates into N groups, and gives the group's number. The \
+         first token must be literal, unless `route.subjects` is set.",
     ),
     unset(
         "route.subjects",
@@ -310,8 +319,8 @@ pub(super) const KEYS: &[Key] = &[
         "headers.aggregate_type",
         Kind::BoolOrAuto,
         "auto",
-        "Whether messages get the header `Aggregate-Type`. `auto`: yes, unless the row's headers or `headers.columns` \
-         already have this name. `true`: always, replacing a header of the row.",
+        "Whether messages get the header `Aggregate-Type`. `auto`: yes, unless the row's headers, `headers.columns` \
+         or a header template already have this name. `true`: always, replacing a header of the row.",
     ),
     key("headers.event_type", Kind::BoolOrAuto, "auto", "The same choice for `Event-Type`."),
     key("headers.schema_version", Kind::BoolOrAuto, "auto", "The same choice for `Schema-Version`."),
@@ -327,6 +336,13 @@ pub(super) const KEYS: &[Key] = &[
         Kind::List,
         "More columns to send as headers. `region:X-Region` sends the column `region` under another name.",
     ),
+    unset(
+        "headers.text",
+        Kind::List,
+        "Headers with a text [template](messages.md#header-templates), such as `[\"X-Key: order-{column.aggregate_id}\"]`. \
+         A header is omitted if one of its columns is NULL.",
+    ),
+    unset("headers.json", Kind::List, "Headers with a JSON template, such as `['id: \"{column.id}\"']`."),
     key(
         "cloudevents.mode",
         Kind::Choice(&["off", "binary", "structured"]),

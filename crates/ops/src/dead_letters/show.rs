@@ -140,7 +140,9 @@ impl DeadLetters<'_> {
         let (relay, mut letter) = (&self.config.relay, record.letter.clone());
         // Elsewhere the payload makes no difference.
         let structured = |options: &CloudEventOptions| options.mode == CloudEventMode::Structured;
-        let is_checked = relay.outbox.tables.iter().any(|table| table.json_only);
+        let is_checked = relay.outbox.tables.iter().any(|table| {
+            table.json_only || table.columns.template_columns().any(|name| *name == table.columns.payload)
+        });
         if is_checked || relay.headers.cloud_events.as_ref().is_some_and(structured) {
             letter.event.payload = self.store.payload(record.number).await?;
         }

@@ -31,6 +31,10 @@ pub(super) async fn check(
         Err(faults) => (Vec::new(), faults),
     };
     faults.extend(nats.and_then(Result::err));
+    // A backfill reads these columns from the table, and would leave a slot that the relay cannot use.
+    if request.backfill && faults.is_empty() {
+        faults.extend(waljet_postgres::unpublished_columns(&relay.source).await?);
+    }
     // A backfill would stop at these events, after everything else has been created.
     if request.backfill && !request.without_stream && faults.is_empty() {
         faults.extend(gap::other_clusters_events(relay).await);

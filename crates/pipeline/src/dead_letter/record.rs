@@ -90,10 +90,13 @@ pub struct Change {
 pub const TEXT_FIELDS: [&str; 8] =
     ["id", "aggregate_type", "aggregate_id", "event_type", "headers", "tenant_id", "schema_version", "context"];
 
+/// In an edit, this prefix and a column's name stand for a further column, which the event's context holds.
+pub const COLUMN_FIELD: &str = "column.";
+
 /// The changes that an operator requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// Text fields, by name; `None` for NULL.
+    /// Text fields and [further columns](COLUMN_FIELD), by name; `None` for NULL.
     pub fields: Vec<(String, Option<String>)>,
     /// The subject, instead of the route's; with an empty one, the route decides again.
     pub subject: Option<String>,
@@ -111,6 +114,9 @@ impl Edit {
             }
         };
         for (name, value) in &self.fields {
+            if let Some(column) = name.strip_prefix(COLUMN_FIELD) {
+                note(name, letter.event.set_column(column, value.as_deref()), value);
+            }
             let Some(field) = letter.event.text_field(name) else { continue };
             let before = field.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
             *field = value.clone().map(Bytes::from);

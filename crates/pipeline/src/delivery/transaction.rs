@@ -44,7 +44,7 @@ pub struct RefusedEvent {
     pub position: Position,
     /// When its transaction was committed.
     pub commit_time: Timestamp,
-    /// Its columns; empty if the table lacks a mapped one.
+    /// Its columns; only its id if the table lacks a mapped one.
     pub raw: RawEvent,
     /// Why.
     pub fault: Fault,
@@ -109,6 +109,8 @@ struct Known {
     /// The index of its origin.
     origin: usize,
     mapping: Result<Mapping, EventError>,
+    /// The index of the id column, for rows that cannot be mapped.
+    id_column: Option<usize>,
     moves: Moves,
 }
 
@@ -209,6 +211,7 @@ impl Assembler {
         let known = found.map(|(index, origin)| Known {
             origin: index,
             mapping: Mapping::new(origin, layout),
+            id_column: layout.columns.iter().position(|column| column.name == origin.columns.id),
             moves: layout.moves,
         });
         if let Some(Known { origin, mapping: Ok(mapping), .. }) = &known {
@@ -276,10 +279,7 @@ impl Assembler {
                 (packed, error)
             }
             Ok(mapping) => mapping.pack(origin, row),
-            Err(error) => {
-                let event = RawEvent { context: origin.context.clone(), ..RawEvent::default() };
-                (PackedRow::from(&event), Some(error.clone()))
-            }
+            Err(error) => (Mapping::incomplete(origin, known.id_column, row), Some(error.clone())),
         };
         Ok(self.event(index, row, (position, commit_time)))
     }

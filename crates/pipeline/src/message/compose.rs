@@ -7,7 +7,7 @@ use waljet_event::{OrderingKey, Position, Subject, Timestamp};
 
 use crate::message::cloud_event::Attributes;
 use crate::message::header_lines::{Stamp, Values, line};
-use crate::message::outbox::{Context, EventOrigin};
+use crate::message::outbox::{Context, EventOrigin, TemplateInput, TemplateValues};
 use crate::message::row_headers::RowHeader;
 use crate::message::{cloud_event, json, row_headers};
 use crate::{
@@ -17,6 +17,9 @@ use crate::{
 
 /// The texts of messages are written one after the other into buffers of this size, and each message takes a slice.
 const BUFFER: usize = 32 * 1024;
+
+/// Most body templates add fewer bytes than this to the payload.
+const ENVELOPE_SIZE: usize = 256;
 
 /// The configuration of messages.
 #[derive(Clone, Debug)]
@@ -109,9 +112,19 @@ impl Composer {
         time: Timestamp,
         subject: Option<&str>,
     ) -> Result<OutboundMessage, EventError> {
-        let row = PackedRow::from(event);
+        self.message_of_row(PackedRow::from(event), position, time, subject)
+    }
+
+    fn message_of_row(
+        &mut self,
+        row: PackedRow,
+        position: Position,
+        time: Timestamp,
+        subject: Option<&str>,
+    ) -> Result<OutboundMessage, EventError> {
+        let size = row.columns().size();
         match self.make(&row, position, time, subject.map_or(SubjectBy::RouteAlways, SubjectBy::Given))? {
-            Made::Message(composed) => Ok(composed.of(row, position, time, event.size())),
+            Made::Message(composed) => Ok(composed.of(row, position, time, size)),
             // This cannot happen: the event must not be dropped.
             Made::Dropped(_) => Err(EventError::Context),
         }
@@ -144,7 +157,13 @@ impl Composer {
             return Err(EventError::NotJson(column.clone(), "outbox.payload_format is \"json\""));
         }
         let mut derived = column_headers(options, &event, &mut simple)?;
-        let mut payload = row.payload().cloned().unwrap_or_default();
+        let mut body = None;
+        if origin.body.is_some() || !options.templates.is_empty() {
+            body = render_templates(origin, options, (row, &event), &mut derived, &mut simple)?;
+        }
+        // From here on, a rendered body counts as the payload, and is never NULL.
+        let event = OutboxEvent { payload: body.as_deref().or(event.payload), ..event };
+        let mut payload = body.as_ref().or(row.payload()).cloned().unwrap_or_default();
         // The row knows better what it holds.
         let mut content_type =
             options.content_type.as_deref().filter(|_| event.header(headers::CONTENT_TYPE).is_none());
@@ -278,6 +297,27 @@ fn column_headers<'a>(
     Ok(all)
 }
 
+/// Adds the headers from templates, and returns the body if it has a template. Sets `simple` to false if a header is
+/// not [simple](is_plain).
+#[inline(never)]
+fn render_templates<'a>(
+    origin: &EventOrigin,
+    options: &'a HeaderOptions,
+    (row, event): (&PackedRow, &OutboxEvent<'_>),
+    headers: &mut Vec<RowHeader<'a>>,
+    simple: &mut bool,
+) -> Result<Option<Bytes>, EventError> {
+    let input = TemplateInput::new(origin, row, event);
+    let lookup = |column: &str| input.get(column);
+    for template in &options.templates {
+        let Some(value) = template.render(&lookup)? else { continue };
+        *simple &= is_plain(&value);
+        headers.push((template.name.as_str().into(), value.into()));
+    }
+    let capacity = event.payload.map_or(0, <[u8]>::len) + ENVELOPE_SIZE;
+    origin.body.as_ref().map(|template| template.body(&lookup, capacity)).transpose()
+}
+
 /// Adds a text to the buffer, and returns it as a slice.
 fn kept(buffer: &mut BytesMut, text: &str) -> ByteString {
     if buffer.capacity() < text.len() {
@@ -316,7 +356,10 @@ pub fn samples<'a>(
         composer.origins.first().is_some_and(|origin| composer.route.template_of(&origin.name).is_column());
     let message = |(event, position, time): (&RawEvent, _, _)| {
         let subject = event.event_type.as_deref().filter(|_| needs_column && event.context.is_none());
-        composer.message(event, position, time, subject.map(String::from_utf8_lossy).as_deref())
+        let mut row = PackedRow::from(event);
+        let values = |origin: &EventOrigin| Box::new(TemplateValues::of_sample(&origin.columns, event));
+        row.template_values = composer.origins.first().map(values);
+        composer.message_of_row(row, position, time, subject.map(String::from_utf8_lossy).as_deref())
     };
     rows.into_iter().map(message).collect()
 }

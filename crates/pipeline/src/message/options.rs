@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::message::column_template::{ColumnTemplate, HeaderTemplate};
 use crate::message::event_id::EventIds;
 
 /// The sources of events: rows of tables, and logical messages. Both are published in commit order.
@@ -55,6 +56,8 @@ pub struct OutboxTable {
     pub json_only: bool,
     /// The prefix of its event ids. `None` means none, except for numbers of a table that is not the first.
     pub id_prefix: Option<String>,
+    /// The template for message bodies. Without one, the body is the payload.
+    pub body: Option<ColumnTemplate>,
 }
 
 impl fmt::Display for OutboxTable {
@@ -92,6 +95,10 @@ pub struct Columns {
     pub created_at: Option<String>,
     /// Further columns that are used in subjects or headers. If the table lacks one, its value is NULL.
     pub further: Vec<String>,
+    /// The columns that body and header templates use, and that the table must have.
+    pub in_templates: Vec<String>,
+    /// Other columns that header templates use. If the table lacks one, its value is NULL.
+    pub optional_in_templates: Vec<String>,
     /// Renamed columns, each with an earlier name. Rows that were written before have the earlier name. An empty
     /// earlier name means that such rows lack the column.
     pub earlier: Vec<(String, String)>,
@@ -180,6 +187,8 @@ impl Columns {
             xid: None,
             created_at: None,
             further: Vec::new(),
+            in_templates: Vec::new(),
+            optional_in_templates: Vec::new(),
             earlier: Vec::new(),
         }
     }
@@ -193,7 +202,12 @@ impl Columns {
     /// The columns that every event needs.
     pub fn required(&self) -> impl Iterator<Item = &str> {
         let all = [&self.id, &self.aggregate_type, &self.aggregate_id, &self.event_type, &self.payload];
-        all.into_iter().map(String::as_str).filter(|name| constant(name).is_none())
+        all.into_iter().chain(&self.in_templates).map(String::as_str).filter(|name| constant(name).is_none())
+    }
+
+    /// All columns that body and header templates use.
+    pub fn template_columns(&self) -> impl Iterator<Item = &String> {
+        self.in_templates.iter().chain(&self.optional_in_templates)
     }
 }
 
@@ -224,6 +238,8 @@ pub struct HeaderOptions {
     pub content_type: Option<String>,
     /// Further columns, each with the name of the header that it becomes.
     pub columns: Vec<(String, String)>,
+    /// Headers whose values come from templates.
+    pub templates: Vec<HeaderTemplate>,
     /// Whether and how the message is a CloudEvent.
     pub cloud_events: Option<CloudEventOptions>,
 }

@@ -4,6 +4,7 @@ mod error;
 mod mapping;
 mod origin;
 mod packed;
+mod template_values;
 
 use std::fmt;
 
@@ -14,6 +15,7 @@ pub use self::error::EventError;
 pub(crate) use self::mapping::{Mapping, Writer};
 pub(crate) use self::origin::{Context, EventOrigin};
 pub use self::packed::PackedRow;
+pub(crate) use self::template_values::{TemplateInput, TemplateValues};
 use crate::message::row_headers;
 use crate::message::row_headers::RowHeader;
 use crate::{Columns, EventIds, IdDigest};

@@ -22,7 +22,8 @@ use crate::OutboxEvent;
 /// Whatever a row contains, the subject begins with the literal prefix of its template. It has as many tokens as the
 /// template, unless the table has no aggregate type: that token is then left out, and the dots of the type stay.
 ///
-/// A route with [bounds](Self::within) can also take whole subjects from a column, and can have several prefixes.
+/// A route with [bounds](Self::within) can also take whole subjects or their first token from a column, and can have
+/// several prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     template: Template,
@@ -79,13 +80,17 @@ impl Pattern {
 impl Route {
     /// Reads a template, for all events.
     pub fn new(template: &str, unsafe_token: UnsafeToken) -> Result<Self, InvalidTemplate> {
-        Ok(Self { template: template.parse()?, unsafe_token, tables: Vec::new(), rules: Vec::new(), bounds: None })
+        Self::within(template, unsafe_token, None)
     }
 
-    /// Limits the subjects to [checked](check_subject_filter) filters.
-    #[must_use]
-    pub fn within(self, bounds: SubjectSpace) -> Self {
-        Self { bounds: Some(bounds), ..self }
+    /// Like [`new`](Self::new), but `bounds` limits the subjects to [checked](check_subject_filter) filters.
+    pub fn within(
+        template: &str,
+        unsafe_token: UnsafeToken,
+        bounds: Option<SubjectSpace>,
+    ) -> Result<Self, InvalidTemplate> {
+        Self { template: template.parse()?, unsafe_token, tables: Vec::new(), rules: Vec::new(), bounds }
+            .with(Vec::new(), Vec::new())
     }
 
     /// Adds the templates of tables that have their own, and rules.
@@ -98,6 +103,7 @@ impl Route {
         if route.bounds.is_some() {
             return Ok(route);
         }
+        route.templates().try_for_each(Template::check_prefix)?;
         let space = route.template.subject_space();
         let apart = |other: &&Template| {
             let (Some((a, _)), other) = (space.split_once('.'), other.subject_space()) else {
@@ -263,7 +269,10 @@ mod tests {
         let rule = Rule { events, subject: Some("payments.{aggregate_id}".parse().unwrap()) };
         for type_column in ["topic", "type"] {
             let tables = vec![(TABLE.to_owned(), Template::of_column("topic", type_column))];
-            let route = route("outbox.{id}").within(bounds.clone()).with(tables, vec![rule.clone()]).unwrap();
+            let route = Route::within("outbox.{id}", UnsafeToken::Escape, Some(bounds.clone()))
+                .unwrap()
+                .with(tables, vec![rule.clone()])
+                .unwrap();
             let subject = |topic: &str| {
                 let columns = vec![("topic".to_owned(), topic.to_owned())];
                 let event_type = if type_column == "topic" { topic } else { "Created" };
@@ -282,6 +291,19 @@ mod tests {
             assert_eq!(route.subject(&event("", "legacy"), TABLE).unwrap().as_str(), "payments.42");
             assert_eq!(route.with_template("again.{id}").unwrap().subject_space(), "again.>".into());
         }
+    }
+
+    #[test]
+    fn a_template_may_begin_with_a_placeholder_only_within_bounds() {
+        let bounds = SubjectSpace::from(vec!["order.events".to_owned(), "invoice.events".to_owned()]);
+        let bounded = Route::within("{aggregate_type}.events", UnsafeToken::Escape, Some(bounds.clone())).unwrap();
+        assert_eq!(bounded.subject(&event("order", "paid"), TABLE).unwrap().as_str(), "order.events");
+        for other in ["user", "_INBOX", "$JS", "*", "order.events"] {
+            assert!(bounded.subject(&event(other, "paid"), TABLE).is_err(), "{other}");
+        }
+        let of_table = vec![(TABLE.to_owned(), "{aggregate_type}.events".parse().unwrap())];
+        assert_eq!(route("outbox.{id}").with(of_table, Vec::new()), Err(InvalidTemplate::Prefix));
+        assert_eq!(bounded.with_template("{aggregate_type}.again"), Err(InvalidTemplate::Prefix));
     }
 
     #[test]

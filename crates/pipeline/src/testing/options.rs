@@ -14,8 +14,14 @@ use crate::{
 #[must_use]
 pub fn options() -> PipelineOptions {
     let columns = Columns { headers: None, ..Columns::waljet() };
-    let table =
-        OutboxTable { schema: "public".into(), name: "outbox".into(), columns, json_only: false, id_prefix: None };
+    let table = OutboxTable {
+        schema: "public".into(),
+        name: "outbox".into(),
+        columns,
+        json_only: false,
+        id_prefix: None,
+        body: None,
+    };
     PipelineOptions {
         outbox: OutboxOptions { tables: vec![table], ..OutboxOptions::default() },
         route: Route::new("outbox.{aggregate_type}.{event_type}", UnsafeToken::Escape).expect("the template is valid"),

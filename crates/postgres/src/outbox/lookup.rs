@@ -20,6 +20,7 @@ use waljet_pipeline::{Columns, EventIds, OutboxOptions, TableLayout};
 use super::layout;
 use crate::connect::control::Control;
 use crate::connect::row::{flag, parsed, text};
+use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{array_literal, quote_ident, quote_literal, timestamptz};
@@ -284,7 +285,7 @@ impl Table {
     ) -> Result<Self, Fault> {
         let name = &table.name;
         let sql = format!(
-            "SELECT attrelid, attname, atttypid, base.typname, base.typcategory, format_type(base.oid, -1) AS base, \
+            "SELECT attrelid, attname, {}, base.typname, base.typcategory, format_type(base.oid, -1) AS base, \
              has_table_privilege(attrelid, 'SELECT') OR has_column_privilege(attrelid, attnum, 'SELECT') AS is_granted, \
              EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid \
                AND indpred IS NULL) AS is_indexed, \
@@ -293,6 +294,7 @@ impl Table {
              FROM pg_attribute JOIN pg_type own ON own.oid = atttypid \
              JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid) \
              WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+            resolved_atttypid(),
             quote_literal(&name.quoted())
         );
         let mut rows = control.rows(&format!("read the columns of {name}"), &sql).await?;
@@ -321,7 +323,11 @@ impl Table {
         };
         let is_indexed = flag(&rows[index], "is_indexed") && !matches!(form, IdForm::Other);
         let others = [&names.id, &names.aggregate_type, &names.aggregate_id, &names.event_type].into_iter();
-        let is_only_payload = others.chain(&names.headers).chain(&names.further).all(|other| *other != names.payload);
+        let is_only_payload = others
+            .chain(&names.headers)
+            .chain(&names.further)
+            .chain(names.template_columns())
+            .all(|other| *other != names.payload);
         let payload = rows.iter().find(|row| is_only_payload && text(row, "attname") == names.payload);
         let empty = |row| if layout::column(row).type_oid == BYTEA { "\\x7b7d" } else { "{}" };
         let payload = payload.map(|row| (quote_ident(&names.payload), empty(row)));

@@ -57,7 +57,7 @@ impl TableSample {
     pub fn without_rows<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
             let sql = format!(
-                "SELECT attname, quote_ident(attname) AS sql_name, atttypid, NOT attnotnull AS is_nullable,
+                "SELECT attname, quote_ident(attname) AS sql_name, {}, NOT attnotnull AS is_nullable,
                     CASE WHEN base.typcategory IN ('S', 'E') THEN 'text' ELSE base.typname END AS type,
                     pg_get_expr(adbin, adrelid) AS default,
                     attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%' AS is_serial,
@@ -70,6 +70,7 @@ impl TableSample {
                     LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
                     LEFT JOIN pg_partitioned_table ON partrelid = attrelid
                 WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
+                crate::domains::resolved_atttypid(),
                 table.oid()
             );
             let mut columns = Vec::new();

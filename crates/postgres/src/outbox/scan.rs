@@ -18,6 +18,7 @@ use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceCh
 
 use crate::connect::control::Control;
 use crate::connect::row::text;
+use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::{SourceOptions, TableName, is_mapped};
 use crate::outbox::layout;
@@ -223,8 +224,9 @@ impl TableScan {
 /// Reads all columns of a table, which must have the required ones.
 async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> Result<Vec<ColumnLayout>, Fault> {
     let sql = format!(
-        "SELECT attname, atttypid FROM pg_attribute \
+        "SELECT attname, {} FROM pg_attribute \
          WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+        resolved_atttypid(),
         table.oid()
     );
     let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;

@@ -30,6 +30,7 @@ mod security;
 mod server;
 mod slot;
 mod table;
+pub(crate) mod unpublished;
 mod wal;
 
 /// The check of the connection for SQL.

@@ -42,6 +42,7 @@ use crate::connect::row::{optional, text, value};
 use crate::connect::server_error::ServerError;
 use crate::connect::server_error::from_client;
 use crate::connect::wire::Wire;
+use crate::domains::resolved_atttypid;
 use crate::error;
 use crate::error::{CATCH_UP, REPLAY_TABLE, TABLE_MISSING};
 use crate::options::TableName;
@@ -476,8 +477,9 @@ impl Part {
     ) -> Result<Self, Fault> {
         let name = quote_literal(&table.quoted());
         let sql = format!(
-            "SELECT a.attrelid, a.attname, a.atttypid FROM pg_attribute a WHERE a.attrelid = to_regclass({name}) \
-             AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated IN ('', 's') ORDER BY a.attnum"
+            "SELECT a.attrelid, a.attname, {} FROM pg_attribute a WHERE a.attrelid = to_regclass({name}) \
+             AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated IN ('', 's') ORDER BY a.attnum",
+            resolved_atttypid()
         );
         let rows = control.rows("read the table's columns", &sql).await?;
         let Some(first) = rows.first() else {

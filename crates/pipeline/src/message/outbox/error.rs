@@ -31,6 +31,7 @@ pub enum EventError {
     #[error("column {0:?} is a bytea value that is not in the form \\x and hexadecimal digits")]
     NotHex(String),
     /// The payload must be JSON, because of `outbox.payload_format` or of its content type in a structured CloudEvent.
+    /// Or a template embeds the column as JSON.
     #[error("column {0:?} is not JSON, and {1}")]
     NotJson(String, &'static str),
     /// A logical message that is not an event.
@@ -46,7 +47,7 @@ pub enum EventError {
         table: String,
         /// The missing column.
         column: String,
-        /// The key of `[outbox.columns]` that names it; `None` for a further column of the subject or of a header.
+        /// The key of `[outbox.columns]` that names it; `None` for a column of a template, a rule or a header.
         key: Option<&'static str>,
         /// The existing columns.
         found: String,
@@ -54,6 +55,9 @@ pub enum EventError {
     /// The further information of a dead letter is invalid after an edit.
     #[error("the dead letter's context is invalid: expected {{\"table\": …, \"columns\": {{…}}}}")]
     Context,
+    /// A dead letter lacks the value or the type of a column, usually because it is older than the template.
+    #[error("a template uses column {0:?}, but the dead letter lacks its value or its type")]
+    NotInDeadLetter(String),
     /// The subject.
     #[error(transparent)]
     Route(#[from] RouteError),
@@ -69,6 +73,7 @@ impl EventError {
             | Self::Binary(_)
             | Self::NotUtf8(_)
             | Self::NotHex(_)
+            | Self::NotInDeadLetter(_)
             | Self::Context => error::ROW_UNREADABLE,
             Self::Message(_) => error::MESSAGE_UNREADABLE,
             Self::Empty(_) => error::COLUMN_EMPTY,
@@ -87,7 +92,8 @@ impl EventError {
         match self {
             Self::NoColumn { column, key: None, .. } => format!(
                 "if the column was renamed after these rows were written, set renamed = [\"{column}|EARLIER_NAME\"] in \
-                 [outbox.columns]; if it was added, set renamed = [\"{column}|\"]"
+                 [outbox.columns]; if it was added, set renamed = [\"{column}|\"]; if it was dropped, remove it from the \
+                 configuration"
             )
             .into(),
             Self::NoColumn { column, key: Some(key), .. } => format!(
@@ -95,6 +101,10 @@ impl EventError {
                  after these rows were written, add the earlier name: {key} = \"{column}|EARLIER_NAME\""
             )
             .into(),
+            Self::NotInDeadLetter(column) => hint!(
+                "set both with {}, where TYPE is text, number, boolean, json, timestamp or null",
+                command(format!("dead-letters edit NUMBER --set column.{column}=VALUE --set column.{column}::type=TYPE"))
+            ),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),
             Self::Route(RouteError::Outside(_)) => hint!(
                 "if the subject is right, add it to route.subjects and to the stream, restart the relay, and retry this \

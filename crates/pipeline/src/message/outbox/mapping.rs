@@ -1,13 +1,16 @@
 //! Finds the columns of a row that make up an event.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use waljet_event::headers;
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 
-use super::packed::RowAge;
+use super::packed::{RowAge, shared};
+use super::template_values::{TemplateColumn, TemplateValues, is_field};
 use super::{EventError, EventOrigin, PackedRow, RawEvent};
 use crate::message::binary;
+use crate::message::column_template::ColumnType;
 use crate::message::options::constant;
 use crate::{Columns, TableLayout};
 
@@ -42,6 +45,10 @@ pub(crate) struct Mapping {
     tenant_id: Option<FieldSource>,
     schema_version: Option<FieldSource>,
     further: Vec<(String, FieldSource)>,
+    /// The columns that templates use. Those that are fields of the event come last.
+    template_columns: Arc<[TemplateColumn]>,
+    /// The sources of the template columns that are not fields; `None` for one that the rows lack.
+    template_sources: Vec<Option<FieldSource>>,
     /// The column with the transaction that wrote the row.
     xid: Option<usize>,
     created_at: Option<usize>,
@@ -102,7 +109,23 @@ impl Mapping {
             Some(FieldSource::Column(index, _)) => Some(index),
             _ => None,
         };
+        let (mut template_columns, mut template_sources) = (Vec::new(), Vec::new());
+        let (fields, others): (Vec<_>, Vec<_>) = names.template_columns().partition(|name| is_field(names, name));
+        for name in others.into_iter().chain(fields) {
+            let (source, is_field) = (find(name), is_field(names, name));
+            let is_required = names.in_templates.contains(name) && !earlier(name).iter().any(|name| name.is_empty());
+            let column_type = match source {
+                Some(FieldSource::Column(_, type_oid)) => ColumnType::of(type_oid),
+                // The error for a missing field names its key.
+                _ if !is_field && (is_required || unclear(name)) => return Err(missing(None, name)),
+                _ => ColumnType::Text,
+            };
+            template_columns.push(TemplateColumn { name: name.clone(), column_type, is_field });
+            template_sources.extend((!is_field).then_some(source));
+        }
         Ok(Self {
+            template_columns: template_columns.into(),
+            template_sources,
             id: required("id", &names.id)?,
             aggregate_type: required("aggregate_type", &names.aggregate_type)?,
             aggregate_id: required("aggregate_id", &names.aggregate_id)?,
@@ -116,6 +139,17 @@ impl Mapping {
             created_at: index(&names.created_at),
             names: names.clone(),
         })
+    }
+
+    /// Returns what is known of a row that lacks a mapped column. With its id, the relay can skip the event if a
+    /// catch-up has already stored it.
+    #[cold]
+    pub(crate) fn incomplete(origin: &EventOrigin, id_column: Option<usize>, row: &Tuple) -> PackedRow {
+        let id = id_column.and_then(|index| row.get(index)?.as_text()).map(|id| origin.ids.of_row(id.into()));
+        PackedRow::new(
+            row.data(),
+            RawEvent { id, context: origin.context.as_deref().map(Cow::Borrowed), ..RawEvent::default() },
+        )
     }
 
     pub(crate) fn has_tenant(&self) -> bool {
@@ -195,7 +229,25 @@ impl Mapping {
                 None => drop(first.get_or_insert_with(|| EventError::NotHex(names.payload.clone()))),
             }
         }
-        (PackedRow::new(row.data(), event), first)
+        let mut packed = PackedRow::new(row.data(), event);
+        if !self.template_columns.is_empty() {
+            packed.template_values = Some(Box::new(self.template_values(row, &mut first)));
+        }
+        (packed, first)
+    }
+
+    /// Reads the template columns that are not fields of the event. Like a payload, a `bytea` value is decoded.
+    fn template_values(&self, row: &Tuple, first: &mut Option<EventError>) -> TemplateValues {
+        let read = |(source, column): (&Option<FieldSource>, &TemplateColumn)| {
+            let source = source.as_ref()?;
+            let value = self.field(row, source, &column.name, first)?;
+            let is_hex =
+                matches!(source, FieldSource::Column(index, BYTEA) if matches!(row.get(*index), Some(Value::Text(_))));
+            let decoded = if is_hex { decode_hex(&value) } else { None };
+            Some(shared(row.data(), decoded.map_or(value, Cow::Owned)))
+        };
+        let values = self.template_sources.iter().zip(&*self.template_columns).map(read).collect();
+        TemplateValues { columns: Arc::clone(&self.template_columns), values }
     }
 
     /// Returns the value of a field. `first` keeps the first error of the row. A call would cost more than the usual
@@ -313,187 +365,4 @@ fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::message::outbox::Context;
-    use crate::{ColumnLayout, Moves, OutboxOptions, OutboxTable};
-
-    const TEXT: u32 = 25;
-
-    fn origin(columns: Columns) -> EventOrigin {
-        let table =
-            OutboxTable { schema: "public".into(), name: "outbox".into(), columns, json_only: false, id_prefix: None };
-        EventOrigin::all(&OutboxOptions { tables: vec![table], ..OutboxOptions::default() }).remove(0)
-    }
-
-    fn mapped(layout: &TableLayout) -> Result<Mapping, EventError> {
-        Mapping::new(&origin(Columns::waljet()), layout)
-    }
-
-    fn layout(columns: &[(&str, u32)]) -> TableLayout {
-        let column = |(name, oid): &(&str, u32)| ColumnLayout { name: (*name).into(), now: None, type_oid: Oid(*oid) };
-        TableLayout {
-            table: Oid(1),
-            outbox: Some("public.outbox".into()),
-            moves: Moves::Never,
-            columns: columns.iter().map(column).collect(),
-            unclear: Vec::new(),
-        }
-    }
-
-    fn row(values: &[Option<&'static str>]) -> Tuple {
-        let value = |value: &Option<&'static str>| match value {
-            Some(text) => Value::Text(text.as_bytes()),
-            None => Value::Null,
-        };
-        values.iter().map(value).collect()
-    }
-
-    impl Mapping {
-        /// Returns the event of a row that can be read.
-        fn event(&self, row: &Tuple) -> Result<RawEvent, EventError> {
-            match self.pack(&origin(self.names.clone()), row) {
-                (row, None) => row.columns().read(&self.names).map(drop).map(|()| row.into()),
-                (_, Some(error)) => Err(error),
-            }
-        }
-    }
-
-    const MINIMAL: [(&str, u32); 5] =
-        [("payload", TEXT), ("id", TEXT), ("event_type", TEXT), ("aggregate_id", TEXT), ("aggregate_type", TEXT)];
-
-    #[test]
-    fn columns_are_found_by_name_in_any_order_and_optional_ones_may_be_absent() {
-        let mapping = mapped(&layout(&MINIMAL)).unwrap();
-        let row = row(&[Some("{}"), Some("e1"), Some("created"), Some("42"), Some("order")]);
-        let event = mapping.event(&row).unwrap();
-        let event = event.as_slices().read(&mapping.names).unwrap();
-        assert_eq!((event.id, event.aggregate_id), ("e1", "42"));
-        assert_eq!(event.payload, Some(&b"{}"[..]));
-        assert!(event.row_headers.is_empty() && event.tenant_id.is_none());
-    }
-
-    #[test]
-    fn a_missing_column_is_reported_with_the_existing_ones() {
-        let error = mapped(&layout(&MINIMAL[1..])).unwrap_err();
-        let text = "table public.outbox has no column \"payload\"; it has id, event_type, aggregate_id, aggregate_type";
-        assert_eq!(error.to_string(), text);
-    }
-
-    #[test]
-    fn a_renamed_column_is_found_by_any_configured_name_or_reported() {
-        let mut layout = layout(&[
-            ("id", TEXT),
-            ("aggregate_type", TEXT),
-            ("aggregate_id", TEXT),
-            ("event_type", TEXT),
-            ("payload", TEXT),
-            ("meta", TEXT),
-        ]);
-        let with = |payload: &str, headers: &str, earlier: &[(&str, &str)]| Columns {
-            payload: payload.into(),
-            headers: Some(headers.into()),
-            earlier: earlier.iter().map(|(now, then)| ((*now).into(), (*then).into())).collect(),
-            ..Columns::waljet()
-        };
-        let why = |layout: &TableLayout, columns| match Mapping::new(&origin(columns), layout) {
-            Ok(mapping) => format!("{:?} {:?}", mapping.payload, mapping.headers),
-            Err(error) => error.hint().plain(),
-        };
-        let found = "Column(4, Oid(25)) Some(Column(5, Oid(25)))";
-        assert_eq!(why(&layout, with("payload", "meta", &[])), found);
-        assert_eq!(why(&layout, with("body", "headers", &[("body", "payload"), ("headers", "meta")])), found);
-        assert!(why(&layout, with("body", "meta", &[])).contains("payload = \"body|EARLIER_NAME\""));
-        layout.columns[4].now = Some("body".into());
-        assert_eq!(why(&layout, with("body", "meta", &[])), found);
-        // The error asks for a column that may exist under another name, but not for one that was added later.
-        assert_eq!(why(&layout, with("body", "headers", &[])), "Column(4, Oid(25)) None");
-        layout.unclear = vec!["headers".into()];
-        assert!(why(&layout, with("body", "headers", &[])).contains("headers = \"headers|EARLIER_NAME\""));
-        assert_eq!(why(&layout, with("body", "headers", &[("headers", "")])), "Column(4, Oid(25)) None");
-    }
-
-    #[test]
-    fn a_null_payload_differs_from_an_empty_one_and_from_json_null() {
-        let mapping = mapped(&layout(&MINIMAL)).unwrap();
-        let payload = |text| mapping.event(&row(&[text, Some("1"), Some("e"), Some("a"), Some("t")])).unwrap().payload;
-        assert_eq!(payload(None), None);
-        assert_eq!(payload(Some("")), Some(Bytes::new()));
-        assert_eq!(payload(Some("null")), Some(Bytes::from_static(b"null")));
-    }
-
-    #[test]
-    fn a_bytea_payload_is_sent_as_its_bytes() {
-        let mut columns = MINIMAL;
-        columns[0].1 = 17;
-        let mapping = mapped(&layout(&columns)).unwrap();
-        let payload = |text| mapping.event(&row(&[Some(text), Some("1"), Some("e"), Some("a"), Some("t")]));
-        assert_eq!(payload("\\x00ff5C27").unwrap().payload, Some(Bytes::from_static(b"\x00\xff\x5c\x27")));
-        assert_eq!(payload("\\x").unwrap().payload, Some(Bytes::new()));
-        for text in ["\\x0", "\\xzz", "00ff", "\\000"] {
-            assert_eq!(payload(text), Err(EventError::NotHex("payload".into())), "{text}");
-        }
-    }
-
-    #[test]
-    fn values_in_binary_form_are_the_same_event() {
-        const UUID: u32 = 2950;
-        let columns =
-            [("payload", 17), ("id", UUID), ("event_type", 20_000), ("aggregate_id", 20), ("aggregate_type", TEXT)];
-        let mapping = mapped(&layout(&columns)).unwrap();
-        let values: [&[u8]; 5] = [b"\\x00", &[1; 16], b"paid", &[0, 0, 0, 0, 0, 0, 0, 7], b"order"];
-        let row = Tuple::from_iter(values.map(Value::Binary));
-        let event = mapping.event(&row).unwrap();
-        let texts =
-            event.as_slices().read(&mapping.names).map(|event| (event.id.to_owned(), event.aggregate_id.to_owned()));
-        assert_eq!(texts, Ok(("01010101-0101-0101-0101-010101010101".into(), "7".into())));
-        assert_eq!(event.payload.as_deref(), Some(&b"\\x00"[..]));
-        let numeric = mapped(&layout(&[("payload", 1700), columns[1], columns[2], columns[3], columns[4]])).unwrap();
-        assert_eq!(numeric.event(&row), Err(EventError::Binary("payload".into())));
-    }
-
-    #[test]
-    fn a_row_that_cannot_be_an_event_is_refused_by_column() {
-        let mapping = mapped(&layout(&MINIMAL)).unwrap();
-        let why = |id| {
-            let row = [Value::Text(b"{}"), id, Value::Text(b"e"), Value::Text(b"a"), Value::Text(b"t")];
-            mapping.event(&Tuple::from_iter(row)).unwrap_err()
-        };
-        assert_eq!(why(Value::Null), EventError::Empty("id".into()));
-        assert_eq!(why(Value::Text(b"")), EventError::Empty("id".into()));
-        assert_eq!(why(Value::Text("\u{a0}\u{3000}".as_bytes())), EventError::Empty("id".into()));
-        assert_eq!(why(Value::UnchangedToast), EventError::UnchangedToast("id".into()));
-        assert_eq!(why(Value::Text(b"\xe9")), EventError::NotUtf8("id".into()));
-        assert_eq!(why(Value::Text(b"a\nb")), EventError::ControlCharacter("id".into()));
-        assert_eq!(mapping.event(&Tuple::default()), Err(EventError::Missing("id".into())));
-    }
-
-    #[test]
-    fn a_value_can_replace_a_column_and_further_columns_are_included() {
-        let columns = Columns {
-            aggregate_type: "=order".into(),
-            further: vec!["region".into(), "colour".into(), "note".into()],
-            ..Columns::waljet()
-        };
-        let origin = origin(columns.clone());
-        let layout = layout(&[
-            ("payload", TEXT),
-            ("id", TEXT),
-            ("event_type", TEXT),
-            ("aggregate_id", TEXT),
-            ("region", TEXT),
-            ("note", TEXT),
-        ]);
-        let mapping = Mapping::new(&origin, &layout).unwrap();
-        let row = row(&[None, Some("1"), Some("e"), Some("a"), Some("e\u{fc}"), None]);
-        let (packed, error) = mapping.pack(&origin, &row);
-        let event = packed.columns();
-        assert_eq!((error, event.aggregate_type), (None, Some(&b"order"[..])));
-        assert_eq!(event.context, Some(&br#"{"columns": {"region":"e\u00fc"}}"#[..]));
-        let context = Context::parse(event.context.unwrap()).unwrap();
-        assert_eq!((context.table, context.columns), (None, vec![("region".into(), "e\u{fc}".into())]));
-        assert!(columns.required().all(|name| name != "=order"));
-    }
-}
+mod tests;

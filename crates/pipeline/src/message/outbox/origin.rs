@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::message::row_headers;
-use crate::{Columns, EventIds, OutboxOptions, OutboxTable};
+use crate::{ColumnTemplate, Columns, EventIds, OutboxOptions, OutboxTable};
 
 /// One origin of events.
 #[derive(Clone, Debug)]
@@ -18,6 +18,9 @@ pub(crate) struct EventOrigin {
     /// Whether it has a tenant column. A preset names one that the table may lack: its layout shows that.
     pub(crate) has_tenant: bool,
     pub(crate) json_only: bool,
+    pub(crate) body: Option<ColumnTemplate>,
+    /// Whether its events are logical messages, whose members have no SQL types.
+    pub(crate) is_message: bool,
     /// How its row ids become event ids.
     pub(crate) ids: EventIds,
 }
@@ -32,6 +35,8 @@ impl EventOrigin {
             columns: table.columns.clone(),
             has_tenant: table.columns.tenant_id.is_some(),
             json_only: table.json_only,
+            body: table.body.clone(),
+            is_message: false,
             ids: options.event_ids(table),
         };
         let messages = options.message_prefix.as_ref().map(|prefix| Self {
@@ -41,6 +46,8 @@ impl EventOrigin {
             columns: Columns { further: options.message_members.clone(), ..Columns::waljet() },
             has_tenant: true,
             json_only: false,
+            body: None,
+            is_message: true,
             ids: if options.tables.is_empty() {
                 EventIds::Plain
             } else {
@@ -76,7 +83,14 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    fn to_json(&self) -> Bytes {
+    /// Sets or removes the value of a further column, and returns its previous value.
+    pub(crate) fn set(&mut self, column: &str, value: Option<&str>) -> Option<String> {
+        let before = self.columns.iter().position(|(name, _)| name == column).map(|index| self.columns.remove(index).1);
+        self.columns.extend(value.map(|value| (column.to_owned(), value.to_owned())));
+        before
+    }
+
+    pub(crate) fn to_json(&self) -> Bytes {
         let mut members = Vec::new();
         if let Some(table) = &self.table {
             members.push(("table", row_headers::text_to_json(table)));
@@ -120,6 +134,7 @@ mod tests {
             columns: Columns::waljet(),
             json_only: false,
             id_prefix: None,
+            body: None,
         };
         let options = OutboxOptions {
             tables: vec![table("x"), table("y")],

@@ -6,7 +6,7 @@ use std::num::NonZeroUsize;
 
 use bytes::Bytes;
 
-use super::RawEvent;
+use super::{RawEvent, TemplateValues};
 
 /// The mapped columns of a row in one piece.
 ///
@@ -20,6 +20,8 @@ pub struct PackedRow {
     payload: Option<Bytes>,
     /// More headers, for a row that was read from its table. A dead letter does not keep them.
     pub(crate) age: Option<Box<RowAge>>,
+    /// The columns that templates use. A dead letter keeps them in its context.
+    pub(crate) template_values: Option<Box<TemplateValues>>,
 }
 
 /// When a row was written, as values of headers.
@@ -51,15 +53,9 @@ impl PackedRow {
             context,
             payload,
         } = event;
-        let payload = payload.map(|payload| match payload {
-            Cow::Borrowed(slice) => match TextRange::within(data, slice) {
-                Some(place) => data.slice(place.at..place.end()),
-                None => Bytes::copy_from_slice(slice),
-            },
-            Cow::Owned(made) => made.into(),
-        });
+        let payload = payload.map(|payload| shared(data, payload));
         let texts = [id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context];
-        let mut row = Self { data: data.clone(), texts: [None; 8], payload, age: None };
+        let mut row = Self { data: data.clone(), texts: [None; 8], payload, age: None, template_values: None };
         for (text, place) in texts.iter().zip(&mut row.texts) {
             let Some(text) = text else { continue };
             *place = TextRange::within(data, text);
@@ -107,6 +103,18 @@ impl PackedRow {
     }
 }
 
+/// Converts a value to `Bytes`, without a copy if it is a slice of `data`.
+#[inline]
+pub(super) fn shared(data: &Bytes, value: Cow<'_, [u8]>) -> Bytes {
+    match value {
+        Cow::Borrowed(slice) => match TextRange::within(data, slice) {
+            Some(place) => data.slice(place.at..place.end()),
+            None => Bytes::copy_from_slice(slice),
+        },
+        Cow::Owned(made) => made.into(),
+    }
+}
+
 impl TextRange {
     fn new(at: usize, end: usize) -> Self {
         Self { at, behind: NonZeroUsize::MIN.saturating_add(end) }
@@ -135,7 +143,8 @@ impl From<&RawEvent> for PackedRow {
 impl From<PackedRow> for RawEvent {
     fn from(row: PackedRow) -> Self {
         let texts = RawEvent { payload: None, ..row.columns() }.map(|text| row.data.slice_ref(text));
-        Self { payload: row.payload, ..texts }
+        let context = row.template_values.map(|values| values.add_to(texts.context.as_deref()));
+        Self { payload: row.payload, context: context.or(texts.context), ..texts }
     }
 }
 

@@ -100,7 +100,7 @@ pub enum InvalidTemplate {
     #[error("expected a number of partitions from 1 to {MAX_PARTITIONS}, such as {{partition:16}}, found {0:?}")]
     Partitions(String),
     /// The first token is made of data, so that rows could choose any subject.
-    #[error("the first token must be literal, such as outbox in outbox.{{event_type}}")]
+    #[error("the first token must be literal, such as outbox in outbox.{{event_type}}, unless route.subjects is set")]
     Prefix,
     /// The literal parts do not make a subject.
     #[error("{0}")]
@@ -152,10 +152,7 @@ impl std::str::FromStr for Template {
         let template = Self { parts };
         let token = |part: &Part| if let Part::Literal(literal) = part { literal.clone() } else { "x".to_owned() };
         Subject::new(template.parts.iter().map(token).collect::<String>())?;
-        match template.parts.as_slice() {
-            [Part::Literal(first), ..] if first.contains('.') || template.parts.len() == 1 => Ok(template),
-            _ => Err(InvalidTemplate::Prefix),
-        }
+        Ok(template)
     }
 }
 
@@ -170,6 +167,14 @@ impl Template {
             None => Part::Whole(Field::Column(column.to_owned())),
         };
         Self { parts: vec![part] }
+    }
+
+    /// Checks that the first token is literal. Otherwise, only the bounds of a route keep a row from choosing any subject.
+    pub fn check_prefix(&self) -> Result<(), InvalidTemplate> {
+        match self.parts.as_slice() {
+            [Part::Literal(first), rest @ ..] if first.contains('.') || rest.is_empty() => Ok(()),
+            _ => Err(InvalidTemplate::Prefix),
+        }
     }
 
     /// Returns whether a column has the whole subject.
@@ -191,8 +196,7 @@ impl Template {
         match self.parts.as_slice() {
             [Part::Literal(whole)] => whole.clone(),
             [Part::Literal(first), ..] => {
-                let tokens = first.rsplit_once('.').map_or("", |(tokens, _)| tokens);
-                format!("{tokens}.>")
+                first.rsplit_once('.').map_or(">".to_owned(), |(tokens, _)| format!("{tokens}.>"))
             }
             _ => ">".to_owned(),
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tokio_postgres::SimpleQueryRow;
-use waljet_fault::{Check, Fault, Finding};
+use waljet_fault::{Check, Fault, Finding, Remedy, hint};
 
 use super::ids;
 use crate::connect::control::Control;
@@ -15,7 +15,7 @@ use crate::setup::publication::Membership;
 use crate::sql::quote_literal;
 
 /// The first version whose publications can send generated columns.
-const GENERATED_SENT: u32 = 180_000;
+pub(super) const GENERATED_SENT: u32 = 180_000;
 
 const CORRECT_COLUMNS: &str = "correct [outbox.columns] as waljet check proposes, or choose another outbox.preset";
 
@@ -58,11 +58,7 @@ async fn unknown_columns(control: &Control, tables: &[SourceTable]) -> Result<Ve
     let warning = |column| {
         let what =
             format!("no outbox table has column {column:?}: a rule for it never matches, and its header is left out");
-        Check::warning(
-            "columns",
-            what,
-            "correct the name in [[route.rules]], headers.columns or cloudevents.extensions",
-        )
+        Check::warning("columns", what, "correct the name in [[route.rules]], [headers] or cloudevents.extensions")
     };
     Ok(unknown.into_iter().map(warning).collect())
 }
@@ -90,7 +86,7 @@ async fn columns(
     state: &Membership,
 ) -> Result<Vec<Check>, Fault> {
     const NAME: &str = "columns";
-    let SourceTable { name: table, columns: wanted, assumed, plain_ids, .. } = table;
+    let SourceTable { name: table, columns: wanted, assumed, further, plain_ids } = table;
     let sql = format!(
         "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
          FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
@@ -112,7 +108,7 @@ async fn columns(
     let is_sent =
         |row: &SimpleQueryRow| options.polled.is_some() || !state.omitted.iter().any(|name| name == text(row, "name"));
     if let Some(row) = mapped().find(|row| !text(row, "generated").is_empty() && !is_sent(row)) {
-        return Ok(vec![generated(control, options, table, text(row, "name"))]);
+        return Ok(vec![generated(control, options, table, row)]);
     }
     if let Some(row) = mapped().find(|row| matches!(text(row, "type"), "oid" | "lo")) {
         let message = format!(
@@ -132,6 +128,14 @@ async fn columns(
             what,
             "set the names of these columns in [outbox.columns], or set them to \"\" there",
         ));
+    }
+    for row in further.iter().filter_map(find).filter(|row| !is_sent(row)) {
+        let what = format!(
+            "the publication does not send column {:?} of {table}: rules and headers see NULL in live events, but its \
+             value in a backfill, a repair or a replay from the table",
+            text(row, "name")
+        );
+        checks.push(Check::warning(NAME, what, "use a column that is neither generated nor left out of a column list"));
     }
     // The first column is the id.
     if let Some(row) = wanted.first().and_then(find).filter(|row| *plain_ids && is_number(text(row, "type"))) {
@@ -153,16 +157,18 @@ fn is_number(column_type: &str) -> bool {
     matches!(column_type, "smallint" | "integer" | "bigint")
 }
 
-fn generated(control: &Control, options: &SourceOptions, table: &TableName, column: &str) -> Check {
+fn generated(control: &Control, options: &SourceOptions, table: &TableName, row: &SimpleQueryRow) -> Check {
+    let column = text(row, "name");
     let message = format!("column {column:?} of {table} is generated; the publication does not send generated columns");
-    let hint = if control.version >= GENERATED_SENT {
+    let hint = if control.version >= GENERATED_SENT && text(row, "generated") == "s" {
         let publication = crate::sql::quote_ident(&options.publication);
-        format!(
-            "ALTER PUBLICATION {publication} SET (publish_generated_columns = stored); then map another column until \
-             the slot has passed this change"
+        hint!(
+            "ALTER PUBLICATION {publication} SET (publish_generated_columns = stored); then publish the rows that the \
+             slot has without the column: {}",
+            Remedy::CatchUp
         )
     } else {
-        "map an ordinary column".to_owned()
+        "use an ordinary column, which a trigger can fill".into()
     };
     Check::fault("columns", Fault::new(COLUMN_UNPUBLISHED, message).hint(hint))
 }

@@ -12,6 +12,7 @@ use super::database::OpenTable;
 use super::tree::Tree;
 use crate::connect::control::Control;
 use crate::connect::row::{parsed, text};
+use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
 use crate::options::PolledTable;
 use crate::outbox::layout;
@@ -42,7 +43,8 @@ impl OpenTable {
     pub(super) async fn read(control: &Control, table: &PolledTable, before: Option<&Self>) -> Result<Self, Fault> {
         let name = &table.name;
         let sql = format!(
-            "SELECT attrelid, attnum, attname, atttypid, ({}) {} ORDER BY attnum",
+            "SELECT attrelid, attnum, attname, {}, ({}) {} ORDER BY attnum",
+            resolved_atttypid(),
             fingerprint(table),
             attributes(table)
         );

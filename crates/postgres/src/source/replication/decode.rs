@@ -6,10 +6,11 @@
 use bytes::Bytes;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
-use waljet_pgoutput::{DecodeError, Insert, Message, OldTuple};
+use waljet_pgoutput::{BlockMessage, DecodeError, Insert, Message, OldTuple};
 use waljet_pipeline::error::UNDECODABLE;
 use waljet_pipeline::{Frame, SourceChange};
 
+use crate::domains::Domains;
 use crate::source::replication::in_progress::{Fallback, InProgress, Outcome};
 use crate::source::replication::relations::Relations;
 
@@ -17,6 +18,7 @@ use crate::source::replication::relations::Relations;
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     relations: Relations,
+    domains: Domains,
     /// The commit LSN of the current transaction.
     commit_lsn: Lsn,
     /// All transactions that were committed before this position were returned.
@@ -46,7 +48,16 @@ impl Changes {
             // was rolled back. It has sent none of their changes.
             return (data.first() == Some(&b'A')).then_some(Outcome::Nothing).map(Ok);
         };
-        in_progress.takes(data).then(|| in_progress.take(wal_end, data.clone(), &self.relations).map_err(undecodable))
+        if !in_progress.takes(data) {
+            return None;
+        }
+        // The base type of a domain never changes, so a Type message holds even if its transaction is rolled back.
+        if data.first() == Some(&b'Y')
+            && let Ok(BlockMessage::Change(_, Message::Type(message))) = BlockMessage::decode(data.clone())
+        {
+            self.domains.record(&message);
+        }
+        Some(in_progress.take(wal_end, data.clone(), &self.relations).map_err(undecodable))
     }
 
     /// Decodes a message of a committed transaction. Returns `None` if it does not change rows or tables.
@@ -88,7 +99,7 @@ impl Changes {
                 if let Some(in_progress) = &mut self.in_progress {
                     in_progress.described(&relation);
                 }
-                SourceChange::Layout(Box::new(self.relations.layout(&relation, self.commit_lsn)?))
+                SourceChange::Layout(Box::new(self.domains.resolve(self.relations.layout(&relation, self.commit_lsn)?)))
             }
             Message::Update(update) => SourceChange::Update { table: update.relation },
             Message::Delete(delete) => {
@@ -101,7 +112,11 @@ impl Changes {
                 prefix: message.prefix,
                 content: message.content,
             },
-            Message::Origin(_) | Message::Type(_) => return Ok(None),
+            Message::Type(message) => {
+                self.domains.record(&message);
+                return Ok(None);
+            }
+            Message::Origin(_) => return Ok(None),
         }))
     }
 }

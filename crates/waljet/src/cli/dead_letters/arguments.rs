@@ -10,7 +10,7 @@ use waljet_ops::Caller;
 use waljet_ops::dead_letters::{self, EditRequest, Filter, NewPayload, is_open};
 use waljet_ops::error::DEAD_LETTER;
 use waljet_pipeline::DeadLetterState;
-use waljet_pipeline::dead_letter::TEXT_FIELDS;
+use waljet_pipeline::dead_letter::{COLUMN_FIELD, TEXT_FIELDS};
 
 use crate::cli::{duration, effect, time};
 
@@ -97,8 +97,8 @@ pub(super) struct EditDeadLetter {
     /// The dead letter's number
     #[arg(value_name = "NUMBER", value_parser = number)]
     pub(super) number: u64,
-    /// Set a field of the event: id, aggregate_type, aggregate_id, event_type, headers (a JSON object), tenant_id or
-    /// schema_version
+    /// Set a field of the event: id, aggregate_type, aggregate_id, event_type, headers (a JSON object), tenant_id,
+    /// schema_version, or column.NAME for another column that a template uses
     #[arg(long, value_name = "FIELD=VALUE", value_parser = field)]
     pub(super) set: Vec<(String, Option<String>)>,
     /// Set a field to NULL
@@ -227,8 +227,9 @@ fn state(text: &str) -> Result<DeadLetterState, String> {
 fn known(name: &str) -> Result<String, String> {
     match name {
         _ if TEXT_FIELDS.contains(&name) => Ok(name.to_owned()),
+        _ if name.strip_prefix(COLUMN_FIELD).is_some_and(|column| !column.is_empty()) => Ok(name.to_owned()),
         "payload" => Err("the payload has its own options: --payload FILE, or --no-payload".to_owned()),
-        _ => Err(format!("expected one of {}", TEXT_FIELDS.join(", "))),
+        _ => Err(format!("expected one of {}, or column.NAME", TEXT_FIELDS.join(", "))),
     }
 }
 

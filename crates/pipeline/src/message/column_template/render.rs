@@ -1,0 +1,199 @@
+//! Renders a template with the values of one row.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use waljet_pgoutput::Oid;
+
+use super::{ColumnTemplate, Format, HeaderTemplate, Part, Placeholder, Segment};
+use crate::EventError;
+use crate::message::{json, row_headers};
+
+/// The classes of PostgreSQL types that templates tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ColumnType {
+    Text,
+    Number,
+    Boolean,
+    /// Its values are known to be valid JSON.
+    Json,
+    Timestamp,
+}
+
+impl ColumnType {
+    /// Classifies a type by its `pg_type.oid`.
+    pub(crate) fn of(type_oid: Oid) -> Self {
+        match type_oid.0 {
+            16 => Self::Boolean,
+            // int8, int2, int4, float4, float8, numeric
+            20 | 21 | 23 | 700 | 701 | 1700 => Self::Number,
+            // json, jsonb
+            114 | 3802 => Self::Json,
+            // timestamp, timestamptz
+            1114 | 1184 => Self::Timestamp,
+            _ => Self::Text,
+        }
+    }
+
+    /// Returns the name under which dead letters store the type.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Text => "text",
+            Self::Number => "number",
+            Self::Boolean => "boolean",
+            Self::Json => "json",
+            Self::Timestamp => "timestamp",
+        }
+    }
+
+    /// The inverse of [`name`](Self::name).
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        [Self::Text, Self::Number, Self::Boolean, Self::Json, Self::Timestamp]
+            .into_iter()
+            .find(|known| known.name() == name)
+    }
+}
+
+/// A value that is not NULL, in PostgreSQL's text format.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ColumnValue<'a> {
+    pub(crate) text: &'a str,
+    /// `None` in a dead letter that was stored before a template used the column.
+    pub(crate) column_type: Option<ColumnType>,
+}
+
+/// Returns the value of a column by its name, or `None` for NULL.
+type Lookup<'f, 'a> = &'f dyn Fn(&str) -> Result<Option<ColumnValue<'a>>, EventError>;
+
+impl ColumnTemplate {
+    /// Renders a message body. `capacity` is an estimate of its size.
+    pub(crate) fn body(&self, lookup: Lookup<'_, '_>, capacity: usize) -> Result<Bytes, EventError> {
+        let mut body = Vec::with_capacity(capacity);
+        self.render(lookup, &mut body)?;
+        // The window counts the length of a body, so spare capacity would be memory beyond its limit.
+        Ok(body.into_boxed_slice().into())
+    }
+
+    fn render(&self, lookup: Lookup<'_, '_>, out: &mut Vec<u8>) -> Result<(), EventError> {
+        for part in &self.parts {
+            match part {
+                Part::Literal(literal) => out.extend_from_slice(literal.as_bytes()),
+                Part::Value(placeholder) => match lookup(&placeholder.column)? {
+                    Some(value) => placeholder.write_value(value, out)?,
+                    None => out.extend_from_slice(b"null"),
+                },
+                Part::String(segments) => match concatenate(segments, lookup)? {
+                    Some(text) => write_string(&text, out),
+                    None => out.extend_from_slice(b"null"),
+                },
+                Part::Text(segments) => out.extend(concatenate(segments, lookup)?.unwrap_or_default().into_bytes()),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl HeaderTemplate {
+    /// Renders the header's value. Returns `None` if one of its columns is NULL.
+    pub(crate) fn render(&self, lookup: Lookup<'_, '_>) -> Result<Option<String>, EventError> {
+        let (is_text, mut unsendable) = (matches!(self.value.parts[..], [Part::Text(_)]), None);
+        for column in self.value.columns() {
+            let Some(value) = lookup(column)? else { return Ok(None) };
+            unsendable = unsendable.or((is_text && !row_headers::is_value(value.text)).then_some(column));
+        }
+        if let Some(column) = unsendable {
+            return Err(EventError::ControlCharacter(column.to_owned()));
+        }
+        let mut out = Vec::with_capacity(64);
+        self.value.render(lookup, &mut out)?;
+        // Only strings were written.
+        let text = String::from_utf8(out).unwrap_or_default();
+        Ok(Some(if is_text { text } else { single_ascii_line(text) }))
+    }
+}
+
+impl Placeholder {
+    fn write_value(&self, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Result<(), EventError> {
+        let text = self.text(value)?;
+        let is_json = match (self.format, value.column_type) {
+            (Format::Json, _) | (Format::Typed, Some(ColumnType::Json)) => true,
+            (Format::Text, _) | (Format::Typed, Some(ColumnType::Text | ColumnType::Timestamp)) => false,
+            (Format::Typed, Some(ColumnType::Boolean)) => matches!(&*text, "true" | "false"),
+            // JSON has no NaN or Infinity, so they become strings, as in `to_jsonb`.
+            (Format::Typed, Some(ColumnType::Number)) => {
+                text.ends_with(|last: char| last.is_ascii_digit()) && json::is_valid(text.as_bytes())
+            }
+            (Format::Typed, None) => return Err(EventError::NotInDeadLetter(self.column.clone())),
+        };
+        if is_json {
+            out.extend_from_slice(text.as_bytes());
+        } else {
+            write_string(&text, out);
+        }
+        Ok(())
+    }
+
+    /// Returns the unescaped text that replaces the placeholder.
+    fn text<'a>(&self, ColumnValue { text, column_type }: ColumnValue<'a>) -> Result<Cow<'a, str>, EventError> {
+        let text = match (self.format, column_type, text) {
+            (Format::Text, ..) | (_, Some(ColumnType::Json), _) => return Ok(text.into()),
+            (_, Some(ColumnType::Boolean), "t") => "true".into(),
+            (_, Some(ColumnType::Boolean), "f") => "false".into(),
+            (_, Some(ColumnType::Timestamp), _) => rfc3339(text).map_or(text.into(), Cow::Owned),
+            _ => Cow::Borrowed(text),
+        };
+        if self.format == Format::Json && !json::is_valid(text.as_bytes()) {
+            return Err(EventError::NotJson(self.column.clone(), "a template embeds it with :json"));
+        }
+        Ok(text)
+    }
+}
+
+/// Joins constants and columns. As with `||` in SQL, the result is NULL if a column is.
+fn concatenate(segments: &[Segment], lookup: Lookup<'_, '_>) -> Result<Option<String>, EventError> {
+    let mut text = String::with_capacity(64);
+    for segment in segments {
+        match segment {
+            Segment::Literal(literal) => text.push_str(literal),
+            Segment::Column(placeholder) => match lookup(&placeholder.column)? {
+                Some(value) => text.push_str(&placeholder.text(value)?),
+                None => return Ok(None),
+            },
+        }
+    }
+    Ok(Some(text))
+}
+
+fn write_string(text: &str, out: &mut Vec<u8>) {
+    // Writing a string to a Vec cannot fail.
+    let _ = serde_json::to_writer(out, text);
+}
+
+/// Converts a timestamp such as `2026-11-18 11:06:40.12+00`. Every session sets `DateStyle` to ISO and `TimeZone` to
+/// GMT, and a timestamp without a time zone is taken as UTC.
+///
+/// Returns `None` for what RFC 3339 cannot express: infinity, and years before 1 or after 9999.
+fn rfc3339(timestamp: &str) -> Option<String> {
+    let (date, time) = timestamp.strip_suffix("+00").unwrap_or(timestamp).split_once(' ')?;
+    let is_time = time.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b':' | b'.'));
+    (date.len() == "2026-11-18".len() && is_time).then(|| [date, "T", time, "Z"].concat())
+}
+
+/// Rewrites JSON in printable ASCII. Otherwise the header would be sent as an RFC 2047 word, which is not JSON.
+fn single_ascii_line(json: String) -> String {
+    if waljet_event::headers::is_plain(&json) {
+        return json;
+    }
+    let mut line = String::with_capacity(json.len());
+    for character in json.trim_ascii().chars() {
+        match character {
+            ' '..='~' => line.push(character),
+            // Valid JSON has these only between its tokens, and all others only in its strings.
+            '\n' | '\r' | '\t' => line.push(' '),
+            // Writing to a String cannot fail.
+            _ => character.encode_utf16(&mut [0; 2]).iter().for_each(|unit| _ = write!(line, "\\u{unit:04x}")),
+        }
+    }
+    line
+}

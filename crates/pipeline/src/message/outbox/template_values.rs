@@ -1,0 +1,156 @@
+//! The values of the columns that body and header templates use.
+//!
+//! A column that is also a field of the event, such as the id or the payload, is read from that field, so that an edit
+//! of a dead letter reaches the rendered message. The other values are slices of the row, and move into the event's
+//! context only when it becomes a dead letter:
+//!
+//! ```text
+//! {"columns": {"payload::type": "json", "total": "9.50", "total::type": "number", "note::type": "null"}}
+//! ```
+//!
+//! This is the stored format of further columns, so releases without templates read it too, and ignore these entries.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Context, EventError, EventOrigin, OutboxEvent, PackedRow, RawEvent};
+use crate::Columns;
+use crate::message::column_template::{ColumnType, ColumnValue};
+use crate::message::json;
+
+/// Follows a column's name in the entry that has its type.
+const TYPE_SUFFIX: &str = "::type";
+
+/// The stored type of a NULL value.
+const NULL: &str = "null";
+
+/// A column that a template uses.
+#[derive(Debug)]
+pub(crate) struct TemplateColumn {
+    pub(crate) name: String,
+    pub(crate) column_type: ColumnType,
+    /// Whether it is a field of the event.
+    pub(crate) is_field: bool,
+}
+
+/// The template columns of one row.
+#[derive(Clone, Debug)]
+pub(crate) struct TemplateValues {
+    /// The fields of the event come last.
+    pub(crate) columns: Arc<[TemplateColumn]>,
+    /// The values of the columns that are not fields.
+    pub(crate) values: Box<[Option<Bytes>]>,
+}
+
+impl TemplateValues {
+    /// Stands in for a row that no table has: all columns are text or NULL, except a JSON payload.
+    pub(crate) fn of_sample(names: &Columns, event: &RawEvent) -> Self {
+        let is_json = |name: &str| name == names.payload && event.payload.as_deref().is_some_and(json::is_valid);
+        let column = |name: &String| TemplateColumn {
+            name: name.clone(),
+            column_type: if is_json(name) { ColumnType::Json } else { ColumnType::Text },
+            is_field: is_field(names, name),
+        };
+        Self { columns: names.template_columns().map(column).collect(), values: Box::default() }
+    }
+
+    /// Returns an event's context with these values added.
+    pub(super) fn add_to(&self, context: Option<&[u8]>) -> Bytes {
+        let mut context = context.and_then(Context::parse).unwrap_or_default();
+        for (index, TemplateColumn { name, column_type, is_field }) in self.columns.iter().enumerate() {
+            let value = self.values.get(index).and_then(Option::as_deref);
+            let stored_type = if value.is_none() && !is_field { NULL } else { column_type.name() };
+            // A value that is not UTF-8 cannot be stored, and stays missing until an operator sets it.
+            if let Some(Ok(text)) = value.map(std::str::from_utf8) {
+                context.set(name, Some(text));
+            }
+            context.set(&format!("{name}{TYPE_SUFFIX}"), Some(stored_type));
+        }
+        context.to_json()
+    }
+}
+
+impl RawEvent {
+    /// Sets a column in the context of a dead letter, and returns its previous value.
+    pub(crate) fn set_column(&mut self, column: &str, value: Option<&str>) -> Option<String> {
+        let mut context = self.context.as_deref().and_then(Context::parse).unwrap_or_default();
+        let before = context.set(column, value);
+        if value.is_none() {
+            context.set(&format!("{column}{TYPE_SUFFIX}"), Some(NULL));
+        }
+        self.context = Some(context.to_json());
+        before
+    }
+}
+
+/// Returns whether templates read a column from a field of the event.
+pub(super) fn is_field(names: &Columns, column: &str) -> bool {
+    field(names, &RawEvent::default(), column).is_some()
+}
+
+/// Returns the field of the event that holds a column's value unchanged, if there is one.
+fn field<'e, 'a>(names: &Columns, event: &'e RawEvent<&'a [u8]>, column: &str) -> Option<&'e Option<&'a [u8]>> {
+    Some(match column {
+        _ if column == names.payload => &event.payload,
+        _ if column == names.id => &event.id,
+        _ if column == names.event_type => &event.event_type,
+        _ if column == names.aggregate_type => &event.aggregate_type,
+        // With `null_key = "own"`, the field may hold a generated key.
+        _ if column == names.aggregate_id && !names.allows_null_key => &event.aggregate_id,
+        _ if Some(column) == names.tenant_id.as_deref() => &event.tenant_id,
+        _ if Some(column) == names.schema_version.as_deref() => &event.schema_version,
+        _ => return None,
+    })
+}
+
+/// Finds the values for the templates of one event.
+pub(crate) struct TemplateInput<'a> {
+    origin: &'a EventOrigin,
+    fields: RawEvent<&'a [u8]>,
+    /// `None` for a dead letter or a logical message, whose values are in `event`.
+    row: Option<&'a TemplateValues>,
+    event: &'a OutboxEvent<'a>,
+}
+
+impl<'a> TemplateInput<'a> {
+    pub(crate) fn new(origin: &'a EventOrigin, row: &'a PackedRow, event: &'a OutboxEvent<'a>) -> Self {
+        Self { origin, fields: row.columns(), row: row.template_values.as_deref(), event }
+    }
+
+    /// Returns the value of a column, or `None` for NULL.
+    pub(crate) fn get(&self, column: &str) -> Result<Option<ColumnValue<'a>>, EventError> {
+        let names = &self.origin.columns;
+        let field = field(names, &self.fields, column);
+        let (column_type, value) = match self.row {
+            Some(row) => row.columns.iter().position(|known| known.name == column).map_or((None, None), |index| {
+                (Some(row.columns[index].column_type), row.values.get(index).and_then(Option::as_deref))
+            }),
+            None => self.stored(column, field.is_some())?,
+        };
+        let Some(bytes) = field.map_or(value, |field| *field) else { return Ok(None) };
+        let mut text = std::str::from_utf8(bytes).map_err(|_| EventError::NotUtf8(column.to_owned()))?;
+        if column == names.id {
+            text = self.origin.ids.row_id(text).unwrap_or(text);
+        }
+        // PostgreSQL has validated the JSON of a row, but nobody has validated an edit.
+        if self.row.is_none() && column_type == Some(ColumnType::Json) && !json::is_valid(bytes) {
+            return Err(EventError::NotJson(column.to_owned(), "its type is json or jsonb"));
+        }
+        Ok(Some(ColumnValue { text, column_type }))
+    }
+
+    /// Reads the type and the value of a column from the event's context.
+    #[cold]
+    fn stored(&self, column: &str, is_field: bool) -> Result<(Option<ColumnType>, Option<&'a [u8]>), EventError> {
+        let value = self.event.column(column).map(str::as_bytes);
+        if self.origin.is_message {
+            return Ok((Some(ColumnType::Text), value));
+        }
+        let stored_type = self.event.column(&format!("{column}{TYPE_SUFFIX}"));
+        if value.is_none() && !is_field && stored_type != Some(NULL) {
+            return Err(EventError::NotInDeadLetter(column.to_owned()));
+        }
+        Ok((stored_type.and_then(ColumnType::named), value))
+    }
+}
