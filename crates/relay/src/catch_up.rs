@@ -23,7 +23,7 @@ use waljet_postgres::installation::backfill;
 
 pub use self::forecast::{StreamFound, check_order, check_record, forecast};
 use self::owner::Owner;
-use self::passes::Publisher;
+use self::passes::{OnPass, Publisher};
 pub use self::site::NewSlot;
 use self::site::Servers;
 use crate::assemble::{CatchingUp, Relay, Run, Views, assemble_finite};
@@ -39,6 +39,7 @@ pub struct Prepared {
     servers: Servers,
     /// The relay that reads the tables.
     tables: Relay<FiniteSource>,
+    on_slot_pass: Option<OnPass>,
 }
 
 /// Finds out what is missing, stores the plan, and begins to read the tables. `None` if the relay can continue without
@@ -85,7 +86,7 @@ pub fn prepare<'a>(
             return recovery.map(|_| None);
         };
         let tables = servers.tables(&mut recovery, process)?;
-        Ok(Some(Prepared { recovery, servers, tables }))
+        Ok(Some(Prepared { recovery, servers, tables, on_slot_pass: None }))
     })
 }
 
@@ -113,6 +114,11 @@ impl Prepared {
         &self.tables.views
     }
 
+    /// Reports the state of each further relay that the catch-up starts to read the old slot.
+    pub(crate) fn on_slot_pass(&mut self, report: impl Fn(&Arc<Views>) + Send + Sync + 'static) {
+        self.on_slot_pass = Some(Box::new(report));
+    }
+
     /// Publishes what is missing.
     ///
     /// # Errors
@@ -120,12 +126,12 @@ impl Prepared {
     /// A fault that only a person can repair, or [`CATCH_UP`] if it has to start again.
     pub fn run(self, shutdown: &mut Shutdown, progress: Box<dyn Progress>) -> Job<'_, Ended> {
         Box::pin(async move {
-            let Self { recovery, servers, tables } = self;
+            let Self { recovery, servers, tables, on_slot_pass } = self;
             let snapshot = recovery.snapshot().clone();
             info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
             let views = Arc::clone(&tables.views);
             let (store, tables) = (recovery.pass_store(), Some((tables, snapshot.rows)));
-            let mut publisher = Publisher { servers: &servers, tables, store, shutdown, progress, views };
+            let mut publisher = Publisher { servers: &servers, tables, store, shutdown, progress, views, on_slot_pass };
             let recovered = tokio::select! {
                 biased;
                 // What another relay publishes in the meantime is found by its ids when this starts again.

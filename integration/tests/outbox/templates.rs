@@ -242,3 +242,25 @@ async fn a_repair_publishes_rows_that_the_slot_has_without_their_generated_colum
     assert_eq!(messages[0].payload, r#"["outbox.before"]"#);
     Ok(())
 }
+
+mod long {
+    use super::*;
+
+    /// The row was deleted, so only the slot has its event. A repair waits for 30 seconds before it gives up.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_repair_stops_at_rows_that_only_the_slot_has_without_their_generated_column() -> Result<()> {
+        let mut rig = newest().await?;
+        sql_on(&rig, GENERATED).await?;
+        rig.set("outbox.body", r#"["{column.topic}"]"#)?;
+        rig.init().await?;
+        sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('before'); DELETE FROM outbox").await?;
+        sql_on(&rig, "ALTER PUBLICATION waljet SET (publish_generated_columns = stored)").await?;
+        let output = run_cli(&rig, &["repair", "--yes"]).await?;
+        ensure!(output.code != 0 && output.err.contains("the repair cannot continue"), "{}", output.err);
+        ensure!(output.err.contains(r#"renamed = ["topic|"]"#), "{}", output.err);
+        rig.set_raw("outbox.columns.renamed", r#"["topic|"]"#)?;
+        succeeds(&rig, "repair --yes").await?;
+        assert_eq!(events(&rig, 1).await?[0].payload, "[null]");
+        Ok(())
+    }
+}

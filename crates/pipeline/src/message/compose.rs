@@ -143,7 +143,8 @@ impl Composer {
         subject_by: SubjectBy<'_>,
     ) -> Result<Made, EventError> {
         let Self { origins, route, headers: options, simple, stamp, text, buffer } = self;
-        let (origin, event, texts_are_simple) = read(origins, row)?;
+        let mut body = None;
+        let (origin, mut event, texts_are_simple) = read(origins, row)?;
         let mut simple = *simple && texts_are_simple;
         text.clear();
         match subject_by {
@@ -157,12 +158,11 @@ impl Composer {
             return Err(EventError::NotJson(column.clone(), "outbox.payload_format is \"json\""));
         }
         let mut derived = column_headers(options, &event, &mut simple)?;
-        let mut body = None;
         if origin.body.is_some() || !options.templates.is_empty() {
             body = render_templates(origin, options, (row, &event), &mut derived, &mut simple)?;
+            // From here on, a rendered body counts as the payload, and is never NULL.
+            event.payload = body.as_deref().or(event.payload);
         }
-        // From here on, a rendered body counts as the payload, and is never NULL.
-        let event = OutboxEvent { payload: body.as_deref().or(event.payload), ..event };
         let mut payload = body.as_ref().or(row.payload()).cloned().unwrap_or_default();
         // The row knows better what it holds.
         let mut content_type =

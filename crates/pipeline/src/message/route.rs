@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn a_template_may_begin_with_a_placeholder_only_within_bounds() {
         let bounds = SubjectSpace::from(vec!["order.events".to_owned(), "invoice.events".to_owned()]);
-        let bounded = Route::within("{aggregate_type}.events", UnsafeToken::Escape, Some(bounds.clone())).unwrap();
+        let bounded = Route::within("{aggregate_type}.events", UnsafeToken::Escape, Some(bounds)).unwrap();
         assert_eq!(bounded.subject(&event("order", "paid"), TABLE).unwrap().as_str(), "order.events");
         for other in ["user", "_INBOX", "$JS", "*", "order.events"] {
             assert!(bounded.subject(&event(other, "paid"), TABLE).is_err(), "{other}");

@@ -17,6 +17,9 @@ use crate::checkpoint::Store;
 use crate::drive::{Ended, drive};
 use crate::source::FiniteSource;
 
+/// Receives the state of a pass when it starts.
+pub(super) type OnPass = Box<dyn Fn(&Arc<Views>) + Send + Sync>;
+
 /// Publishes what the passes find missing.
 pub(super) struct Publisher<'a> {
     pub(super) servers: &'a Servers,
@@ -27,6 +30,7 @@ pub(super) struct Publisher<'a> {
     pub(super) progress: Box<dyn Progress>,
     /// The state of the relay of the tables, which the admin endpoint shows.
     pub(super) views: Arc<Views>,
+    pub(super) on_slot_pass: Option<OnPass>,
 }
 
 impl Publisher<'_> {
@@ -49,6 +53,7 @@ impl Publisher<'_> {
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
         let (source, store) = (FiniteSource::Wal(Box::new(source)), Store::Pass(self.store.clone()));
         let relay = assemble_finite(&self.servers.config, source, store, Run::UpToEnd, &self.views.process)?;
+        self.on_slot_pass.iter().for_each(|report| report(&relay.views));
         let views = &self.views;
         match Box::pin(drive(relay, self.shutdown, &mut |_| views.mark_alive())).await {
             Ok((Ended::Done, _)) => Ok(Passed::All),

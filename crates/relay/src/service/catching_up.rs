@@ -142,11 +142,16 @@ impl Service<'_> {
             () = shutdown.draining() => return Ok(Ended::Stopped),
             prepared = staying_alive(&views, prepare) => prepared?,
         };
-        let Some(prepared) = prepared else { return Ok(Ended::Done) };
+        let Some(mut prepared) = prepared else { return Ok(Ended::Done) };
         if let Some(uncertainty) = prepared.uncertainty() {
             reporter.warn(&uncertainty.into());
         }
         self.handle.show(prepared.views());
+        // A repair gives up when the relay that its handle shows is stuck, so the handle must follow each pass.
+        if self.goal.is_some() {
+            let handle = self.handle();
+            prepared.on_slot_pass(move |views| handle.show(views));
+        }
         prepared.run(shutdown, reporter.begin("catching up")).await
     }
 }
