@@ -37,6 +37,7 @@ pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
 pub use read::existing::{ExistingStream, existing_streams};
 pub use read::expiry::{Expiry, expiry};
 pub use read::find::{SeekResult, SeekTarget, find_commit, find_event};
+pub use read::recent::{RecentMessage, StreamSampler};
 pub use read::removed::remains;
 pub use read::seek::{Consumer, commits, consumer, ids_since, place_consumer};
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};

@@ -6,6 +6,7 @@ pub(crate) mod existing;
 pub(crate) mod expiry;
 pub(crate) mod find;
 pub(crate) mod readback;
+pub(crate) mod recent;
 pub(crate) mod removed;
 pub(crate) mod scan;
 pub(crate) mod seek;

@@ -1,18 +1,27 @@
 //! Writes the configuration for an outbox and a stream that exist already. It only reads.
 //!
-//! This file asks the servers. `plan` decides, with `columns` and `subjects`; `setting` writes the result; and `preview`
-//! tries it on the sampled rows.
+//! This file asks the servers. `plan` makes a first guess with `columns` and `subjects`. `messages` samples the streams,
+//! `pairing` finds the rows of those messages, and `learn` corrects the guess from the pairs. `setting` writes the
+//! result, `compare` tries it on the pairs, and `verdict` and `preview` report that.
 
 mod columns;
+mod compare;
+mod debezium;
+mod learn;
 pub(crate) mod mark;
+mod messages;
 mod names;
 mod next_steps;
+mod pairing;
 pub(crate) mod plan;
 mod preview;
+mod secrets;
 pub(crate) mod setting;
 mod subjects;
 #[cfg(test)]
 mod tests;
+mod values;
+mod verdict;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -30,10 +39,15 @@ use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, eve
 use waljet_relay::{RelayOptions, gap};
 
 use self::columns::Essentials;
+pub use self::compare::{Comparison, Difference, MessagePart};
 pub use self::mark::Mark;
+use self::messages::StreamSample;
 use self::next_steps::{Handover, Slots};
+use self::pairing::{Candidates, Pairing};
+use self::plan::Plan;
 pub use self::preview::{Message, Preview};
 pub use self::setting::Setting;
+use self::verdict::Evidence;
 use crate::servers::Choice;
 use crate::{Outcome, Redaction};
 
@@ -48,6 +62,8 @@ pub struct Detected {
     pub tables: Vec<Preview>,
     /// The next commands, with comments between them.
     pub next: Vec<Hint>,
+    /// How waljet's messages compare with those in the stream.
+    pub comparison: Comparison,
 }
 
 /// Detects the configuration for these tables, or for the only outbox if none is named.
@@ -60,30 +76,33 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
             Err(fault) => (Vec::new(), Some(fault.summary())),
         };
         streams.retain(|stream| !given.is_given("nats.stream") || stream.name == relay.stream.stream);
-        let mut settings = plan::plan(&tables, &streams);
+        let mut guess = Plan::guess(&tables, &streams);
         // A named stream is the team's, also if no column has its subjects.
-        if given.is_given("nats.stream") && settings.iter().all(|setting| setting.key != "nats.stream") {
-            let of_stream =
-                Vec::from_iter(streams.iter().flat_map(|stream| plan::of_stream(stream, &tables, &settings)));
-            settings.extend(of_stream);
-        }
-        let stream = settings.iter().find(|setting| setting.key == "nats.stream").map(|found| found.value.clone());
+        guess.stream = guess.stream.or(streams.first().filter(|_| given.is_given("nats.stream")));
+
+        let redaction = Redaction::of(&choice.config);
+        let samples = Box::pin(messages::read(&relay.nats, &streams, &guess)).await;
+        let pairing = Box::pin(pair(&relay.source.connect, &guess, &samples, &redaction)).await?;
+        let (plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
+        let mut settings = plan.settings();
         let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
         // Only the sections about messages are read back.
-        detected.relay.lane.shared = stream.is_some();
+        detected.relay.lane.shared = plan.stream.is_some();
+        let (samples, failure) = (&samples, unread.as_deref());
+        let evidence = Evidence { samples, pairing: &pairing, guess: &guess, plan: &plan, config: &detected, failure };
+        let (comparison, mut lines) = evidence.verdict()?;
+        lines.extend(warnings);
 
         add_servers(&mut settings, &given);
         let source = SourceOptions { tables: detected.relay.source.tables.clone(), ..relay.source.clone() };
         let slots = Box::pin(add_slot(&mut settings, &source, &given)).await?;
         let handover = Box::pin(Handover::inspect(&source.connect, &tables, named, slots)).await;
-        let mut lines = Vec::new();
-        if let Some(why) = unread {
-            lines.push(format!("warning: the streams could not be read: {why}"));
+        if unread.is_some() {
             let doubt = "NATS could not be asked. If you have a stream, set NATS_URL and repeat the detection.";
             settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
         }
 
-        if let Some(existing) = streams.iter().find(|found| stream.as_ref().is_some_and(|name| *name == found.name)) {
+        if let Some(existing) = plan.stream {
             let mut proposed = RelayOptions { stream: detected.relay.stream.clone(), ..relay.clone() };
             proposed.stream.stream.clone_from(&existing.name);
             if let Some(conflict) = gap::other_clusters_events(&proposed).await {
@@ -95,16 +114,76 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
             lines.push(format!("note: {}", plan::order_and_speed(existing, detected.relay.lane.has_keys)));
         }
 
-        let redaction = Redaction::of(&choice.config);
+        // `verify` would report every consumed message as missing.
+        let verifiable = plan.stream.filter(|stream| !stream.removes_consumed);
+        let next = handover.next_steps(verifiable.map(|stream| stream.name.as_str()));
+        let next = if comparison.identical < comparison.compared { as_comments(&next) } else { next };
         let tables: Vec<_> =
             tables.iter().map(|table| Preview::of(table, &detected, &redaction)).collect::<Result<_, _>>()?;
-        let next = handover.next_steps(stream.as_ref().and_then(Value::as_str));
         lines.extend(tables.iter().flat_map(Preview::lines).chain(handover.lines()));
         lines.push("next, read the comments in the configuration, and then:".to_owned());
         let steps = next.iter().map(|step| hint!("  {}", step));
         let remarks: Vec<_> = lines.into_iter().map(|line| Hint::from(line).escaped()).chain(steps).collect();
-        Ok(Outcome::of(Detected { config: setting::toml(&settings), settings, tables, next }).remarks(remarks))
+        let config = setting::toml(&settings);
+        Ok(Outcome::of(Detected { config, settings, tables, next, comparison }).remarks(remarks))
     })
+}
+
+/// Reads in full the rows that the messages may come from, and pairs them.
+async fn pair<'a>(
+    connect: &ConnectOptions,
+    guess: &Plan<'_>,
+    samples: &'a [StreamSample<'a>],
+    redaction: &Redaction,
+) -> Result<Pairing<'a>, Fault> {
+    let (candidates, mut rows) = (Candidates::new(samples, redaction), Vec::new());
+    if !candidates.is_empty() {
+        for table in &guess.tables {
+            rows.push(table.sample.with_full_rows(connect, pairing::is_key, &candidates.keys()).await?);
+        }
+    }
+    Ok(candidates.pair(&guess.tables, &rows))
+}
+
+/// Corrects the guess from the pairs, or else from Debezium's messages. Returns the plan, and notes and warnings.
+fn learned_plan<'a>(
+    guess: &Plan<'a>,
+    pairing: &Pairing<'a>,
+    samples: &'a [StreamSample<'a>],
+    redaction: &Redaction,
+) -> (Plan<'a>, Vec<String>) {
+    let (mut plan, mut lines) = (guess.clone(), Vec::new());
+    let first = guess.tables.first().filter(|_| pairing.stream.is_none());
+    let of_debezium = Vec::from_iter(first.and_then(|table| debezium::recognize(table, samples)));
+    let pairs = if of_debezium.is_empty() { &pairing.tables } else { &of_debezium };
+    let first_stream = pairs.first().and_then(|pairs| pairs.messages.first()).map(|(stream, _)| *stream);
+    let Some(stream) = pairing.stream.or(first_stream) else { return (plan, lines) };
+    if pairing.stream.is_none() {
+        lines.push(format!(
+            "note: the configuration follows the format of Debezium's messages in stream {:?}; check that the subject \
+             uses the column that route.by.field names",
+            stream.name
+        ));
+    }
+    plan.stream = Some(stream);
+    let unlearned = plan.clone();
+    lines.extend(learn::apply(&mut plan, pairs, redaction).into_iter().chain(debezium::expansion_warning(pairs)));
+    match read_back(&setting::toml(&plan.settings())) {
+        Ok(_) => (plan, lines),
+        Err(faults) => {
+            let reasons: Vec<_> = faults.iter().map(Fault::summary).collect();
+            (
+                unlearned,
+                vec![format!("warning: the messages imply settings that waljet rejects: {}", reasons.join("; "))],
+            )
+        }
+    }
+}
+
+/// Turns the steps into comments, so that nobody pastes them without a decision.
+fn as_comments(steps: &[Hint]) -> Vec<Hint> {
+    let comment = |step: &Hint| if step.plain().starts_with('#') { step.clone() } else { hint!("#   {}", step) };
+    ["# if you accept these differences:".into()].into_iter().chain(steps.iter().map(comment)).collect()
 }
 
 async fn sample(connect: &ConnectOptions, named: &[TableName]) -> Result<Vec<TableSample>, Fault> {

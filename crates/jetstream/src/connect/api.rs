@@ -306,11 +306,22 @@ impl Api {
     /// Returns the streams that store subjects of `filter`.
     pub(crate) async fn streams_on(&self, filter: &str) -> Result<Vec<String>, ApiError> {
         #[derive(Deserialize)]
-        struct Names {
+        struct Page {
+            #[serde(default)]
+            total: usize,
             streams: Option<Vec<String>>,
         }
-        let names: Names = self.request("STREAM.NAMES", json!({ "subject": filter }).to_string().into()).await?;
-        Ok(names.streams.unwrap_or_default())
+        let mut names = Vec::new();
+        loop {
+            let body = json!({ "subject": filter, "offset": names.len() }).to_string();
+            let Page { total, streams } = self.request("STREAM.NAMES", body.into()).await?;
+            let page = streams.unwrap_or_default();
+            let is_last = page.is_empty();
+            names.extend(page);
+            if is_last || names.len() >= total {
+                return Ok(names);
+            }
+        }
     }
 
     /// Returns the names of the streams that store any subject of `space`.
@@ -388,7 +399,7 @@ impl Api {
     }
 
     /// Reads the whole message that a query selects, from the stream's leader.
-    async fn get(&self, stream: &str, query: &Value) -> Result<Option<EncodedMessage>, ApiError> {
+    pub(crate) async fn get(&self, stream: &str, query: &Value) -> Result<Option<EncodedMessage>, ApiError> {
         Ok(answer::message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)?)
     }
 

@@ -1,6 +1,7 @@
 //! Lists the streams that an account has already.
 
 use futures_util::future::BoxFuture;
+use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
 use crate::connect::api::Api;
@@ -19,6 +20,10 @@ pub struct ExistingStream {
     pub takes_batches: bool,
     /// Whether its settings have a note of waljet.
     pub has_note: bool,
+    /// Whether it removes consumed messages, as `workqueue` and `interest` retention do.
+    pub removes_consumed: bool,
+    /// When it stored its newest message; `None` if it is empty.
+    pub last_stored: Option<Timestamp>,
 }
 
 /// Returns the streams, without buckets and mirrors, and without those that the user may not read.
@@ -33,6 +38,8 @@ pub fn existing_streams(nats: &NatsOptions) -> BoxFuture<'_, Result<Vec<Existing
                 Ok(info) => streams.push(ExistingStream {
                     takes_batches: fast::unsupported(&api.server().version, &info, &name).is_none(),
                     has_note: info.note().is_some(),
+                    removes_consumed: info.removes_consumed(),
+                    last_stored: headers::parse_commit_time(&info.state.last_ts).filter(|_| info.state.messages > 0),
                     subjects: info.config.subjects,
                     name,
                 }),

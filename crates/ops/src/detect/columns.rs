@@ -9,9 +9,10 @@ use waljet_postgres::{SampledColumn, TableSample};
 
 use super::names::{self, has_type, is_filled, is_one_of, named, texts};
 use super::setting::Setting;
+use super::values;
 
 const DOCUMENTS: &str = "jsonb json bytea text xml";
-const KEYS: &str = "uuid text int8 int4 int2 numeric";
+pub(super) const KEYS: &str = "uuid text int8 int4 int2 numeric";
 pub(super) const TIMES: &str = "timestamptz timestamp";
 
 /// The columns without which a table is no outbox.
@@ -46,7 +47,7 @@ fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
 }
 
 /// Returns whether each row has a value of its own. A service can write others even into a serial column.
-fn is_distinct(column: &SampledColumn) -> bool {
+pub(super) fn is_distinct(column: &SampledColumn) -> bool {
     is_filled(column) && texts(column).collect::<HashSet<_>>().len() == column.values.len()
 }
 
@@ -62,54 +63,134 @@ fn payload(columns: &[SampledColumn]) -> Option<&SampledColumn> {
     by_name().find(is_likely).or_else(others).or_else(|| by_name().next())
 }
 
-/// Returns the settings of a table, with keys such as `columns.id`. `subject` is the column with the whole subject.
-pub(super) fn map(table: &TableSample, subject: Option<&SampledColumn>) -> Vec<Setting> {
-    let (columns, essentials @ Essentials { id, payload }) = (&table.columns, Essentials::of(table));
-    let find = |names, types| named(columns, names).find(|column| has_type(column, types) && !essentials.has(column));
-    let mut all = vec![column("id", id).doubt_if(
-        !id.is_some_and(|id| id.is_unique),
-        "No unique index proves that this is the id. The stream drops an event whose id it has seen.",
-    )];
-    all.extend(subject.map(|subject| column("subject", Some(subject))));
-    all.extend(types(table, subject, essentials));
-    all.extend(key(columns, essentials));
-    all.push(column("payload", payload).doubt_if(
-        !payload.is_some_and(|payload| is_one_of(&payload.name, names::PAYLOAD)),
-        "No name says which column is the body of the message.",
-    ));
-    all.push(headers(find(names::HEADERS, DOCUMENTS), id));
-    all.push(column("tenant_id", find(names::TENANT, KEYS)));
-    all.push(column("schema_version", find(names::SCHEMA_VERSION, KEYS)));
-    let sequence = columns.iter().find(|column| column.is_serial && is_distinct(column));
-    all.push(column("sequence", sequence).doubt_if(
-        sequence.is_none(),
-        "No column counts the rows, so a backfill or a repair orders them by created_at and their place in the table.",
-    ));
-    all.push(column("xid", columns.iter().find(|column| column.type_name == "xid8" && !column.is_nullable)));
-    all.push(created_at(columns));
-    all
+/// The column for one part of an event.
+#[derive(Clone, Debug)]
+pub(super) struct ColumnChoice {
+    /// Its name, a constant after `=`, or empty for none. Without the key, the default preset's column would be expected.
+    pub(super) name: String,
+    pub(super) doubts: Vec<String>,
 }
 
-/// An empty name means none. Without the key, the column of the default preset would be expected.
-fn column(key: &str, column: Option<&SampledColumn>) -> Setting {
-    Setting::new(format!("columns.{key}"), column.map_or("", |column| column.name.as_str()))
+impl ColumnChoice {
+    pub(super) fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), doubts: Vec::new() }
+    }
+
+    pub(super) fn doubt(self, text: impl Into<String>) -> Self {
+        self.doubt_if(true, text)
+    }
+
+    pub(super) fn doubt_if(mut self, applies: bool, text: impl Into<String>) -> Self {
+        self.doubts.extend(applies.then(|| text.into()));
+        self
+    }
+
+    fn setting(&self, key: &str) -> Setting {
+        Setting { doubts: self.doubts.clone(), ..Setting::new(format!("columns.{key}"), self.name.as_str()) }
+    }
+}
+
+fn column(column: Option<&SampledColumn>) -> ColumnChoice {
+    ColumnChoice::new(column.map_or("", |column| column.name.as_str()))
+}
+
+/// The columns of one table.
+#[derive(Clone, Debug)]
+pub(super) struct ColumnPlan<'a> {
+    pub(super) id: Option<&'a SampledColumn>,
+    /// The column with the whole subject.
+    pub(super) subject: Option<&'a SampledColumn>,
+    pub(super) aggregate_type: ColumnChoice,
+    pub(super) event_type: ColumnChoice,
+    /// The ordering key. Without one, the id takes its place.
+    pub(super) key: Option<&'a SampledColumn>,
+    pub(super) payload: ColumnChoice,
+    pub(super) headers: ColumnChoice,
+    pub(super) created_at: ColumnChoice,
+    tenant_id: Option<&'a SampledColumn>,
+    schema_version: Option<&'a SampledColumn>,
+    sequence: Option<&'a SampledColumn>,
+    xid: Option<&'a SampledColumn>,
+}
+
+impl<'a> ColumnPlan<'a> {
+    /// Chooses the columns by their names, types and values.
+    pub(super) fn guess(table: &'a TableSample, subject: Option<&'a SampledColumn>) -> Self {
+        let (columns, essentials @ Essentials { id, payload }) = (&table.columns, Essentials::of(table));
+        let find =
+            |names, types| named(columns, names).find(|column| has_type(column, types) && !essentials.has(column));
+        let [aggregate_type, event_type] = types(table, subject, essentials);
+        Self {
+            id,
+            subject,
+            aggregate_type,
+            event_type,
+            key: key(columns, essentials),
+            payload: column(payload).doubt_if(
+                !payload.is_some_and(|payload| is_one_of(&payload.name, names::PAYLOAD)),
+                "No name says which column is the body of the message.",
+            ),
+            headers: headers(find(names::HEADERS, DOCUMENTS), id),
+            created_at: created_at(columns),
+            tenant_id: find(names::TENANT, KEYS),
+            schema_version: find(names::SCHEMA_VERSION, KEYS),
+            sequence: columns.iter().find(|column| column.is_serial && is_distinct(column)),
+            xid: columns.iter().find(|column| column.type_name == "xid8" && !column.is_nullable),
+        }
+    }
+
+    /// Returns the settings, with keys such as `columns.id`.
+    pub(super) fn settings(&self) -> Vec<Setting> {
+        let id = column(self.id).doubt_if(
+            !self.id.is_some_and(|id| id.is_unique),
+            "No unique index proves that this is the id. The stream drops an event whose id it has seen.",
+        );
+        let key = column(self.key.or(self.id)).doubt_if(
+            self.key.is_none(),
+            "No column says which events belong together. The stream has them in commit order, except after a dead \
+             letter; workers and webhooks take them in any order. For one order of all events, \
+             set \"=all\".",
+        );
+        let sequence = column(self.sequence).doubt_if(
+            self.sequence.is_none(),
+            "No column counts the rows, so a backfill or a repair orders them by created_at and their place in the table.",
+        );
+        let may_be_empty = |key: &SampledColumn| {
+            key.is_nullable || !is_filled(key) || key.default.as_ref().is_some_and(|sql| sql.starts_with("''"))
+        };
+        let mut all = vec![id.setting("id")];
+        all.extend(self.subject.map(|subject| column(Some(subject)).setting("subject")));
+        all.extend([self.aggregate_type.setting("aggregate_type"), self.event_type.setting("event_type")]);
+        all.extend(self.key.is_some_and(may_be_empty).then(|| Setting::new("null_key", "own")));
+        all.extend([
+            key.setting("aggregate_id"),
+            self.payload.setting("payload"),
+            self.headers.setting("headers"),
+            column(self.tenant_id).setting("tenant_id"),
+            column(self.schema_version).setting("schema_version"),
+            sequence.setting("sequence"),
+            column(self.xid).setting("xid"),
+            self.created_at.setting("created_at"),
+        ]);
+        all
+    }
 }
 
 /// Returns the type of the aggregate, and that of the event.
-fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essentials<'_>) -> [Setting; 2] {
+fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essentials<'_>) -> [ColumnChoice; 2] {
     let fits = |of: &&SampledColumn| has_type(of, "text int2 int4") && is_filled(of) && !essentials.has(of);
     let find = |names| named(&table.columns, names).find(fits);
-    let (of_aggregate, none) = (find(names::AGGREGATE_TYPE), column("aggregate_type", None));
+    let (of_aggregate, none) = (find(names::AGGREGATE_TYPE), column(None));
     let Some(of_event) = find(names::EVENT_TYPE) else {
         let other = subject.or_else(|| find(names::SUBJECT)).or(of_aggregate).or_else(|| find(names::QUEUE));
         if other.is_some() {
             let doubt = "No name says which column is the type of the event.";
-            return [none, column("event_type", other).doubt_if(subject.is_none(), doubt)];
+            return [none, column(other).doubt_if(subject.is_none(), doubt)];
         }
         let mut constant = format!("={}", table.name.name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"));
         constant.truncate(63);
         let doubt = "No column has a type in each row. So all events get the text after the =, the table's name.";
-        return [none, Setting::new("columns.event_type", constant).doubt(doubt)];
+        return [none, ColumnChoice::new(constant).doubt(doubt)];
     };
     let has_dots = |column| texts(column).any(|text| text.contains('.'));
     let aggregate_type = match of_aggregate {
@@ -117,40 +198,30 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
         Some(unused) if has_dots(unused) || has_dots(of_event) => {
             none.doubt(format!("The types have dots, so event_type is the whole type, without {:?}.", unused.name))
         }
-        _ => column("aggregate_type", of_aggregate).doubt_if(
+        _ => column(of_aggregate).doubt_if(
             of_aggregate.is_some() && table.rows() == 0,
             "No row shows the types. If event_type has dots, set this to \"\", or they are escaped in subjects.",
         ),
     };
-    [aggregate_type, column("event_type", Some(of_event))]
+    [aggregate_type, column(Some(of_event))]
 }
 
-fn key(columns: &[SampledColumn], essentials: Essentials<'_>) -> Vec<Setting> {
+fn key<'a>(columns: &'a [SampledColumn], essentials: Essentials<'_>) -> Option<&'a SampledColumn> {
     let keys = named(columns, names::AGGREGATE_ID).filter(|of| has_type(of, KEYS) || of.type_name == "bytea");
     // A column that the service never fills comes last.
-    let key = keys.filter(|key| !essentials.has(key)).min_by_key(|key| texts(key).next().is_none());
-    let Some(key) = key else {
-        return vec![column("aggregate_id", essentials.id).doubt(
-            "No column says which events belong together. The stream has them in commit order, except after a dead \
-             letter; workers and webhooks take them in any order. For one order of all events, \
-             set \"=all\".",
-        )];
-    };
-    let may_lack = key.is_nullable || !is_filled(key) || key.default.as_ref().is_some_and(|sql| sql.starts_with("''"));
-    let null_key = may_lack.then(|| Setting::new("null_key", "own"));
-    null_key.into_iter().chain([column("aggregate_id", Some(key))]).collect()
+    keys.filter(|key| !essentials.has(key)).min_by_key(|key| texts(key).next().is_none())
 }
 
 /// Leaves out headers with which rows would become dead letters.
-fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> Setting {
-    let Some(found) = found else { return column("headers", None) };
+fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> ColumnChoice {
+    let Some(found) = found else { return column(None) };
     let refusal = found.values.iter().enumerate().find_map(|(row, text)| {
         let id = id.and_then(|id| id.values.get(row)?.as_deref());
         header_refusal(text.as_deref()?, id)
     });
     match refusal {
-        Some(why) => column("headers", None).doubt(format!("Column {:?} is not sent, because {why}.", found.name)),
-        None => column("headers", Some(found)).doubt_if(
+        Some(why) => column(None).doubt(format!("Column {:?} is not sent, because {why}.", found.name)),
+        None => column(Some(found)).doubt_if(
             texts(found).next().is_none(),
             "No row shows the headers. A row with other JSON than an object of plain values becomes a dead letter.",
         ),
@@ -158,9 +229,7 @@ fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> Setting
 }
 
 fn header_refusal(text: &str, id: Option<&str>) -> Option<String> {
-    let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    let decoded = text.strip_prefix("\\x").and_then(|hex| hex.as_bytes().chunks(2).map(byte).collect());
-    let mut json: Vec<u8> = decoded.unwrap_or_else(|| text.into());
+    let mut json = values::from_hex(text).unwrap_or_else(|| text.into());
     if let Ok(Value::Object(mut members)) = serde_json::from_slice(&json) {
         members.retain(|name, value| !name.eq_ignore_ascii_case(MSG_ID) || value.as_str() != id);
         json = Value::Object(members).to_string().into_bytes();
@@ -168,14 +237,14 @@ fn header_refusal(text: &str, id: Option<&str>) -> Option<String> {
     parse_row_headers(&json).err().map(|error| error.to_string())
 }
 
-fn created_at(columns: &[SampledColumn]) -> Setting {
+fn created_at(columns: &[SampledColumn]) -> ColumnChoice {
     let fits = |column: &&SampledColumn| has_type(column, TIMES) && is_filled(column);
     if let Some(found) = named(columns, names::CREATED_AT).find(fits) {
-        return column("created_at", Some(found));
+        return column(Some(found));
     }
     // A time that each insert must have is not a poller's mark, even with a name such as `sent_at`.
     let is_later =
         |name| is_one_of(name, names::DUE_AT) || is_one_of(name, "updated modified expires nextattempt nextretry");
     let other = columns.iter().filter(fits).find(|column| !column.is_nullable && !is_later(&column.name));
-    column("created_at", other).doubt_if(other.is_some(), "If this is not the time of the insert, set it to \"\".")
+    column(other).doubt_if(other.is_some(), "If this is not the time of the insert, set it to \"\".")
 }

@@ -1,4 +1,4 @@
-//! Puts the decisions about columns and subjects together. Like them, it asks no server.
+//! The decisions about columns, subjects, bodies and headers, and the first guess at them. It asks no server.
 
 use serde_json::Value;
 use waljet_config::detected::table_text;
@@ -7,34 +7,164 @@ use waljet_jetstream::ExistingStream;
 use waljet_pipeline::Columns;
 use waljet_postgres::TableSample;
 
-use super::columns::{self, Essentials};
+use super::columns::ColumnPlan;
 use super::names::{self, named, texts};
 use super::setting::Setting;
 use super::subjects::{self, Subjects};
 
-/// Returns the settings for these tables. The stream is one of `streams`, or a new one.
+/// What the configuration says about messages.
+#[derive(Clone, Debug)]
+pub(super) struct Plan<'a> {
+    pub(super) tables: Vec<TablePlan<'a>>,
+    /// The stream, if it exists.
+    pub(super) stream: Option<&'a ExistingStream>,
+    /// `route.subjects`.
+    pub(super) filters: Option<Setting>,
+    /// `route.subject` for tables about whose subjects nothing is known.
+    default_subject: Setting,
+    pub(super) headers: Vec<Header>,
+}
+
+/// What the configuration says about one table.
+#[derive(Clone, Debug)]
+pub(super) struct TablePlan<'a> {
+    pub(super) sample: &'a TableSample,
+    pub(super) columns: ColumnPlan<'a>,
+    pub(super) subject: Option<Learned>,
+    pub(super) body: Option<Learned>,
+    pub(super) id_prefix: Option<Learned>,
+    /// Whether the stream's messages have shown what its rows become.
+    pub(super) is_learned: bool,
+}
+
+/// A template or a prefix that comes from the stream's messages.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Learned {
+    pub(super) text: String,
+    pub(super) doubts: Vec<String>,
+}
+
+/// A header that the configuration adds.
+#[derive(Clone, Debug)]
+pub(super) struct Header {
+    pub(super) name: String,
+    pub(super) kind: HeaderKind,
+    pub(super) value: Learned,
+}
+
+/// What the value of a [`Header`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HeaderKind {
+    Column,
+    TextTemplate,
+    JsonTemplate,
+    /// The constant that applies unless a row's headers have another content type.
+    ContentType,
+}
+
+/// Returns the settings that the tables and the settings of the streams suggest.
 pub(crate) fn plan(tables: &[TableSample], streams: &[ExistingStream]) -> Vec<Setting> {
-    let Subjects { columns: subjects, stream, filters } = subjects::decide(tables, streams);
-    let mut all: Vec<Setting> = Vec::new();
-    for (index, (table, subject)) in tables.iter().zip(&subjects).enumerate() {
-        let settings =
-            [Setting::new("table", table_text(&table.name))].into_iter().chain(columns::map(table, *subject));
-        all.extend(settings.map(|setting| Setting { key: format!("{}.{}", section(index), setting.key), ..setting }));
+    Plan::guess(tables, streams).settings()
+}
+
+impl<'a> Plan<'a> {
+    /// Decides without any message. The stream is one of `streams`, or a new one.
+    pub(super) fn guess(samples: &'a [TableSample], streams: &'a [ExistingStream]) -> Self {
+        let Subjects { columns, stream, filters } = subjects::decide(samples, streams);
+        let table = |(sample, subject)| {
+            let columns = ColumnPlan::guess(sample, subject);
+            TablePlan { sample, columns, subject: None, body: None, id_prefix: None, is_learned: false }
+        };
+        let tables: Vec<_> = samples.iter().zip(columns).map(table).collect();
+        Self { default_subject: template(&tables, streams), tables, stream, filters, headers: usual_headers(samples) }
     }
-    if stream.is_some_and(|stream| !stream.has_note) {
-        let doubt = "This column alone becomes the body. Compare it with a message in your stream. If your present \
-            relay adds an envelope, your consumers need a column with that envelope, which a trigger can fill.";
-        for payload in all.iter_mut().filter(|setting| setting.key.ends_with(".payload")) {
-            payload.doubts.push(doubt.to_owned());
+
+    pub(super) fn settings(&self) -> Vec<Setting> {
+        let mut all = Vec::new();
+        for (index, table) in self.tables.iter().enumerate() {
+            let mut columns = table.columns.clone();
+            columns.payload = columns.payload.doubt_if(
+                !table.is_learned && self.stream.is_some_and(|stream| !stream.has_note),
+                "This column alone becomes the body. Compare it with a message in your stream. If your present relay \
+                 adds an envelope, write it as a template in the body key.",
+            );
+            let mut settings = vec![Setting::new("table", table_text(&table.sample.name))];
+            settings.extend(table.id_prefix.iter().map(|prefix| prefix.setting("id_prefix")));
+            settings.extend(table.subject.iter().filter(|_| index > 0).map(|subject| subject.setting("subject")));
+            settings.extend(table.body.iter().map(|body| body.setting("body")));
+            let in_section =
+                |setting: Setting| Setting { key: format!("{}.{}", section(index), setting.key), ..setting };
+            all.extend(settings.into_iter().chain(columns.settings()).map(in_section));
         }
+        all.extend(self.filters.clone());
+        match self.tables.first().and_then(|first| first.subject.as_ref()) {
+            Some(subject) => all.push(subject.setting("route.subject")),
+            None => all.extend(self.uses_default_subject().then(|| self.default_subject.clone())),
+        }
+        all.extend(self.header_settings());
+        all.extend(self.stream.map(|stream| self.stream_settings(stream)).unwrap_or_default());
+        all
     }
-    all.extend(filters);
-    if subjects.iter().any(Option::is_none) {
-        all.push(template(tables, streams, &all));
+
+    /// Returns whether the subjects of a table are only a guess below `outbox.>`.
+    pub(super) fn uses_default_subject(&self) -> bool {
+        let has_template = |table: &TablePlan<'_>| table.subject.is_some();
+        !self.tables.first().is_some_and(has_template)
+            && self.tables.iter().any(|table| table.columns.subject.is_none() && !has_template(table))
     }
-    all.extend(header_columns(tables));
-    all.extend(stream.map(|stream| of_stream(stream, tables, &all)).unwrap_or_default());
-    all
+
+    fn header_settings(&self) -> Vec<Setting> {
+        let of_kind = |kind| self.headers.iter().filter(move |header| header.kind == kind);
+        let entry = |Header { name, kind, value: Learned { text, .. } }: &Header| match kind {
+            HeaderKind::Column if text == name => text.clone(),
+            HeaderKind::Column => format!("{text}:{name}"),
+            _ => format!("{name}: {text}"),
+        };
+        let mut all = Vec::new();
+        for (key, kind) in [
+            ("headers.columns", HeaderKind::Column),
+            ("headers.text", HeaderKind::TextTemplate),
+            ("headers.json", HeaderKind::JsonTemplate),
+        ] {
+            let entries: Vec<_> = of_kind(kind).map(entry).collect();
+            let doubts = of_kind(kind).flat_map(|header| header.value.doubts.clone()).collect();
+            all.extend((!entries.is_empty()).then(|| Setting { doubts, ..Setting::new(key, entries) }));
+        }
+        all.extend(of_kind(HeaderKind::ContentType).map(|header| header.value.setting("headers.content_type")));
+        all
+    }
+
+    /// Returns the settings for a stream that exists.
+    fn stream_settings(&self, stream: &ExistingStream) -> Vec<Setting> {
+        let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
+        // A service that sets up its stream at each start fails if the settings differ from its own.
+        all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));
+        let has_keys = self.tables.iter().all(|table| table.columns.key.is_some());
+        let result = format!("With this setting, {}.", order_and_speed(stream, has_keys));
+        all.push(Setting::new("publisher.shared", true).doubt_if(!stream.takes_batches, result));
+        let may_collide = |table: &TablePlan<'_>| {
+            table.columns.id.is_some_and(|id| id.type_name != "uuid")
+                && table.id_prefix.as_ref().is_none_or(|prefix| prefix.text.is_empty())
+        };
+        if self.tables.iter().any(may_collide) {
+            all.push(Setting::new("outbox.id_prefix", Value::Null).doubt(
+                "NATS deduplicates across the whole stream, so an event whose id another publisher has used becomes a \
+                 dead letter. If that can happen, set id_prefix, such as \"orders-\". It changes the ids that consumers \
+                 see, and waljet then no longer recognizes the messages of your present relay.",
+            ));
+        }
+        all
+    }
+}
+
+impl Learned {
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into(), doubts: Vec::new() }
+    }
+
+    fn setting(&self, key: &str) -> Setting {
+        Setting { doubts: self.doubts.clone(), ..Setting::new(key, self.text.as_str()) }
+    }
 }
 
 /// Returns the section of the table with this index.
@@ -42,13 +172,13 @@ pub(crate) fn section(index: usize) -> String {
     index.checked_sub(1).map_or_else(|| "outbox".to_owned(), |further| format!("outbox.tables.{further}"))
 }
 
-fn template(tables: &[TableSample], streams: &[ExistingStream], settings: &[Setting]) -> Setting {
+fn template(tables: &[TablePlan<'_>], streams: &[ExistingStream]) -> Setting {
     let is_of_debezium = |table: &TableSample| {
         let mut types = named(&table.columns, "aggregatetype").flat_map(texts);
         has_preset(table, "debezium") && !types.any(|text| text.contains('.'))
     };
-    let has_whole_types = settings.iter().all(|of| !of.key.ends_with(".aggregate_type") || of.value == "");
-    let template = if tables.iter().all(is_of_debezium) {
+    let has_whole_types = tables.iter().all(|table| table.columns.aggregate_type.name.is_empty());
+    let template = if tables.iter().all(|table| is_of_debezium(table.sample)) {
         "outbox.event.{column.aggregatetype}"
     } else if has_whole_types {
         "outbox.{event_type}"
@@ -67,48 +197,28 @@ fn template(tables: &[TableSample], streams: &[ExistingStream], settings: &[Sett
             ),
         )
         .doubt_if(
-            tables.iter().any(may_have_subject),
+            tables.iter().any(|table| may_have_subject(table.sample)),
             "A column may have the subject, but no row shows that. Repeat the detection when the table has a row, or \
              with your stream's name in WALJET_NATS__STREAM.",
         )
 }
 
 /// Consumers of Debezium and Watermill expect the id in headers of their own.
-fn header_columns(tables: &[TableSample]) -> Option<Setting> {
+fn usual_headers(tables: &[TableSample]) -> Vec<Header> {
+    let header =
+        |column, name: &str| Header { name: name.to_owned(), kind: HeaderKind::Column, value: Learned::new(column) };
     let mut all = Vec::new();
-    for (preset, header) in [("debezium", "id"), ("watermill", "uuid:_watermill_message_uuid")] {
-        all.extend(tables.iter().any(|table| has_preset(table, preset)).then(|| header.to_owned()));
+    for (preset, column, name) in [("debezium", "id", "id"), ("watermill", "uuid", "_watermill_message_uuid")] {
+        all.extend(tables.iter().any(|table| has_preset(table, preset)).then(|| header(column, name)));
     }
     let content_type = tables.iter().find_map(|table| named(&table.columns, names::CONTENT_TYPE).next());
-    all.extend(content_type.map(|column| format!("{}:{CONTENT_TYPE}", column.name)));
-    (!all.is_empty()).then(|| Setting::new("headers.columns", all))
+    all.extend(content_type.map(|column| header(&column.name, CONTENT_TYPE)));
+    all
 }
 
 fn has_preset(table: &TableSample, preset: &str) -> bool {
     let preset = Columns::preset(preset);
     preset.required().chain(preset.sequence.as_deref()).all(|name| table.columns.iter().any(|found| found.name == name))
-}
-
-/// Returns the settings for a stream that exists. `columns` has those of the tables.
-pub(super) fn of_stream(stream: &ExistingStream, tables: &[TableSample], columns: &[Setting]) -> Vec<Setting> {
-    let mut all = vec![Setting::new("nats.stream", stream.name.as_str())];
-    // A service that sets up its stream at each start fails if the settings differ from its own.
-    all.extend((!stream.has_note).then(|| Setting::new("nats.notes", false)));
-    let column = |index, part: &str| {
-        let key = format!("{}.columns.{part}", section(index));
-        columns.iter().find(|setting| setting.key == key).map(|setting| &setting.value)
-    };
-    let has_keys = (0..tables.len()).all(|index| column(index, "aggregate_id") != column(index, "id"));
-    let result = format!("With this setting, {}.", order_and_speed(stream, has_keys));
-    all.push(Setting::new("publisher.shared", true).doubt_if(!stream.takes_batches, result));
-    if tables.iter().any(|table| Essentials::of(table).id.is_some_and(|id| id.type_name != "uuid")) {
-        all.push(Setting::new("outbox.id_prefix", Value::Null).doubt(
-            "NATS deduplicates across the whole stream, so an event whose id another publisher has used becomes a \
-             dead letter. If that can happen, set id_prefix, such as \"orders-\". It changes the ids that consumers \
-             see, and waljet then no longer recognizes the messages of your present relay.",
-        ));
-    }
-    all
 }
 
 /// Describes the order and the throughput on a shared stream, and names the setting that improves them.

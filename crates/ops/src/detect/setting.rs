@@ -66,6 +66,10 @@ pub(crate) fn toml(settings: &[Setting]) -> String {
 fn literal(value: &Value) -> String {
     match value {
         Value::Array(items) => format!("[{}]", items.iter().map(literal).collect::<Vec<_>>().join(", ")),
+        // A template is easier to read without a backslash before each quote.
+        Value::String(text) if text.contains('"') && !text.contains('\'') && plain_text(text) == *text => {
+            format!("'{text}'")
+        }
         _ => plain_output(&value.to_string()).into_owned(),
     }
 }

@@ -68,6 +68,43 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
     Subjects { columns, stream, filters: Some(setting) }
 }
 
+/// Returns `route.subjects` for subjects that are known to go to `stream`. `spaces` are the filters of templates that
+/// begin with fixed tokens, and `values` are all other subjects.
+pub(super) fn filters_within(
+    stream: &ExistingStream,
+    spaces: &[String],
+    values: &[String],
+    uses_default: bool,
+) -> Option<Setting> {
+    let mut all: BTreeSet<String> = values.iter().filter_map(|value| filter_in(stream, value)).collect();
+    for space in spaces {
+        all.extend(stream.subjects.iter().filter_map(|filter| intersection(filter, space)));
+    }
+    all.extend(uses_default.then(|| DEFAULT_SUBJECTS.to_owned()));
+    let is_covered = |filter: &String| all.iter().any(|other| other != filter && covers(other, filter));
+    let filters: Vec<_> = all.iter().filter(|filter| !is_covered(filter)).cloned().collect();
+    let unused: Vec<_> = stream.subjects.iter().filter(|of| !filters.iter().any(|used| covers(used, of))).collect();
+    (!filters.is_empty()).then(|| {
+        Setting::new("route.subjects", filters).doubt_if(
+            !values.is_empty() && !unused.is_empty(),
+            format!("The stream also has {unused:?}. Add those that rows can have, or such rows become dead letters."),
+        )
+    })
+}
+
+/// Returns the filter for the subjects that match both `filter` and `space`, whose first token is fixed.
+fn intersection(filter: &str, space: &str) -> Option<String> {
+    let (mut ours, mut theirs, mut tokens) = (space.split('.'), filter.split('.'), Vec::new());
+    while let (Some(our), Some(their)) = (ours.next(), theirs.next()) {
+        match (our, their) {
+            (">", token) => tokens.extend([token].into_iter().chain(theirs.by_ref())),
+            (token, ">") => tokens.extend([token].into_iter().chain(ours.by_ref())),
+            ("*", token) | (token, _) => tokens.push(token),
+        }
+    }
+    Some(tokens.join(".")).filter(|both| overlap(filter, space) && check_subject_filter(both).is_ok())
+}
+
 /// Takes the column whose values the streams store, or else one whose name and values are those of a subject.
 fn column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a SampledColumn> {
     let essentials = Essentials::of(table);

@@ -1,5 +1,7 @@
 //! The columns of a table and some of its rows, for guessing what the columns mean.
 
+mod rows;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Value};
@@ -9,14 +11,11 @@ use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::TableName;
 use crate::outbox::scan::assembler;
-use crate::sql::quote_ident;
+use crate::sql::{array_literal, quote_ident};
 
-/// About this many pages from all over the table show which values it has.
-const RANDOM_PAGES: u32 = 128;
-/// So many pages at its end usually have the newest rows. The server adds up to 64 empty ones at a time.
-const LAST_PAGES: u32 = 72;
-/// These pages cannot have more rows. Without a limit, the end of each partition would be read.
-const LAST_ROWS: u32 = LAST_PAGES * 291;
+/// The object ids of `text` and `varchar`.
+const TEXT: u32 = 25;
+const VARCHAR: u32 = 1043;
 /// A value with more bytes is read as `{}`. It can only be a payload or headers, and would need further pages.
 const LONGEST_VALUE: u32 = 2000;
 
@@ -46,6 +45,8 @@ pub struct SampledColumn {
     pub is_serial: bool,
     /// Whether an index makes it unique, alone or together with the partition key.
     pub is_unique: bool,
+    /// Whether a B-tree index of all rows begins with it.
+    pub is_indexed: bool,
     /// Its default, as SQL.
     pub default: Option<String>,
     /// Its text in each row.
@@ -63,7 +64,10 @@ impl TableSample {
                     attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%' AS is_serial,
                     EXISTS (SELECT FROM pg_index, LATERAL (SELECT (indkey::int2[])[0:indnkeyatts - 1] AS keys) k
                         WHERE indrelid = attrelid AND indisunique AND indisvalid AND indpred IS NULL
-                            AND attnum = ANY (keys) AND keys <@ (partattrs::int2[] || attnum)) AS is_unique
+                            AND attnum = ANY (keys) AND keys <@ (partattrs::int2[] || attnum)) AS is_unique,
+                    EXISTS (SELECT FROM pg_index JOIN pg_class i ON i.oid = indexrelid JOIN pg_am am ON am.oid = i.relam
+                        WHERE indrelid = attrelid AND indisvalid AND indpred IS NULL AND indkey[0] = attnum
+                            AND amname = 'btree') AS is_indexed
                 FROM pg_attribute JOIN pg_class c ON c.oid = attrelid AND relkind IN ('r', 'p')
                     JOIN pg_type t ON t.oid = atttypid
                     JOIN pg_type base ON base.oid = coalesce(nullif(t.typbasetype, 0), t.oid)
@@ -83,6 +87,7 @@ impl TableSample {
                     is_nullable: flag(row, "is_nullable"),
                     is_serial: flag(row, "is_serial"),
                     is_unique: flag(row, "is_unique"),
+                    is_indexed: flag(row, "is_indexed"),
                     default: optional(row, "default"),
                     values: Vec::new(),
                 });
@@ -93,32 +98,37 @@ impl TableSample {
 
     /// Reads the rows of some pages, whatever the size of the table. An unchanged table gives the same rows each time.
     pub fn read_rows<'a>(&'a mut self, connect: &'a ConnectOptions) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(rows::read(self, connect, SampledColumn::short_text, Vec::new()))
+    }
+
+    /// Reads the sample again with complete values, in the form that a slot sends. It also looks up the rows that have
+    /// one of `keys` in an indexed column for which `is_key` is true.
+    pub fn with_full_rows<'a>(
+        &self,
+        connect: &'a ConnectOptions,
+        is_key: impl Fn(&SampledColumn) -> bool,
+        keys: &[&str],
+    ) -> BoxFuture<'a, Result<Self, Fault>> {
+        let indexed = self.columns.iter().filter(|column| column.is_indexed && is_key(column));
+        let (lookups, mut full) = (indexed.filter_map(|column| column.is_any_of(keys)).collect(), self.clone());
         Box::pin(async move {
-            let (context, control) = (format!("read some rows of {}", self.name), connect.turn().await?);
-            let size = format!(
-                "WITH RECURSIVE tree AS
-                    (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)
-                SELECT 100.0 * {RANDOM_PAGES} / greatest(sum(pages), {RANDOM_PAGES}) AS percent,
-                    greatest(max(pages) - {LAST_PAGES}, 0) AS last
-                FROM (SELECT pg_relation_size(oid) / current_setting('block_size')::int AS pages FROM tree) sizes",
-                self.name.oid()
-            );
-            let size = control.row(&context, &size).await?;
-            let (percent, last): (f64, u64) = (parsed(&size, "percent")?, parsed(&size, "last")?);
-            let list: Vec<String> = self.columns.iter().map(SampledColumn::short_text).collect();
-            let select = format!("SELECT {} FROM {}", list.join(", "), self.name.quoted());
-            let sql = format!(
-                "SET LOCAL enable_tidscan = on; SET LOCAL enable_seqscan = off;
-                {select} TABLESAMPLE SYSTEM ({percent}) REPEATABLE (0) WHERE ctid < '({last},0)';
-                {select} WHERE ctid >= '({last},0)' LIMIT {LAST_ROWS}"
-            );
-            let rows = control.finish(&context, &sql).await;
-            let rows = rows.map_err(|fault| self.name.hint_select(fault, connect.user()))?;
-            for (index, column) in self.columns.iter_mut().enumerate() {
-                column.values = rows.iter().map(|row| row.try_get(index).ok().flatten().map(str::to_owned)).collect();
-            }
-            Ok(())
+            rows::read(&mut full, connect, |column| quote_ident(&column.name), lookups).await?;
+            Ok(full)
         })
+    }
+
+    /// Returns a sample of the rows with these indexes, in that order.
+    #[must_use]
+    pub fn select(&self, rows: &[usize]) -> Self {
+        let select = |column: &SampledColumn| SampledColumn {
+            values: rows.iter().map(|row| column.values.get(*row).cloned().flatten()).collect(),
+            name: column.name.clone(),
+            sql_name: column.sql_name.clone(),
+            type_name: column.type_name.clone(),
+            default: column.default.clone(),
+            ..*column
+        };
+        Self { name: self.name.clone(), columns: self.columns.iter().map(select).collect() }
     }
 
     /// Returns the number of rows.
@@ -141,6 +151,22 @@ impl TableSample {
 }
 
 impl SampledColumn {
+    /// Returns a condition for those of `keys` that are valid for its type; `None` if there are none.
+    fn is_any_of(&self, keys: &[&str]) -> Option<String> {
+        let (is_valid, cast): (fn(&str) -> bool, _) = match self.type_name.as_str() {
+            "int2" | "int4" | "int8" => (|key| key.parse::<i64>().is_ok(), "::int8[]"),
+            "uuid" => (is_uuid, "::uuid[]"),
+            // Every database encoding has these characters.
+            "text" => (|key| key.bytes().all(|byte| byte.is_ascii_graphic()), "::text[]"),
+            _ => return None,
+        };
+        let valid: Vec<_> = keys.iter().copied().filter(|key| is_valid(key)).map(Some).collect();
+        let column = quote_ident(&self.name);
+        // A comparison with `text` cannot use the index of an enum, or that of other string types.
+        let is_searchable = self.type_name != "text" || [TEXT, VARCHAR].contains(&self.type_oid);
+        (is_searchable && !valid.is_empty()).then(|| format!("{column} = ANY ({}{cast})", array_literal(valid)))
+    }
+
     /// Returns SQL for its text. The stored size is known without reading the value, but may be that of a compressed one.
     fn short_text(&self) -> String {
         let name = quote_ident(&self.name);
@@ -150,4 +176,9 @@ impl SampledColumn {
              WHEN octet_length({name}::text) > {LONGEST_VALUE} THEN {empty} ELSE {name}::text END"
         )
     }
+}
+
+fn is_uuid(text: &str) -> bool {
+    text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+        && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())
 }

@@ -1,0 +1,307 @@
+//! Derives the subject, the body, the headers and the id of the present relay's messages from pairs of rows and messages.
+//!
+//! Whatever cannot be derived is left as close as possible. The comparison then reports it, so nothing here has to.
+
+mod document;
+mod sources;
+mod text;
+
+use serde_json::Value;
+use waljet_event::headers::{AGGREGATE_ID, CONTENT_TYPE, MSG_ID};
+use waljet_jetstream::RecentMessage;
+use waljet_pipeline::row_headers::{check_name, parse_row_headers};
+use waljet_postgres::SampledColumn;
+
+use self::document::{DocumentLearner, Place, embedded};
+use self::sources::{Findings, Source, Sources};
+use self::text::{Part, Text};
+use super::columns::{ColumnChoice, is_distinct};
+use super::names::{self, has_type, is_one_of, texts};
+use super::pairing::Pairs;
+use super::plan::{Header, HeaderKind, Learned, Plan, TablePlan};
+use super::secrets::{is_secret_name, is_secret_value, masked};
+use super::{subjects, values};
+use crate::Redaction;
+
+/// The most headers for which templates are derived.
+const MAX_HEADERS: usize = 100;
+/// The limit of `outbox.id_prefix`.
+const MAX_PREFIX_LENGTH: usize = 63;
+
+/// Changes `plan` so that it gives the messages of `pairs`, which has an entry for each table. Returns warnings.
+pub(super) fn apply(plan: &mut Plan<'_>, pairs: &[Pairs<'_>], redaction: &Redaction) -> Vec<String> {
+    let (mut headers, mut warnings) = (Vec::<Header>::new(), Vec::new());
+    let (mut spaces, mut subjects) = (Vec::new(), Vec::new());
+    for (index, (table, pairs)) in plan.tables.iter_mut().zip(pairs).enumerate() {
+        if !pairs.messages.is_empty() {
+            let sources = Sources::new(&pairs.rows, table.sample, &table.columns, redaction);
+            let messages: Vec<_> = pairs.messages.iter().map(|(_, message)| *message).collect();
+            let mut learner =
+                Learner { table: &mut *table, sources: &sources, messages: &messages, findings: Vec::new() };
+            match learner.subject() {
+                SubjectRange::Below(space) => spaces.push(space),
+                SubjectRange::Values(values) => subjects.extend(values),
+            }
+            learner.id(index == 0);
+            learner.body();
+            // All tables have the same header templates.
+            let new: Vec<_> = learner
+                .headers()
+                .into_iter()
+                .filter(|new| headers.iter().all(|known| known.name != new.name))
+                .collect();
+            headers.extend(new);
+            warnings.extend(learner.warnings());
+            table.is_learned = true;
+        }
+        subjects.extend(table.columns.subject.into_iter().flat_map(texts).map(str::to_owned));
+    }
+    plan.headers = headers;
+    let uses_default = plan.uses_default_subject();
+    plan.filters = plan.stream.and_then(|stream| subjects::filters_within(stream, &spaces, &subjects, uses_default));
+    warnings
+}
+
+/// The subjects that a table's events can have.
+enum SubjectRange {
+    /// The filter of a template that begins with a fixed token.
+    Below(String),
+    /// The subjects that are known.
+    Values(Vec<String>),
+}
+
+/// Learns from the pairs of one table.
+struct Learner<'a, 'plan> {
+    table: &'a mut TablePlan<'plan>,
+    sources: &'a Sources<'a>,
+    messages: &'a [&'a RecentMessage],
+    findings: Vec<Findings>,
+}
+
+impl<'a, 'plan> Learner<'a, 'plan> {
+    /// Returns a column with the values of the whole sample.
+    fn sampled(&self, source: &Source<'_>) -> Option<&'plan SampledColumn> {
+        self.table.sample.columns.iter().find(|column| column.name == source.name())
+    }
+
+    fn observe(&self, value: impl Fn(&'a RecentMessage) -> Option<&'a str>) -> Vec<(usize, &'a str)> {
+        self.messages.iter().enumerate().filter_map(|(pair, message)| Some((pair, value(message)?))).collect()
+    }
+
+    fn keep(&mut self, text: String, findings: Findings) -> Learned {
+        let doubts = findings.doubts();
+        self.findings.push(findings);
+        Learned { text, doubts }
+    }
+
+    fn subject(&mut self) -> SubjectRange {
+        let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), Findings::default());
+        let mut seen: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
+        let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
+            return self.closest_subject(seen);
+        };
+        self.table.columns.subject = text.whole().and_then(|source| self.sampled(source));
+        if self.table.columns.subject.is_some() {
+            self.findings.push(findings);
+            return SubjectRange::Values(seen);
+        }
+        // In a subject, only the type of an event without an aggregate type keeps its dots.
+        let has_dots = |source: &&Source<'_>| {
+            self.sampled(source).into_iter().chain([source.column]).flat_map(texts).any(|value| value.contains('.'))
+        };
+        if let Some(dotted) = text.columns().find(has_dots) {
+            self.table.columns.event_type = ColumnChoice::new(dotted.name());
+            self.table.columns.aggregate_type = ColumnChoice::new("");
+        }
+        let event_type = &self.table.columns.event_type.name;
+        let template = text.write(|source| match source.name() {
+            name if name == event_type => "{event_type}".to_owned(),
+            name => format!("{{column.{name}}}"),
+        });
+        let range = match template.split_once('{').map(|(fixed, _)| fixed.rsplit_once('.')) {
+            None => SubjectRange::Below(template.clone()),
+            Some(Some((tokens, _))) => SubjectRange::Below(format!("{tokens}.>")),
+            Some(None) => {
+                let value = |source: &Source<'_>, row: usize| self.sampled(source)?.values.get(row)?.clone();
+                seen.extend(
+                    (0..self.table.sample.rows())
+                        .map(|row| text.write(|source| value(source, row).unwrap_or_default())),
+                );
+                SubjectRange::Values(seen)
+            }
+        };
+        self.table.subject = Some(self.keep(template, findings));
+        range
+    }
+
+    /// For subjects that the relay computes: keeps the tokens with which all of them begin, so that they stay in the stream.
+    fn closest_subject(&mut self, seen: Vec<String>) -> SubjectRange {
+        let is_common = |prefix: &&str| seen.iter().all(|subject| subject.starts_with(prefix));
+        let prefixes = seen[0].match_indices('.').map(|(at, _)| &seen[0][..=at]);
+        let prefix = prefixes.filter(is_common).rfind(|prefix| !is_secret_value(self.sources.redaction, prefix));
+        let range = prefix.map(|prefix| SubjectRange::Below(format!("{prefix}>")));
+        self.table.columns.subject = None;
+        self.table.subject = Some(Learned {
+            text: format!("{}{{event_type}}", prefix.unwrap_or_default()),
+            doubts: vec![
+                "Your present relay computes its subjects, and no template gives them. Add a [[route.rules]] entry for \
+                 each type, or let a trigger write the subject into a column."
+                    .to_owned(),
+            ],
+        });
+        range.unwrap_or(SubjectRange::Values(seen))
+    }
+
+    fn id(&mut self, is_first_table: bool) {
+        let (observed, mut findings) = (self.observe(|message| message.header(MSG_ID)), Findings::default());
+        let Some(text) = Text::learn(self.sources, ("id", "the id"), false, &observed, &mut findings) else { return };
+        let (prefix, source) = match text.0.as_slice() {
+            [Part::Column(source)] => ("", source),
+            [Part::Literal(prefix), Part::Column(source)] => (prefix.as_str(), source),
+            _ => return,
+        };
+        let is_valid = prefix.len() <= MAX_PREFIX_LENGTH && prefix.bytes().all(|byte| byte.is_ascii_graphic());
+        // With an id that rows share or lack, events would be dropped.
+        let Some(column) = self.sampled(source).filter(|column| is_valid && is_distinct(column)) else { return };
+        self.table.columns.id = Some(column);
+        // The numbers of further tables get a prefix unless it is set to the empty string.
+        self.table.id_prefix =
+            Some(self.keep(prefix.to_owned(), findings)).filter(|_| !prefix.is_empty() || !is_first_table);
+    }
+
+    fn body(&mut self) {
+        let is_body = |source: &&Source<'_>| {
+            let mut bodies = self.messages.iter().enumerate();
+            bodies.all(|(pair, message)| source.bytes[pair].as_deref().unwrap_or_default() == message.body)
+        };
+        let mut payload = self.sources.ranked(&self.table.columns.payload.name).into_iter().find(is_body);
+        let observed =
+            self.observe(|message| str::from_utf8(&message.body).ok().filter(|body| values::json(body).is_some()));
+        if payload.is_none() && observed.len() * 2 >= self.messages.len() {
+            let mut learner = DocumentLearner { sources: self.sources, findings: Findings::default() };
+            let name = self.table.columns.payload.name.clone();
+            let template = learner.learn(Place { name: &name, path: "$", is_secret: false }, &observed);
+            payload = self.sources.all.iter().find(|source| template == Some(embedded(source)));
+            let findings = learner.findings;
+            // A template of nothing but constants would hide that the real content is unknown.
+            let is_useful = payload.is_none() && (findings.gaps == 0 || !findings.columns.is_empty());
+            self.table.body = template.filter(|_| is_useful).map(|template| self.keep(template, findings));
+        }
+        if let Some(source) = payload {
+            self.table.columns.payload = ColumnChoice::new(source.name());
+        }
+    }
+
+    /// Chooses the column whose members the present relay has sent as headers, and returns it.
+    fn headers_column(&mut self) -> Option<&'a Source<'a>> {
+        // For each member of each row: whether the message has that header.
+        let outcomes = |source: &Source<'_>| {
+            let mut outcomes = Vec::new();
+            for (json, message) in source.bytes.iter().zip(self.messages) {
+                let members = parse_row_headers(json.as_deref().unwrap_or_default()).unwrap_or_default();
+                let is_sent = |name: &str| message.headers.iter().any(|(sent, _)| sent.eq_ignore_ascii_case(name));
+                outcomes.extend(members.iter().map(|(name, _)| is_sent(name)));
+            }
+            outcomes
+        };
+        let (guess, payload) = (self.table.columns.headers.name.clone(), &self.table.columns.payload.name);
+        let is_sent = |source: &&Source<'_>| {
+            // A column that the guess has rejected would turn rows into dead letters.
+            let is_valid =
+                |json: &str| parse_row_headers(&values::from_hex(json).unwrap_or_else(|| json.into())).is_ok();
+            let is_allowed =
+                source.name() == guess || self.sampled(source).is_some_and(|column| texts(column).all(is_valid));
+            let outcomes = outcomes(source);
+            source.name() != payload
+                && outcomes.iter().filter(|is_sent| **is_sent).count() * 2 > outcomes.len()
+                && is_allowed
+        };
+        let sent = self.sources.ranked(&guess).into_iter().find(is_sent);
+        let guessed = self.sources.all.iter().find(|source| source.name() == guess);
+        if let Some(source) = sent {
+            self.table.columns.headers = ColumnChoice::new(source.name());
+        } else if guessed.is_some_and(|source| !outcomes(source).is_empty() || self.is_used(source.name())) {
+            let doubt =
+                format!("Column {guess:?} is not sent, because your present relay does not send it as headers.");
+            self.table.columns.headers = ColumnChoice::new("").doubt(doubt);
+        }
+        sent
+    }
+
+    fn headers(&mut self) -> Vec<Header> {
+        let column = self.headers_column();
+        let mut names: Vec<&str> = Vec::new();
+        for (name, _) in self.messages.iter().flat_map(|message| &message.headers) {
+            let is_allowed = || check_name(name).is_ok() && !is_secret_value(self.sources.redaction, name);
+            if names.len() < MAX_HEADERS && !names.contains(&name.as_str()) && is_allowed() {
+                names.push(name);
+            }
+        }
+        names.into_iter().filter_map(|name| self.header(name, column)).collect()
+    }
+
+    fn header(&mut self, name: &str, headers_column: Option<&Source<'_>>) -> Option<Header> {
+        let mut observed = self.observe(|message| message.header(name));
+        let is_always_sent = observed.len() == self.messages.len();
+        let count = observed.len();
+        // The row's own headers need no template.
+        observed.retain(|(pair, _)| {
+            headers_column.and_then(|source| source.json[*pair].as_ref()?.get(name)).is_none_or(Value::is_null)
+        });
+        let (place, is_secret) = (format!("header {name}"), is_secret_name(self.sources.redaction, name));
+        let mut findings = Findings::default();
+        let is_json = !observed.is_empty() && observed.iter().all(|(_, value)| values::document(value).is_some());
+        let (kind, template) = if is_json {
+            let mut learner = DocumentLearner { sources: self.sources, findings };
+            let template = learner.learn(Place { name, path: &place, is_secret }, &observed)?;
+            findings = Some(learner.findings).filter(|findings| findings.gaps == 0)?;
+            (HeaderKind::JsonTemplate, template)
+        } else {
+            let text = Text::learn(self.sources, (name, &place), is_secret, &observed, &mut findings)?;
+            match text.whole() {
+                // waljet always sends the ordering key in this header.
+                Some(source) if name == AGGREGATE_ID => {
+                    self.table.columns.key = self.sampled(source);
+                    return None;
+                }
+                Some(source) if has_type(source.column, "text uuid int2 int4 int8") && !source.name().contains(':') => {
+                    (HeaderKind::Column, source.name().to_owned())
+                }
+                None if name == CONTENT_TYPE && findings.columns.is_empty() => {
+                    (HeaderKind::ContentType, observed[0].1.to_owned())
+                }
+                _ => (HeaderKind::TextTemplate, text.template()),
+            }
+        };
+        let overrides_rows = observed.len() < count && kind != HeaderKind::ContentType;
+        let is_sound = name != AGGREGATE_ID && !overrides_rows && (is_always_sent || !findings.columns.is_empty());
+        is_sound.then(|| Header { name: name.to_owned(), kind, value: self.keep(template, findings) })
+    }
+
+    fn is_used(&self, column: &str) -> bool {
+        self.findings.iter().flat_map(|findings| &findings.columns).any(|used| used == column)
+    }
+
+    /// Returns what the pairs leave open, although the comparison may find no difference.
+    fn warnings(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (place, column) in self.findings.iter().flat_map(|findings| &findings.resembling) {
+            lines.push(format!(
+                "warning: the fixed text of {} resembles column {column:?}, which has one value in all pairs; if your \
+                 present relay derives the text from that column, rows with other values would differ",
+                masked(place)
+            ));
+        }
+        let is_unknown = |source: &&Source<'_>| {
+            let is_headers = is_one_of(source.name(), names::HEADERS);
+            source.bytes.iter().all(Option::is_none) && !self.is_used(source.name()) && !is_headers
+        };
+        let unknown: Vec<_> = self.sources.all.iter().filter(is_unknown).map(Source::name).collect();
+        if !unknown.is_empty() {
+            lines.push(format!(
+                "note: no pair shows whether your present relay sends {unknown:?}, which are NULL in all of them"
+            ));
+        }
+        lines
+    }
+}

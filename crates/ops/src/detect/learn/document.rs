@@ -1,0 +1,194 @@
+//! Derives the JSON template of a body or a header. It leaves out what is not from the row.
+
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::sources::{Findings, NUMBERS, Observed, Source, Sources, is_related};
+use super::text::Text;
+use crate::detect::names::has_type;
+use crate::detect::secrets::{is_secret_name, is_secret_value};
+use crate::detect::values::{is_same, json, members};
+
+/// Larger objects and arrays are data, not an envelope.
+const MAX_MEMBERS: usize = 200;
+
+/// The position of a value in the document.
+#[derive(Clone, Copy)]
+pub(super) struct Place<'a> {
+    /// The name of its member or header.
+    pub(super) name: &'a str,
+    pub(super) path: &'a str,
+    /// Whether it is inside something whose name is that of a secret.
+    pub(super) is_secret: bool,
+}
+
+/// Derives one template.
+pub(super) struct DocumentLearner<'a> {
+    pub(super) sources: &'a Sources<'a>,
+    pub(super) findings: Findings,
+}
+
+/// Returns the JSON string that embeds a column's JSON.
+pub(super) fn embedded(source: &Source<'_>) -> String {
+    placeholder(source, if has_type(source.column, "text bytea") { ":json" } else { "" })
+}
+
+fn placeholder(source: &Source<'_>, form: &str) -> String {
+    Value::from(format!("{{column.{}{form}}}", source.name())).to_string()
+}
+
+/// Returns the placeholder that gives a value in one pair, if this column has it.
+fn placeholder_for(source: &Source<'_>, pair: usize, value: &Value) -> Option<String> {
+    let is_typed = has_type(source.column, NUMBERS) || has_type(source.column, "bool json jsonb");
+    match value {
+        Value::String(text) if source.has_text(pair, text) => {
+            Some(placeholder(source, if is_typed || source.column.type_name == "bytea" { ":text" } else { "" }))
+        }
+        _ if source.has_json(pair, value) => {
+            (is_typed || has_type(source.column, "text bytea")).then(|| embedded(source))
+        }
+        // The comparison shows that the spacing inside the string differs.
+        Value::String(text) => json(text)
+            .filter(|inner| inner.is_object() && source.has_json(pair, inner))
+            .map(|_| placeholder(source, ":text")),
+        _ => None,
+    }
+}
+
+impl<'a> DocumentLearner<'a> {
+    /// Returns the template for these JSON texts; `None` if they are not from the row.
+    pub(super) fn learn(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
+        let values: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, json(text)?))).collect();
+        let columns = self.fitting_columns(place.name, &values);
+        let mut exact = columns.iter().filter(|(count, ..)| *count == values.len());
+        if let Some((_, source, template)) = exact.next() {
+            self.findings.ambiguous.extend(exact.map(|(_, other, _)| (place.path.to_owned(), other.name().to_owned())));
+            self.findings.columns.push(source.name().to_owned());
+            return Some(template.clone());
+        }
+        let composed = match values.iter().map(|(_, value)| value).find(|value| !value.is_null()) {
+            Some(Value::Object(_)) => self.object(place, observed, &values),
+            Some(Value::Array(_)) => self.array(place, observed),
+            Some(Value::String(_)) => self.string(place, &values),
+            _ => self.constant(place, observed),
+        };
+        let template = composed.or_else(|| {
+            let (count, source, template) = columns.into_iter().rev().max_by_key(|(count, ..)| *count)?;
+            self.findings.columns.push(source.name().to_owned());
+            (count > 1 && count * 2 >= values.len()).then_some(template)
+        });
+        self.findings.gaps += usize::from(template.is_none());
+        template
+    }
+
+    /// Returns the columns that have the value in some pairs, each with the number of those pairs and its placeholder.
+    fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<(usize, &'a Source<'a>, String)> {
+        // Any empty column equals null, and half of all flags equal false.
+        let is_trivial =
+            values.iter().all(|(_, value)| (value.is_null() || value.is_boolean()) && *value == values[0].1);
+        let fit = |source: &'a Source<'a>| {
+            let found: Vec<_> =
+                values.iter().filter_map(|(pair, value)| placeholder_for(source, *pair, value)).collect();
+            let nulls = values.iter().filter(|(pair, value)| value.is_null() && source.bytes[*pair].is_none()).count();
+            let template =
+                found.first().cloned().or_else(|| (nulls == values.len()).then(|| placeholder(source, "")))?;
+            Some((nulls + found.iter().filter(|other| **other == template).count(), source, template))
+        };
+        let ranked = self.sources.ranked(name).into_iter();
+        ranked.filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
+    }
+
+    fn object(&mut self, place: Place<'_>, observed: &Observed<'_>, values: &[(usize, Value)]) -> Option<String> {
+        let mut all: Vec<(String, Vec<(usize, &str)>)> = Vec::new();
+        let objects: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, members(text)?))).collect();
+        for (pair, (name, value)) in
+            objects.iter().flat_map(|(pair, members)| members.iter().map(|member| (*pair, member)))
+        {
+            match all.iter().position(|(known, _)| known == name) {
+                Some(index) => all[index].1.push((pair, value)),
+                None if all.len() < MAX_MEMBERS => all.push((name.clone(), vec![(pair, value)])),
+                None => {}
+            }
+        }
+        let (redaction, before) = (self.sources.redaction, self.findings.clone());
+        let merged = self.sources.all.iter().find(|source| is_merged_into(source, values));
+        // In a list of attributes, one member has the name and another one the value.
+        let names_secret = all
+            .iter()
+            .any(|(name, values)| ["name", "key"].contains(&name.as_str()) && is_secret_name(redaction, values[0].1));
+        let mut written = Vec::new();
+        for (name, values) in &all {
+            let is_secret = place.is_secret || names_secret || is_secret_name(redaction, name);
+            let (path, mut outer) = (format!("{}.{name}", place.path), self.findings.clone());
+            let template = self.learn(Place { name, path: &path, is_secret }, values);
+            // A value that only some events have, or that is from inside the payload, is not a constant.
+            let is_in_payload = merged
+                .is_some_and(|source| source.json[values[0].0].as_ref().is_some_and(|json| json.get(name).is_some()));
+            let is_constant = self.findings.columns.len() == outer.columns.len();
+            let is_doubtful = is_constant && (is_in_payload || values.len() < objects.len());
+            match template.filter(|_| !is_doubtful && !is_secret_value(redaction, name)) {
+                Some(template) => written.push(format!("{}: {template}", Value::from(name.as_str()))),
+                None => {
+                    outer.gaps += 1;
+                    self.findings = outer;
+                }
+            }
+        }
+        let is_used = |source: &&Source<'_>| {
+            self.findings.columns[before.columns.len()..].iter().any(|name| name == source.name())
+        };
+        // The relay has added or removed members of the payload. The payload as it is comes closest to that.
+        if let Some(source) = merged.filter(|source| self.findings.gaps > before.gaps && !is_used(source)) {
+            self.findings = Findings { gaps: before.gaps + 1, ..before };
+            self.findings.columns.push(source.name().to_owned());
+            return Some(embedded(source));
+        }
+        (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(", ")))
+    }
+
+    fn array(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
+        let parse = |(_, text): &(usize, &'_ str)| serde_json::from_str::<Vec<Box<RawValue>>>(text).ok();
+        let arrays: Vec<_> = observed.iter().map(parse).collect::<Option<_>>()?;
+        let length = arrays.first()?.len();
+        if length > MAX_MEMBERS || arrays.iter().any(|items| items.len() != length) {
+            return None;
+        }
+        let item = |index: usize| {
+            let items: Vec<_> =
+                observed.iter().zip(&arrays).map(|((pair, _), items)| (*pair, items[index].get())).collect();
+            self.learn(Place { path: &format!("{}[{index}]", place.path), ..place }, &items)
+        };
+        Some(format!("[{}]", (0..length).map(item).collect::<Option<Vec<_>>>()?.join(", ")))
+    }
+
+    fn string(&mut self, place: Place<'_>, values: &[(usize, Value)]) -> Option<String> {
+        let texts: Vec<_> = values.iter().filter_map(|(pair, value)| Some((*pair, value.as_str()?))).collect();
+        let text = Text::learn(self.sources, (place.name, place.path), place.is_secret, &texts, &mut self.findings)?;
+        Some(
+            text.whole()
+                .map_or_else(|| Value::from(text.template()).to_string(), |source| placeholder(source, ":text")),
+        )
+    }
+
+    /// Returns a number, a boolean or null, if it is the same in all pairs.
+    fn constant(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
+        let (_, first) = observed.first()?;
+        let is_harmless =
+            !first.contains(|c: char| c.is_ascii_digit()) || !place.is_secret && self.sources.may_copy(first, observed);
+        (is_harmless && observed.iter().all(|(_, other)| other == first)).then(|| {
+            self.findings.constants.push(place.path.to_owned());
+            (*first).to_owned()
+        })
+    }
+}
+
+/// Returns whether most objects have at least half of the members of a column's JSON object.
+fn is_merged_into(source: &Source<'_>, values: &[(usize, Value)]) -> bool {
+    let has_members = |(pair, value): &&(usize, Value)| {
+        let Some(Value::Object(own)) = &source.json[*pair] else { return false };
+        let filled = || own.iter().filter(|(_, own)| !own.is_null());
+        let shared = filled().filter(|(name, own)| value.get(name).is_some_and(|sent| is_same(own, sent))).count();
+        shared > 0 && shared * 2 >= filled().count()
+    };
+    values.iter().filter(has_members).count() * 2 >= values.len()
+}

@@ -1,0 +1,152 @@
+//! The columns from which a template may take values, and the record of what a person should check.
+
+use serde_json::Value;
+use waljet_postgres::{SampledColumn, TableSample};
+
+use crate::Redaction;
+use crate::detect::columns::{ColumnPlan, TIMES};
+use crate::detect::mark;
+use crate::detect::names::{self, has_type, is_one_of};
+use crate::detect::secrets::{is_secret_value, masked};
+use crate::detect::values::{bytes, folded, instant, is_same, is_same_text, json};
+
+pub(super) const NUMBERS: &str = "int2 int4 int8 numeric float4 float8";
+
+/// Parts of the names of the columns with which a poller claims and retries rows.
+const RETRY_WORDS: &str = "attempt retry retries tries error failure locked lockid lease claim nextat";
+
+/// The value of one header or JSON member in some of the pairs, each with the index of its pair.
+pub(super) type Observed<'a> = [(usize, &'a str)];
+
+/// A column with its value in each pair.
+#[derive(Debug)]
+pub(super) struct Source<'a> {
+    pub(super) column: &'a SampledColumn,
+    pub(super) bytes: Vec<Option<Vec<u8>>>,
+    /// The values that are valid JSON.
+    pub(super) json: Vec<Option<Value>>,
+}
+
+impl Source<'_> {
+    pub(super) fn name(&self) -> &str {
+        &self.column.name
+    }
+
+    pub(super) fn text(&self, pair: usize) -> Option<&str> {
+        str::from_utf8(self.bytes[pair].as_deref()?).ok()
+    }
+
+    /// Returns whether `text` is the value of this column, or for a time, that value with fewer digits.
+    pub(super) fn has_text(&self, pair: usize, text: &str) -> bool {
+        let Some(own) = self.text(pair) else { return false };
+        if !has_type(self.column, TIMES) {
+            return own == text;
+        }
+        let is_rounded = |(own, sent): (i64, i64)| {
+            [1_000, 1_000_000].iter().any(|unit| sent % unit == 0 && own.abs_diff(sent) < unit.unsigned_abs())
+        };
+        is_same_text(own, text)
+            || instant(own).zip(instant(text)).is_some_and(|(own, sent)| is_rounded((own.0, sent.0)))
+    }
+
+    pub(super) fn has_json(&self, pair: usize, value: &Value) -> bool {
+        self.json[pair].as_ref().is_some_and(|own| is_same(own, value))
+    }
+
+    pub(super) fn varies(&self, observed: &Observed<'_>) -> bool {
+        observed.windows(2).any(|two| self.bytes[two[0].0] != self.bytes[two[1].0])
+    }
+}
+
+/// The columns of a table that the present relay does not change.
+#[derive(Debug)]
+pub(super) struct Sources<'a> {
+    pub(super) all: Vec<Source<'a>>,
+    pub(super) redaction: &'a Redaction,
+}
+
+impl<'a> Sources<'a> {
+    /// `rows` has the row of each pair, and `table` is the whole sample.
+    pub(super) fn new(
+        rows: &'a TableSample,
+        table: &TableSample,
+        plan: &ColumnPlan<'_>,
+        redaction: &'a Redaction,
+    ) -> Self {
+        let mark = mark::find(&table.columns).map(|mark| mark.column);
+        let is_usable = |column: &&SampledColumn| {
+            let is_of_poller = mark.as_ref() == Some(&column.name) || is_changed_by_poller(column);
+            (!is_of_poller || column.name == plan.created_at.name && !column.is_nullable)
+                && !column.name.contains(['{', '}'])
+        };
+        let source = |column| {
+            let bytes: Vec<_> = (0..rows.rows()).map(|row| bytes(column, row)).collect();
+            Source { column, json: bytes.iter().map(|value| json(value.as_ref()?)).collect(), bytes }
+        };
+        let mut all: Vec<_> = rows.columns.iter().filter(is_usable).map(source).collect();
+        // Of several equal columns, the one with a known role is the most likely source.
+        let chosen = [plan.subject, plan.id].into_iter().flatten().map(|column| &column.name);
+        let known: Vec<_> =
+            chosen.chain([&plan.payload, &plan.event_type, &plan.created_at].map(|of| &of.name)).collect();
+        all.sort_by_key(|source| known.iter().position(|name| *name == source.name()).unwrap_or(known.len()));
+        Self { all, redaction }
+    }
+
+    /// Returns the columns, first those whose names resemble that of a header or a member.
+    pub(super) fn ranked(&self, name: &str) -> Vec<&Source<'a>> {
+        let mut ranked: Vec<_> = self.all.iter().collect();
+        ranked.sort_by_cached_key(|source| (folded(source.name()) != folded(name), !is_related(source.name(), name)));
+        ranked
+    }
+
+    /// Returns whether a text that is the same in all of `observed` may be written into the configuration.
+    pub(super) fn may_copy(&self, text: &str, observed: &Observed<'_>) -> bool {
+        // One or two messages cannot show that a value from inside the payload is fixed.
+        let is_in_payload = |source: &Source<'_>| {
+            let pair = observed[0].0;
+            source.json[pair].as_ref().is_some_and(Value::is_object)
+                && source.text(pair).is_some_and(|json| json.contains(&format!("\"{text}\"")))
+        };
+        !is_secret_value(self.redaction, text) && (observed.len() > 2 || !self.all.iter().any(is_in_payload))
+    }
+}
+
+/// Returns whether one name is part of the other, as with `version` and `payloadVersion`.
+pub(super) fn is_related(a: &str, b: &str) -> bool {
+    let (a, b) = (folded(a), folded(b));
+    a == b || a.len().min(b.len()) > 2 && (a.contains(&b) || b.contains(&a))
+}
+
+/// waljet sees a row as it is inserted, so it would send another value for such a column than a poller did.
+fn is_changed_by_poller(column: &SampledColumn) -> bool {
+    let name = folded(&column.name);
+    // A poller's counter starts at a number. One that can start as NULL belongs to the event.
+    let is_of_event = has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
+    [names::SENT, names::STATUS, "updated modified"].iter().any(|names| is_one_of(&column.name, names))
+        || !is_of_event && RETRY_WORDS.split(' ').any(|word| name.contains(word))
+}
+
+/// What the pairs could not prove about a template.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Findings {
+    /// The places whose values became constants.
+    pub(super) constants: Vec<String>,
+    /// Places at which several columns fit, each with the column that was not taken.
+    pub(super) ambiguous: Vec<(String, String)>,
+    /// Places with fixed text that may be computed, each with the column that it resembles.
+    pub(super) resembling: Vec<(String, String)>,
+    /// The columns in use.
+    pub(super) columns: Vec<String>,
+    /// How many values could not be derived.
+    pub(super) gaps: usize,
+}
+
+impl Findings {
+    pub(super) fn doubts(&self) -> Vec<String> {
+        let places: Vec<_> = self.constants.iter().map(|place| masked(place)).collect();
+        let constants =
+            format!("No column has the fixed text of {}. Is it the same for all events?", places.join(", "));
+        let ambiguous = |(place, column): &(String, String)| format!("Column {column:?} also fits {}.", masked(place));
+        (!places.is_empty()).then_some(constants).into_iter().chain(self.ambiguous.iter().map(ambiguous)).collect()
+    }
+}

@@ -1,0 +1,137 @@
+//! Derives the template of a subject, a header or a JSON string: fixed text with columns in between.
+
+use super::sources::{Findings, NUMBERS, Observed, Source, Sources};
+use crate::detect::names::has_type;
+use crate::detect::values::folded;
+
+/// If no template fits all pairs, one is derived from groups of this size. The comparison reports the other pairs.
+const GROUP_SIZE: usize = 4;
+const MAX_GROUPS: usize = 8;
+
+#[derive(Clone, Debug)]
+pub(super) enum Part<'a> {
+    Literal(String),
+    Column(&'a Source<'a>),
+}
+
+/// A text template.
+#[derive(Clone, Debug)]
+pub(super) struct Text<'a>(pub(super) Vec<Part<'a>>);
+
+impl<'a> Text<'a> {
+    /// Derives the template for the values of the header or member `name`. `place` describes it in `findings`.
+    ///
+    /// Returns `None` if they are not from the row, or if the template would contain a secret.
+    pub(super) fn learn(
+        sources: &'a Sources<'a>,
+        (name, place): (&str, &str),
+        is_secret: bool,
+        observed: &Observed<'_>,
+        findings: &mut Findings,
+    ) -> Option<Self> {
+        let ranked = sources.ranked(name);
+        let fitting = |text: &Self| observed.iter().filter(|(pair, value)| text.fits(*pair, value)).count();
+        let text = derive(&ranked, observed).or_else(|| {
+            let guesses = observed.rchunks(GROUP_SIZE).take(MAX_GROUPS).filter_map(|group| derive(&ranked, group));
+            let best = guesses.filter(|text| text.columns().next().is_some()).max_by_key(fitting);
+            best.filter(|text| fitting(text) > 1 && fitting(text) * 2 >= observed.len())
+        })?;
+        if text.literals().any(|literal| is_secret || !sources.may_copy(literal, observed)) {
+            return None;
+        }
+        let fixed = folded(&text.literals().collect::<String>());
+        findings.constants.extend((!fixed.is_empty() || text.columns().next().is_none()).then(|| place.to_owned()));
+        findings.columns.extend(text.columns().map(|source| source.name().to_owned()));
+        for other in ranked.iter().filter(|other| text.columns().all(|used| used.name() != other.name())) {
+            let value = folded(other.text(observed[0].0).unwrap_or_default());
+            let is_word = other.column.type_name == "text" && value.len() >= 3;
+            let entry = || (place.to_owned(), other.name().to_owned());
+            findings.resembling.extend((is_word && !other.varies(observed) && fixed.contains(&value)).then(entry));
+            findings.ambiguous.extend(observed.iter().all(|(pair, value)| other.has_text(*pair, value)).then(entry));
+        }
+        Some(text)
+    }
+
+    pub(super) fn columns(&self) -> impl Iterator<Item = &'a Source<'a>> {
+        self.0.iter().filter_map(|part| if let Part::Column(source) = part { Some(*source) } else { None })
+    }
+
+    fn literals(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|part| if let Part::Literal(text) = part { Some(text.as_str()) } else { None })
+    }
+
+    /// Returns the column, if it is the whole text.
+    pub(super) fn whole(&self) -> Option<&'a Source<'a>> {
+        self.columns().next().filter(|_| self.0.len() == 1)
+    }
+
+    /// Joins its fixed text, with braces escaped, and what `column` returns for each column.
+    pub(super) fn write(&self, column: impl Fn(&Source<'_>) -> String) -> String {
+        let write = |part: &Part<'_>| match part {
+            Part::Literal(text) => text.replace('{', "{{").replace('}', "}}"),
+            Part::Column(source) => column(source),
+        };
+        self.0.iter().map(write).collect()
+    }
+
+    pub(super) fn template(&self) -> String {
+        self.write(|source| format!("{{column.{}}}", source.name()))
+    }
+
+    fn fits(&self, pair: usize, value: &str) -> bool {
+        match self.whole() {
+            Some(source) => source.has_text(pair, value),
+            None => self.write(|source| source.text(pair).unwrap_or_default().to_owned()) == value,
+        }
+    }
+}
+
+/// Reads all values from left to right at once. It takes the longest column that comes next in each of them, or else a
+/// character that they have in common.
+fn derive<'a>(ranked: &[&'a Source<'a>], observed: &Observed<'_>) -> Option<Text<'a>> {
+    observed.first()?;
+    if let Some(whole) = ranked.iter().find(|source| observed.iter().all(|(pair, text)| source.has_text(*pair, text))) {
+        return Some(Text(vec![Part::Column(whole)]));
+    }
+    let sources: Vec<_> = ranked.iter().map(|source| (*source, source.varies(observed))).collect();
+    let (mut parts, mut offsets) = (Vec::new(), vec![0; observed.len()]);
+    while observed.iter().zip(&offsets).any(|((_, text), offset)| *offset < text.len()) {
+        let lengths = |(source, varies): &(&'a Source<'a>, bool)| {
+            let length =
+                |((pair, text), offset): (&(usize, &str), &usize)| length_at(source, *varies, *pair, text, *offset);
+            let lengths: Vec<usize> = observed.iter().zip(&offsets).map(length).collect::<Option<_>>()?;
+            Some((lengths.iter().sum::<usize>(), *source, lengths)).filter(|(sum, ..)| *sum > 0)
+        };
+        if let Some((_, source, lengths)) = sources.iter().rev().filter_map(lengths).max_by_key(|(sum, ..)| *sum) {
+            offsets.iter_mut().zip(lengths).for_each(|(offset, length)| *offset += length);
+            parts.push(Part::Column(source));
+            continue;
+        }
+        let next = observed[0].1[offsets[0]..].chars().next()?;
+        for ((_, text), offset) in observed.iter().zip(&mut offsets) {
+            *offset += text[*offset..].starts_with(next).then(|| next.len_utf8())?;
+        }
+        match parts.last_mut() {
+            Some(Part::Literal(literal)) => literal.push(next),
+            _ => parts.push(Part::Literal(next.into())),
+        }
+    }
+    Some(Text(parts))
+}
+
+/// Returns the length of a column's value, if `text` has it at `offset` and that is unlikely to be a coincidence.
+fn length_at(source: &Source<'_>, varies: bool, pair: usize, text: &str, offset: usize) -> Option<usize> {
+    let (value, (before, rest)) = (source.text(pair)?, text.split_at(offset));
+    let after = rest.strip_prefix(value)?;
+    let mut neighbours = before.chars().next_back().into_iter().chain(after.chars().next());
+    let is_number = has_type(source.column, NUMBERS);
+    let is_delimited = match (varies, source.column.is_unique) {
+        (true, _) => !is_number || neighbours.all(|c| !c.is_ascii_digit()),
+        // The 1 in "1.0" is not a column.
+        _ if is_number && !text.contains(char::is_alphabetic) => false,
+        (false, true) => neighbours.all(|c| !c.is_alphanumeric()),
+        // A column with one value must be a whole token: "order" is not the source of "order-service".
+        (false, false) => neighbours.all(|c| ".:/".contains(c)),
+    };
+    is_delimited.then_some(value.len())
+}

@@ -1,0 +1,253 @@
+//! Pairs the stream's messages with the rows from which the present relay has made them.
+//!
+//! A message belongs to a row if it contains the row's id or payload. That alone is not always proof: other publishers
+//! also count from 1, many rows have the payload `{}`, and consumers copy events into messages of their own. So such a
+//! match needs a second column, and of several messages for a row only those with the most evidence are kept.
+
+mod contents;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use waljet_event::Timestamp;
+use waljet_jetstream::{ExistingStream, RecentMessage};
+use waljet_postgres::{SampledColumn, TableSample};
+
+use self::contents::{Contents, digest, member_digests};
+use super::columns::{KEYS, TIMES};
+use super::mark;
+use super::messages::StreamSample;
+use super::names::{self, has_type, is_one_of};
+use super::plan::TablePlan;
+use super::values::{bytes, folded, instant};
+use crate::Redaction;
+
+/// Of the rows that share a value, only so many of the newest are tried.
+const MAX_CANDIDATES: usize = 100;
+/// The most ids that are looked up in a table.
+const MAX_KEYS: usize = 20_000;
+
+/// The messages of one table with their rows, in the same order.
+#[derive(Debug)]
+pub(super) struct Pairs<'a> {
+    pub(super) rows: TableSample,
+    pub(super) messages: Vec<(&'a ExistingStream, &'a RecentMessage)>,
+}
+
+/// The result of pairing.
+#[derive(Debug)]
+pub(super) struct Pairing<'a> {
+    /// The stream to which the present relay publishes most events.
+    pub(super) stream: Option<&'a ExistingStream>,
+    /// One entry for each table.
+    pub(super) tables: Vec<Pairs<'a>>,
+    /// Other streams with messages for the same rows.
+    pub(super) copies: Vec<&'a str>,
+}
+
+/// The sampled messages, ready for pairing.
+pub(super) struct Candidates<'a>(Vec<(&'a ExistingStream, &'a RecentMessage, Contents)>);
+
+/// The evidence that a message belongs to a row.
+#[derive(Clone, Copy, Debug)]
+struct Match {
+    /// The indexes of the message, and of the table and its row.
+    message: usize,
+    row: (usize, usize),
+    score: usize,
+    strength: Strength,
+    has_id_header: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Strength {
+    /// Only a short id or a common payload matches.
+    Weak,
+    /// A second column matches as well.
+    Plausible,
+    /// No other publisher would have these values by chance.
+    Strong,
+}
+
+/// Returns whether a column can identify a row in a message.
+pub(super) fn is_key(column: &SampledColumn) -> bool {
+    has_type(column, KEYS)
+        && (column.is_unique
+            || column.is_serial
+            || is_one_of(&column.name, names::EVENT_ID)
+            || is_one_of(&column.name, "id"))
+}
+
+impl<'a> Candidates<'a> {
+    pub(super) fn new(samples: &'a [StreamSample<'a>], redaction: &Redaction) -> Self {
+        let all = samples.iter().flat_map(|sample| sample.messages.iter().map(|message| (sample.stream, message)));
+        Self(all.map(|(stream, message)| (stream, message, Contents::of(message, redaction))).collect())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the texts that may be the ids of rows.
+    pub(super) fn keys(&self) -> Vec<&str> {
+        let mut seen = HashSet::new();
+        let keys = self.0.iter().flat_map(|(.., contents)| &contents.keys).map(String::as_str);
+        keys.filter(|key| seen.insert(*key)).take(MAX_KEYS).collect()
+    }
+
+    /// Pairs the messages with `rows`, which has the complete rows for each of `tables`.
+    pub(super) fn pair(&self, tables: &[TablePlan<'_>], rows: &[TableSample]) -> Pairing<'a> {
+        let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
+        let (mut matches, mut taken) = (Vec::new(), HashSet::new());
+        for (message, (stream, stored, contents)) in self.0.iter().enumerate().rev() {
+            let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, message, contents));
+            let best = found.max_by_key(|found| {
+                let created = indexes[found.row.0].rows[found.row.1].created;
+                let delay = created.map(|created| Reverse(stored.time.0.abs_diff(created.0)));
+                (found.score, !taken.contains(&(&stream.name, found.row)), delay, found.row)
+            });
+            taken.extend(best.map(|best| (&stream.name, best.row)));
+            matches.extend(best);
+        }
+        matches.reverse();
+        self.keep_credible(&mut matches);
+        let (stream, copies) = self.keep_originals(&mut matches);
+        let pairs = |(table, rows): (usize, &TableSample)| {
+            let of_table = || matches.iter().filter(|found| found.row.0 == table);
+            Pairs {
+                rows: rows.select(&of_table().map(|found| found.row.1).collect::<Vec<_>>()),
+                messages: of_table().map(|found| (self.0[found.message].0, self.0[found.message].1)).collect(),
+            }
+        };
+        Pairing { stream, tables: rows.iter().enumerate().map(pairs).collect(), copies }
+    }
+
+    /// Drops matches with less evidence than this relay's messages usually have.
+    fn keep_credible(&self, matches: &mut Vec<Match>) {
+        let count = |strength| matches.iter().filter(|found| found.strength == strength).count();
+        let is_mostly_strong = count(Strength::Strong) >= count(Strength::Plausible);
+        let needed = if is_mostly_strong { Strength::Strong } else { Strength::Plausible };
+        let subject = |found: &Match| &self.0[found.message].1.subject;
+        let subjects: HashSet<_> = matches.iter().filter(|found| found.strength >= needed).map(subject).collect();
+        matches.retain(|found| found.strength >= needed || found.has_id_header && subjects.contains(subject(found)));
+    }
+
+    /// Drops what consumers have made of the relay's messages. Returns the relay's stream, and the streams with copies.
+    fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, Vec<&'a str>) {
+        let stream = |found: &Match| self.0[found.message].0.name.as_str();
+        let rank = |found: &Match| (found.score, Reverse(self.0[found.message].1.time));
+        let mut originals: HashMap<_, Match> = HashMap::new();
+        for found in matches.iter() {
+            let original = originals.entry(found.row).or_insert(*found);
+            if rank(found) > rank(original) {
+                *original = *found;
+            }
+        }
+        // For each stream: how often it had the original of another stream's message, less the reverse; and its matches.
+        let mut tally: BTreeMap<&str, (isize, usize)> = BTreeMap::new();
+        let mut copies = BTreeSet::new();
+        for found in matches.iter() {
+            let original = stream(&originals[&found.row]);
+            tally.entry(original).or_default().0 += 1;
+            let own = tally.entry(stream(found)).or_default();
+            *own = (own.0 - 1, own.1 + 1);
+            copies.extend((original != stream(found)).then(|| stream(found)));
+        }
+        let main = tally.into_iter().max_by_key(|(_, (lead, count))| (*lead >= 0, *count)).map(|(name, _)| name);
+        copies.retain(|name| Some(*name) != main);
+        matches.retain(|found| !copies.contains(stream(found)) && found.score == originals[&found.row].score);
+        let main = self.0.iter().map(|(stream, ..)| *stream).find(|stream| Some(stream.name.as_str()) == main);
+        (main.filter(|_| !matches.is_empty()), copies.into_iter().collect())
+    }
+}
+
+/// The digests of one row.
+#[derive(Default)]
+struct RowDigests {
+    /// Each id, and whether it is too long to match by chance.
+    ids: Vec<(u64, bool)>,
+    /// The same for each column that may be the payload.
+    payloads: Vec<(u64, bool)>,
+    members: Vec<u64>,
+    /// The other columns, each with its letters and digits.
+    others: Vec<(u64, String)>,
+    created: Option<Timestamp>,
+    is_unsent: bool,
+}
+
+/// The rows of a table by the digests of their ids and payloads.
+struct RowIndex {
+    rows: Vec<RowDigests>,
+    by_digest: HashMap<u64, Vec<usize>>,
+}
+
+impl RowIndex {
+    fn new(table: &TablePlan<'_>, sample: &TableSample) -> Self {
+        let mark = mark::find(&sample.columns).map(|mark| mark.column);
+        let mut rows: Vec<_> = (0..sample.rows()).map(|_| RowDigests::default()).collect();
+        for column in &sample.columns {
+            let is_payload = column.name == table.columns.payload.name;
+            let is_document = has_type(column, "jsonb json bytea") && !is_one_of(&column.name, names::HEADERS);
+            let (is_key, is_mark) = (is_key(column), mark.as_ref() == Some(&column.name));
+            for (index, row) in rows.iter_mut().enumerate() {
+                let value = bytes(column, index);
+                row.is_unsent |= is_mark && value.as_ref().is_none_or(|value| value == b"false");
+                let Some(value) = value else { continue };
+                let (digest, text) = (digest(&value), String::from_utf8_lossy(&value));
+                if is_key {
+                    row.ids.push((digest, value.len() >= 12));
+                } else if is_payload || is_document {
+                    row.payloads.push((digest, value.len() > 4));
+                    row.members.extend(if is_payload { member_digests(&value) } else { Vec::new() });
+                } else if !is_mark && value.len() >= 3 && column.type_name != "bool" {
+                    row.others.push((digest, folded(&text)));
+                }
+                if column.name == table.columns.created_at.name && has_type(column, TIMES) {
+                    row.created = instant(&text);
+                }
+            }
+        }
+        let mut by_digest: HashMap<u64, Vec<usize>> = HashMap::new();
+        for (index, row) in rows.iter().enumerate() {
+            let digests = row.ids.iter().chain(&row.payloads).map(|(digest, _)| digest).chain(&row.members);
+            digests.for_each(|digest| by_digest.entry(*digest).or_default().push(index));
+        }
+        Self { rows, by_digest }
+    }
+
+    /// Returns the rows whose id or payload a message contains.
+    fn matches(&self, table: usize, message: usize, contents: &Contents) -> impl Iterator<Item = Match> {
+        let has = |digest: &u64| contents.values.contains(digest);
+        let lists = contents.values.iter().filter_map(|digest| self.by_digest.get(digest));
+        let candidates: BTreeSet<usize> =
+            lists.flat_map(|rows| rows.iter().rev().take(MAX_CANDIDATES)).copied().collect();
+        candidates.into_iter().filter_map(move |index| {
+            let row = &self.rows[index];
+            let has_long_id = row.ids.iter().any(|(id, is_long)| *is_long && has(id));
+            let has_id_header = row.ids.iter().any(|(id, _)| contents.header_ids.contains(id));
+            let has_id = has_long_id || has_id_header || row.ids.iter().any(|(id, _)| contents.member_ids.contains(id));
+            let is_own = |digest: &u64| self.by_digest.get(digest).is_some_and(|rows| rows.len() == 1);
+            let has_own_payload =
+                row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest) && is_own(digest));
+            let has_payload = row.payloads.iter().any(|(digest, _)| has(digest))
+                || !row.members.is_empty() && row.members.iter().all(has);
+            if !has_id && !has_payload {
+                return None;
+            }
+            let is_in_subject = |text: &String| text.len() >= 3 && contents.subject.contains(text);
+            let others = row.others.iter().filter(|(digest, text)| has(digest) || is_in_subject(text)).count();
+            let is_confirmed = others > 0 || has_id && has_payload;
+            let strength = if has_long_id || !row.is_unsent && (has_own_payload || has_id_header && is_confirmed) {
+                Strength::Strong
+            } else if is_confirmed || has_own_payload {
+                Strength::Plausible
+            } else {
+                Strength::Weak
+            };
+            let weights = [(has_long_id, 4), (has_own_payload, 3), (has_id_header, 2), (has_id, 2), (has_payload, 2)];
+            let score =
+                others + weights.iter().filter(|(applies, _)| *applies).map(|(_, weight)| weight).sum::<usize>();
+            Some(Match { message, row: (table, index), score, strength, has_id_header })
+        })
+    }
+}

@@ -1,0 +1,58 @@
+//! Decides which texts of the stream's messages may appear in the configuration or the report.
+
+use super::values::{folded, instant};
+use crate::Redaction;
+use crate::redaction::HIDDEN;
+
+/// Parts of the names of trace headers, and of credentials that `dead_letter.redact` does not list.
+const ONE_OFF_NAMES: &str = "trace spanid baggage datadog newrelic correlation causation requestid signature hmac \
+    session bearer nonce accesskey";
+
+/// Returns whether the value of a header or a JSON member is a secret, or belongs to one request.
+pub(super) fn is_secret_name(redaction: &Redaction, name: &str) -> bool {
+    let folded = folded(name);
+    redaction.header(name, "value") == HIDDEN
+        || ONE_OFF_NAMES.split(' ').any(|part| folded.contains(part))
+        || folded.ends_with("auth")
+        || folded == "b3"
+        || folded.starts_with("xb3")
+}
+
+/// Returns whether a text looks like a token, an id, an address or a time, or contains a secret.
+pub(super) fn is_secret_value(redaction: &Redaction, text: &str) -> bool {
+    let scheme = text.split_once(' ').map(|(first, _)| first.to_lowercase());
+    looks_generated(text)
+        || instant(text).is_some()
+        || text
+            .split_once('@')
+            .is_some_and(|(_, host)| host.contains(|c: char| c.is_ascii_alphabetic()) && host.contains('.'))
+        || scheme.is_some_and(|scheme| ["bearer", "basic"].contains(&scheme.as_str()))
+        || redaction.text(text) != text
+}
+
+/// Returns a subject or a name, without the tokens that look generated.
+pub(super) fn masked(text: &str) -> String {
+    let is_hidden =
+        |token: &str| looks_generated(token) || token.contains('@') && !token.starts_with('@') || token.len() > 100;
+    text.split('.').map(|token| if is_hidden(token) { HIDDEN } else { token }).collect::<Vec<_>>().join(".")
+}
+
+/// Returns whether a text has a word that a person would not have typed.
+fn looks_generated(text: &str) -> bool {
+    let is_uuid =
+        |word: &str| word.split('-').map(str::len).collect::<Vec<_>>().windows(3).any(|lens| lens == [4, 4, 12]);
+    text.split(|c: char| !c.is_ascii_alphanumeric()).any(is_generated_word)
+        || text.split(|c: char| !c.is_ascii_hexdigit() && c != '-').any(is_uuid)
+}
+
+fn is_generated_word(word: &str) -> bool {
+    let changes =
+        |class: fn(&u8) -> bool| word.as_bytes().windows(2).filter(|two| class(&two[0]) != class(&two[1])).count();
+    let (length, digits) = (word.len(), word.bytes().filter(u8::is_ascii_digit).count());
+    let is_hex = word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let has_vowels = word.bytes().filter(|byte| b"aeiouy".contains(&byte.to_ascii_lowercase())).count() * 5 > length;
+    digits >= 7
+        || length >= 8 && (is_hex || digits >= 5 || changes(u8::is_ascii_digit) >= 3)
+        || length >= 16 && (changes(u8::is_ascii_uppercase) * 2 > length || !has_vowels)
+        || length >= 48
+}

@@ -1,0 +1,79 @@
+//! Reads and compares the values of columns and messages.
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+use serde_json::{Number, Value};
+use waljet_event::Timestamp;
+use waljet_event::headers::parse_commit_time;
+use waljet_postgres::SampledColumn;
+
+/// Decodes the text of a `bytea`.
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
+    text.strip_prefix("\\x")?.as_bytes().chunks(2).map(byte).collect()
+}
+
+/// Returns the value of a column in a row as a message would contain it.
+pub(super) fn bytes(column: &SampledColumn, row: usize) -> Option<Vec<u8>> {
+    /// The object id of `character(n)`, whose trailing blanks have no meaning.
+    const BPCHAR: u32 = 1042;
+    let text = column.values.get(row)?.as_deref()?;
+    match column.type_name.as_str() {
+        "bytea" => from_hex(text),
+        "bool" => Some(text.starts_with('t').to_string().into()),
+        _ if column.type_oid == BPCHAR => Some(text.trim_end_matches(' ').into()),
+        _ => Some(text.into()),
+    }
+}
+
+pub(super) fn json(bytes: impl AsRef<[u8]>) -> Option<Value> {
+    serde_json::from_slice(bytes.as_ref()).ok()
+}
+
+/// Parses a text that is a JSON object, array or string. A bare number or word is more likely just text.
+pub(super) fn document(text: &str) -> Option<Value> {
+    text.starts_with(['{', '[', '"']).then(|| json(text))?
+}
+
+/// Returns the members of a JSON object in the order of its text.
+pub(super) fn members(json: &str) -> Option<Vec<(String, &str)>> {
+    let members: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
+    let mut members: Vec<_> = members.into_iter().map(|(name, value)| (name, value.get())).collect();
+    members.sort_by_key(|(_, value)| value.as_ptr());
+    Some(members)
+}
+
+/// Parses a date with a time. Without an offset it is in UTC, as the relay assumes for a `timestamp` column.
+pub(super) fn instant(text: &str) -> Option<Timestamp> {
+    let has_date = (16..=40).contains(&text.len()) && [4, 7].iter().all(|at| text.as_bytes()[*at] == b'-');
+    has_date.then(|| parse_commit_time(text).or_else(|| parse_commit_time(&format!("{text}Z"))))?
+}
+
+/// Returns whether two texts are equal, or name the same instant.
+pub(super) fn is_same_text(a: &str, b: &str) -> bool {
+    a == b || instant(a).is_some_and(|a| instant(b) == Some(a))
+}
+
+/// Returns whether two JSON values are equal, apart from the notation of numbers and instants.
+pub(super) fn is_same(a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::String(a), Value::String(b)) => is_same_text(a, b),
+        (Value::Number(a), Value::Number(b)) => number_text(a) == number_text(b),
+        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_same(a, b)),
+        (Value::Object(a), Value::Object(b)) => {
+            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| is_same(a, b)))
+        }
+        _ => a == b,
+    }
+}
+
+/// Returns one text for `1` and `1.0`. Integers keep all their digits.
+pub(super) fn number_text(number: &Number) -> String {
+    number.as_f64().filter(|_| number.is_f64()).map_or_else(|| number.to_string(), |float| float.to_string())
+}
+
+/// Returns the letters and digits of a name in lower case, so that `eventId` and `event_id` are equal.
+pub(super) fn folded(text: &str) -> String {
+    text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "")
+}

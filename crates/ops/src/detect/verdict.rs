@@ -1,0 +1,241 @@
+//! Says whether consumers would get the same messages, and how far the sample proves that.
+
+use std::collections::{BTreeSet, HashSet};
+
+use waljet_config::Config;
+use waljet_fault::Fault;
+use waljet_jetstream::RecentMessage;
+use waljet_pipeline::Step;
+use waljet_postgres::TableSample;
+
+use super::compare::{Comparison, Difference, sent_headers};
+use super::mark;
+use super::messages::StreamSample;
+use super::names::{self, named, texts};
+use super::pairing::Pairing;
+use super::plan::Plan;
+use super::secrets::masked;
+use super::values::{instant, members};
+use crate::problem::counted;
+
+/// The most streams, event types or names in one list.
+const MAX_LISTED: usize = 20;
+
+/// Everything that a verdict is based on.
+pub(super) struct Evidence<'a> {
+    pub(super) samples: &'a [StreamSample<'a>],
+    pub(super) pairing: &'a Pairing<'a>,
+    /// The plan before and after learning from the messages.
+    pub(super) guess: &'a Plan<'a>,
+    pub(super) plan: &'a Plan<'a>,
+    pub(super) config: &'a Config,
+    /// Why the streams could not be listed.
+    pub(super) failure: Option<&'a str>,
+}
+
+impl Evidence<'_> {
+    /// Returns the comparison, and the lines with which the report begins.
+    pub(super) fn verdict(&self) -> Result<(Comparison, Vec<String>), Fault> {
+        let read = self.samples.iter().map(|sample| sample.messages.len()).sum();
+        let (comparison, mut lines) = match self.pairing.stream {
+            Some(stream) => {
+                let compared = Comparison::of(&self.pairing.tables, stream, self.config)?;
+                let unpaired = self.unpaired();
+                let uncovered_event_types = self.uncovered_event_types();
+                let comparison = Comparison { read, unpaired: unpaired.len(), uncovered_event_types, ..compared };
+                let lines = self.compared(&comparison, &stream.name, &unpaired);
+                (comparison, lines)
+            }
+            None => (Comparison { read, ..Comparison::default() }, self.not_compared(read)?),
+        };
+        lines.extend(self.rejected_streams());
+        lines.extend(self.ignored_headers_columns());
+        Ok((comparison, lines))
+    }
+
+    fn sample(&self) -> Option<&StreamSample<'_>> {
+        self.samples.iter().find(|sample| self.plan.stream.is_some_and(|stream| stream.name == sample.stream.name))
+    }
+
+    fn compared(&self, comparison: &Comparison, stream: &str, unpaired: &[&RecentMessage]) -> Vec<String> {
+        let Comparison { read, compared, identical, differences, uncovered_event_types, reformatted, .. } = comparison;
+        let mut lines = vec![match compared - identical {
+            0 => format!("all {compared} paired messages would be identical"),
+            different => format!("warning: {different} of {compared} paired messages would differ:"),
+        }];
+        for Difference { part, name, reason, messages } in differences {
+            let part = format!("{part:?}").to_lowercase();
+            lines.push(format!("  {part} {name}: {reason} ({messages} of {compared})"));
+        }
+        lines.push(format!(
+            "read {} and paired {compared} with rows; your present relay publishes to stream {stream:?}",
+            counted(*read as u64, "recent message")
+        ));
+        if *reformatted > 0 {
+            lines
+                .push(format!("note: {reformatted} of them would have other bytes, but equal JSON and equal instants"));
+        }
+        if !uncovered_event_types.is_empty() {
+            lines.push(format!("warning: no pair covers these event types: {}", uncovered_event_types.join(", ")));
+        }
+        for pairs in self.pairing.tables.iter().filter(|pairs| pairs.messages.is_empty()) {
+            lines.push(format!("warning: no pair covers table {}", pairs.rows.name));
+        }
+        if let Some(example) = unpaired.last() {
+            lines.push(format!(
+                "warning: no row was found for {} on the relay's subjects, such as sequence {} on {}; another \
+                 publisher may use these subjects",
+                counted(unpaired.len() as u64, "message"),
+                example.sequence,
+                masked(&example.subject)
+            ));
+        }
+        for other in &self.pairing.copies {
+            lines.push(format!(
+                "warning: stream {other:?} also has messages for these rows; if your present relay publishes those too, \
+                 waljet would not"
+            ));
+        }
+        lines.push("note: this assumes that your service does not change a row after inserting it".to_owned());
+        lines
+    }
+
+    /// Returns the messages on the relay's subjects without a row. A cleanup deletes the oldest rows first, so it
+    /// explains only messages that are older than all pairs and, in a table that keeps sent rows, than all rows.
+    fn unpaired(&self) -> Vec<&RecentMessage> {
+        let Some(sample) = self.sample() else { return Vec::new() };
+        let paired = self.pairing.tables.iter().flat_map(|pairs| &pairs.messages);
+        let paired: HashSet<_> = paired
+            .filter(|(stream, _)| stream.name == sample.stream.name)
+            .map(|(_, message)| message.sequence)
+            .collect();
+        let keeping = self.plan.tables.iter().filter(|table| mark::find(&table.sample.columns).is_some());
+        let times = keeping.flat_map(|table| column_texts(table.sample, &table.columns.created_at.name));
+        let (first, oldest_row) = (paired.iter().min().copied().unwrap_or(0), times.filter_map(instant).min());
+        let is_unpaired = |message: &&RecentMessage| {
+            !paired.contains(&message.sequence)
+                && (message.sequence > first || oldest_row.is_some_and(|oldest| message.time > oldest))
+                && self.config.relay.stream.subject_space.covers(&message.subject)
+        };
+        sample.messages.iter().filter(is_unpaired).collect()
+    }
+
+    fn uncovered_event_types(&self) -> Vec<String> {
+        let mut uncovered = BTreeSet::new();
+        for (table, pairs) in self.guess.tables.iter().zip(&self.pairing.tables) {
+            let name = &table.columns.event_type.name;
+            let covered: HashSet<_> = column_texts(&pairs.rows, name).collect();
+            uncovered.extend(column_texts(table.sample, name).filter(|value| !covered.contains(value)).map(masked));
+        }
+        uncovered.into_iter().take(MAX_LISTED).collect()
+    }
+
+    fn not_compared(&self, read: usize) -> Result<Vec<String>, Fault> {
+        let unread = self.sample().into_iter().chain(self.samples.iter().filter(|_| read == 0));
+        let mut unread = unread.filter_map(|sample| Some((&sample.stream.name, sample.failure.as_ref()?)));
+        let reason = match (self.failure, unread.next()) {
+            (Some(failure), _) => format!("the streams could not be read: {failure}"),
+            (_, Some((stream, failure))) => format!("stream {stream:?} could not be read: {failure}"),
+            _ if self.samples.is_empty() => "there is no stream".to_owned(),
+            _ if self.sample().is_some_and(|sample| sample.stream.removes_consumed && sample.messages.is_empty()) => {
+                "the stream has removed its messages after they were consumed".to_owned()
+            }
+            _ if read == 0 => "no stream has a message".to_owned(),
+            _ if self.plan.tables.iter().all(|table| table.sample.rows() == 0) => "the table has no rows".to_owned(),
+            _ => format!("none of the {read} messages that were read contains the id or the payload of a row"),
+        };
+        let mut lines = vec![format!("warning: nothing could be compared, because {reason}")];
+        let mut samples = self.sample().into_iter().chain(self.samples.iter().filter(|_| self.plan.stream.is_none()));
+        let space = &self.config.relay.stream.subject_space;
+        let Some(sample) = samples.find(|sample| !sample.messages.is_empty()) else { return Ok(lines) };
+        if let Some(old) = sample.messages.iter().max_by_key(|message| space.covers(&message.subject)) {
+            let names = old.headers.iter().map(|(name, _)| name.as_str());
+            let outline = outline(&masked(&old.subject), names, &body_keys(&old.body));
+            lines.push(format!("  a recent message in {:?}: {outline}", sample.stream.name));
+        }
+        lines.push(format!("  waljet would send: {}", self.own_outline()?));
+        Ok(lines)
+    }
+
+    /// Describes the message for the newest row, or else the templates.
+    fn own_outline(&self) -> Result<String, Fault> {
+        let Some(table) = self.plan.tables.first() else { return Ok(String::new()) };
+        let newest = table.sample.select(&Vec::from_iter(table.sample.rows().checked_sub(1)));
+        if let Some(Step::Event(new)) = newest.steps(self.config.relay.message_options())?.pop() {
+            let names = sent_headers(&new).map(|(name, _)| name);
+            return Ok(outline(&masked(new.subject.as_str()), names, &body_keys(&new.payload)));
+        }
+        let column = |name: &str| format!("column {name:?}");
+        let subject = table
+            .columns
+            .subject
+            .map_or_else(|| self.config.relay.message_options().route.to_string(), |of| column(&of.name));
+        let body = table
+            .body
+            .as_ref()
+            .map_or_else(|| column(&table.columns.payload.name), |body| body_keys(body.text.as_bytes()));
+        Ok(outline(
+            &subject,
+            self.plan.headers.iter().map(|header| header.name.as_str()).chain(["waljet's own"]),
+            &body,
+        ))
+    }
+
+    /// Says why a new stream is proposed although others exist.
+    fn rejected_streams(&self) -> Vec<String> {
+        if self.plan.stream.is_some() || self.samples.is_empty() {
+            return Vec::new();
+        }
+        let mut lines = vec!["note: waljet would create a new stream, because no existing one fits:".to_owned()];
+        for StreamSample { stream, messages, failure } in self.samples.iter().take(MAX_LISTED) {
+            let reason = match (failure, messages.len()) {
+                (Some(failure), _) => format!("it could not be read: {failure}"),
+                (None, 0) => "it has no messages".to_owned(),
+                (None, count) => format!("no row matches its newest messages ({count} read)"),
+            };
+            lines.push(format!("  {} {:?}: no column has its subjects, and {reason}", stream.name, stream.subjects));
+        }
+        lines.extend(
+            self.samples
+                .len()
+                .checked_sub(MAX_LISTED)
+                .filter(|more| *more > 0)
+                .map(|more| format!("  and {more} more")),
+        );
+        lines
+    }
+
+    fn ignored_headers_columns(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for table in &self.plan.tables {
+            let (headers, payload) = (&table.columns.headers, &table.columns.payload);
+            for column in named(&table.sample.columns, names::HEADERS) {
+                let name = &column.name;
+                let is_in_body =
+                    table.body.as_ref().is_some_and(|body| body.text.contains(&format!("{{column.{name}")));
+                if *name != headers.name && *name != payload.name && !is_in_body {
+                    let table = &table.sample.name;
+                    lines.push(format!(
+                        "warning: column {name:?} of {table} looks like headers, but waljet would not send it"
+                    ));
+                }
+            }
+        }
+        lines
+    }
+}
+
+fn column_texts<'a>(table: &'a TableSample, name: &'a str) -> impl Iterator<Item = &'a str> {
+    table.columns.iter().filter(move |column| column.name == name).flat_map(texts)
+}
+
+fn outline<'a>(subject: &str, headers: impl Iterator<Item = &'a str>, body: &str) -> String {
+    let headers: Vec<_> = headers.take(MAX_LISTED).map(masked).collect();
+    format!("subject {subject}; headers [{}]; body {body}", headers.join(", "))
+}
+
+fn body_keys(body: &[u8]) -> String {
+    let Some(members) = str::from_utf8(body).ok().and_then(members) else { return "not a JSON object".to_owned() };
+    let keys: Vec<_> = members.iter().take(MAX_LISTED).map(|(name, _)| masked(name)).collect();
+    format!("{{{}}}", keys.join(", "))
+}

@@ -1,0 +1,121 @@
+//! Chooses and reads the rows of a sample, with a cost that does not depend on the size of the table.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use tokio::time::timeout;
+use tokio_postgres::SimpleQueryMessage;
+use waljet_fault::Fault;
+
+use super::{SampledColumn, TableSample};
+use crate::connect::control::Control;
+use crate::connect::options::ConnectOptions;
+use crate::connect::row::{optional, parsed};
+use crate::error::timed_out;
+use crate::sql::quote_ident;
+
+/// About this many pages from all over the table show which values it has.
+const RANDOM_PAGES: u32 = 128;
+/// So many pages at its end usually have the newest rows. The server adds up to 64 empty ones at a time.
+const LAST_PAGES: u32 = 72;
+/// These pages cannot have more rows.
+const LAST_ROWS: u32 = LAST_PAGES * 291;
+/// The last pages are read in this many partitions: the most recently created ones that are not empty.
+const LAST_PARTITIONS: u32 = 4;
+/// How many of the newest rows are read through an index, which also finds them in a bloated table.
+const NEWEST_ROWS: u32 = 1000;
+/// Reading stops after this many bytes.
+const MAX_BYTES: usize = 64 << 20;
+const ROW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The values of rows by partition, page and item. Several queries can return the same row.
+type Rows = BTreeMap<Vec<u32>, Vec<Option<String>>>;
+
+/// Replaces the rows of `sample`. `value` returns the SQL for a column, and `lookups` are conditions for further rows.
+pub(super) async fn read(
+    sample: &mut TableSample,
+    connect: &ConnectOptions,
+    value: fn(&SampledColumn) -> String,
+    lookups: Vec<String>,
+) -> Result<(), Fault> {
+    let (context, control) = (format!("read some rows of {}", sample.name), connect.turn().await?);
+    let list: Vec<String> = sample.columns.iter().map(value).collect();
+    let select = format!("SELECT tableoid, ctid, {} FROM {} AS sampled", list.join(", "), sample.name.quoted());
+    // The most useful rows come first, in case the values are large.
+    let mut clauses: Vec<_> = lookups.iter().map(|condition| format!("WHERE {condition} LIMIT {LAST_ROWS}")).collect();
+    let newest = growing_column(sample).map(|column| quote_ident(&column.name));
+    clauses.extend(newest.iter().map(|column| format!("ORDER BY sampled.{column} DESC LIMIT {NEWEST_ROWS}")));
+    clauses.extend(page_clauses(&control, &context, sample).await?);
+    let queries: String = clauses.iter().map(|clause| format!("{select} {clause};")).collect();
+    let sql = format!("SET LOCAL enable_tidscan = on; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; {queries}");
+
+    let hint = |fault| sample.name.hint_select(fault, connect.user());
+    let (mut rows, mut is_complete) = fetch(&control, &context, &sql).await.map_err(hint)?;
+    if rows.is_empty() && newest.is_none() {
+        // Without an index, only a scan finds the rows of a table that is mostly free space.
+        let scan = format!("{select} LIMIT {NEWEST_ROWS}");
+        (rows, is_complete) = fetch(&control, &context, &scan).await.map_err(hint)?;
+    }
+    if is_complete {
+        control.keep();
+    }
+    for (index, column) in sample.columns.iter_mut().enumerate() {
+        column.values = rows.values_mut().map(|row| row.get_mut(index)?.take()).collect();
+    }
+    Ok(())
+}
+
+/// Returns the indexed column that most likely grows with each insert.
+fn growing_column(sample: &TableSample) -> Option<&SampledColumn> {
+    let is_time = |column: &SampledColumn| column.type_name.starts_with("timestamp") && !column.is_nullable;
+    let indexed = sample.columns.iter().filter(|column| column.is_indexed);
+    indexed.min_by_key(|column| (!column.is_serial, !is_time(column), !column.is_unique))
+}
+
+/// Returns the clauses that select the last pages of the newest partitions, and then random pages.
+async fn page_clauses(control: &Control, context: &str, sample: &TableSample) -> Result<Vec<String>, Fault> {
+    let sql = format!(
+        "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)
+        SELECT oid::oid, pg_get_partition_constraintdef(oid) AS bounds, greatest(pages - {LAST_PAGES}, 0) AS last,
+            100.0 * {RANDOM_PAGES} / greatest(sum(pages) OVER (), {RANDOM_PAGES}) AS percent
+        FROM (SELECT oid, pg_relation_size(oid) / current_setting('block_size')::int AS pages FROM tree) sizes
+        WHERE pages > 0 ORDER BY 1 DESC LIMIT {LAST_PARTITIONS}",
+        sample.name.oid()
+    );
+    let (partitions, mut clauses) = (control.rows(context, &sql).await?, Vec::new());
+    for partition in &partitions {
+        let (oid, last): (u32, u64) = (parsed(partition, "oid")?, parsed(partition, "last")?);
+        // The role may have no privilege on the partition itself. Its bounds let the planner skip the other ones.
+        let bounds = optional(partition, "bounds").unwrap_or_else(|| "true".to_owned());
+        clauses.push(format!("WHERE tableoid = {oid} AND ({bounds}) AND ctid >= '({last},0)' LIMIT {LAST_ROWS}"));
+    }
+    if let Some(first) = partitions.first() {
+        clauses.push(format!("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)", parsed::<f64>(first, "percent")?));
+    }
+    Ok(clauses)
+}
+
+/// Runs queries whose first columns are `tableoid` and `ctid`. Returns their rows, and whether it has read all of them.
+async fn fetch(control: &Control, context: &str, sql: &str) -> Result<(Rows, bool), Fault> {
+    let (mut rows, mut bytes) = (Rows::new(), 0);
+    let mut messages = Box::pin(control.stream_promptly(context, sql).await?);
+    while let Some(message) =
+        timeout(ROW_TIMEOUT, messages.next()).await.map_err(|_| timed_out(context, ROW_TIMEOUT))?
+    {
+        let SimpleQueryMessage::Row(row) = message.map_err(|error| control.failed(context, error))? else { continue };
+        let text = |index: usize| row.try_get(index).ok().flatten();
+        let numbers = [text(0), text(1)].into_iter().flatten().flat_map(|text| text.split(['(', ',', ')']));
+        let location: Vec<u32> = numbers.filter_map(|number| number.parse().ok()).collect();
+        // A statement that applies the session's settings also returns a row.
+        if location.len() != 3 {
+            continue;
+        }
+        bytes += (0..row.len()).map(|index| text(index).map_or(0, str::len)).sum::<usize>();
+        rows.insert(location, (2..row.len()).map(|index| text(index).map(str::to_owned)).collect());
+        if bytes > MAX_BYTES {
+            return Ok((rows, false));
+        }
+    }
+    Ok((rows, true))
+}
