@@ -36,7 +36,6 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     subjects_and_headers(values, faults);
     types_of_rules(values, faults);
     cloud_events(values, faults);
-    super::templates::check(values, faults);
     polling::check(values, faults);
     retention(values, faults);
     nats(values, faults);
@@ -217,7 +216,7 @@ fn types_of_rules(values: &Effective, faults: &mut Vec<Fault>) {
     }
 }
 
-/// The subject templates are valid, and so are the headers that every event gets.
+/// The templates are valid, and so are the headers that every event gets.
 fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     let before = faults.len();
     let is_template = |path: &&String| path.ends_with(".subject") && !path.ends_with(".columns.subject");
@@ -236,6 +235,7 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
         let fault = values.wrong("route.subject", "expected subjects that one stream can take").cause(error);
         faults.push(fault.hint("give all templates the same first token, or list their prefixes in route.subjects"));
     }
+    super::templates::check(values, &sections, faults);
     for number in 0..values.count(RULES) {
         let (subject, drop) = (format!("{RULES}.{number}.subject"), format!("{RULES}.{number}.drop"));
         let drops = values.bool(&drop);

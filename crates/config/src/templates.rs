@@ -4,7 +4,6 @@ use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, CONTENT_TYPE, EVENT_TY
 use waljet_fault::Fault;
 use waljet_pipeline::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
 
-use super::check::tables;
 use super::resolve::Effective;
 
 type ParseHeader = fn(&str) -> Result<HeaderTemplate, ColumnTemplateError>;
@@ -28,13 +27,13 @@ pub(super) fn headers(values: &Effective) -> Vec<HeaderTemplate> {
     HEADER_KEYS.into_iter().flat_map(of_key).collect()
 }
 
-/// Adds the faults of all body and header templates.
-pub(super) fn check(values: &Effective, faults: &mut Vec<Fault>) {
+/// Adds the faults of all body and header templates. `sections` are the paths of the outbox tables.
+pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fault>) {
     if values.is("outbox.table", "") && values.is_set("outbox.body") {
         let fault = values.conflict_text("outbox.body", "it applies to the rows of outbox.table, which is \"\"");
         faults.push(fault.hint("set body in [[outbox.tables]]; a logical message has no body template"));
     }
-    for (section, _) in tables(values) {
+    for section in sections {
         let (key, payload) = (format!("{section}.body"), format!("{section}.columns.payload"));
         if let Some(Err(error)) = values.text_if(&key).map(|source| ColumnTemplate::json(&source)) {
             faults.push(values.wrong(&key, "expected a JSON template").cause(error));

@@ -307,7 +307,7 @@ fn render_templates<'a>(
     headers: &mut Vec<RowHeader<'a>>,
     simple: &mut bool,
 ) -> Result<Option<Bytes>, EventError> {
-    let input = TemplateInput::new(origin, row, event);
+    let input = TemplateInput { origin, fields: row.columns(), row: row.template_values.as_deref(), event };
     let lookup = |column: &str| input.get(column);
     for template in &options.templates {
         let Some(value) = template.render(&lookup)? else { continue };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Context, EventError, EventOrigin, OutboxEvent, PackedRow, RawEvent};
+use super::{Context, EventError, EventOrigin, OutboxEvent, RawEvent};
 use crate::Columns;
 use crate::message::column_template::{ColumnType, ColumnValue};
 use crate::message::json;
@@ -106,18 +106,14 @@ fn field<'e, 'a>(names: &Columns, event: &'e RawEvent<&'a [u8]>, column: &str) -
 
 /// Finds the values for the templates of one event.
 pub(crate) struct TemplateInput<'a> {
-    origin: &'a EventOrigin,
-    fields: RawEvent<&'a [u8]>,
+    pub(crate) origin: &'a EventOrigin,
+    pub(crate) fields: RawEvent<&'a [u8]>,
     /// `None` for a dead letter or a logical message, whose values are in `event`.
-    row: Option<&'a TemplateValues>,
-    event: &'a OutboxEvent<'a>,
+    pub(crate) row: Option<&'a TemplateValues>,
+    pub(crate) event: &'a OutboxEvent<'a>,
 }
 
 impl<'a> TemplateInput<'a> {
-    pub(crate) fn new(origin: &'a EventOrigin, row: &'a PackedRow, event: &'a OutboxEvent<'a>) -> Self {
-        Self { origin, fields: row.columns(), row: row.template_values.as_deref(), event }
-    }
-
     /// Returns the value of a column, or `None` for NULL.
     pub(crate) fn get(&self, column: &str) -> Result<Option<ColumnValue<'a>>, EventError> {
         let names = &self.origin.columns;
