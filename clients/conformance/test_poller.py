@@ -154,7 +154,7 @@ def test_a_backfill_warns_of_excluded_unsent_rows_and_its_hint_publishes_them(
     assert warning in warnings(output), output
     assert team.published() == [1, 2, 3, 4]
 
-    hint = re.search(r"before you start the relay: (.*?), then (waljet init .*)", output)
+    hint = re.search(r"start the relay: .* with (waljet slot .*), then (waljet init .*)", output)
     assert hint, output
     team.run(hint[1])
     assert "--where" not in warnings(team.run(hint[2]))

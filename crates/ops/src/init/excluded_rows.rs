@@ -6,6 +6,7 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::Reporter;
+use waljet_pipeline::error::DROP_SLOT_WARNING;
 use waljet_postgres::installation::backfill::{backfill_command, count_excluded};
 use waljet_postgres::{TableName, TableSample};
 use waljet_relay::RelayOptions;
@@ -47,12 +48,12 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
     // The user's condition comes last, because it may end with a comment.
     let mut again = backfill_command(Some(&format!("{unsent} OR {condition}")));
     if !relay.polls() {
-        again = hint!("{}, then {}", command("slot drop --yes"), again);
+        again = hint!("drop the new slot ({DROP_SLOT_WARNING}) with {}, then {}", command("slot drop --yes"), again);
     }
     Ok((count > 0).then(|| {
         hint!(
             "--where excludes {} of {table} that {is} {state}, and waljet will never publish {them}; to include \
-             {them}, run this after the backfill and before you start the relay: {}",
+             {them}, do this after the backfill and before you start the relay: {}",
             counted(count, "row"),
             again
         )
