@@ -23,7 +23,9 @@ pub(super) fn tidy(given: &mut [Given], home: Option<&Path>) {
             text.truncate(text.trim_end_matches(['\r', '\n']).len());
         } else if is_variable && !matches!(kind, Kind::Table | Kind::OptionalTable) {
             *text = text.trim().to_owned();
-            if let Some(inner) = unquoted(text) {
+            // The double quotes around a body template make it a JSON string.
+            let is_json = matches!(kind, Kind::Text) && super::templates::is_key(&one.path) && text.starts_with('"');
+            if let Some(inner) = unquoted(text).filter(|_| !is_json) {
                 *text = inner;
                 quotes = true;
             }

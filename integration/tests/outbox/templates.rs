@@ -220,26 +220,34 @@ async fn a_backfill_changes_nothing_if_the_slot_would_not_send_a_generated_colum
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repair_publishes_rows_that_the_slot_has_without_their_generated_column() -> Result<()> {
+/// Leaves a row in the slot from before the publication sent the generated column that the template uses.
+async fn with_row_from_before_the_column_was_published() -> Result<Rig> {
     let mut rig = newest().await?;
     sql_on(&rig, GENERATED).await?;
-    rig.set("outbox.columns.subject", "topic")?;
-    rig.set("route.subjects", "outbox.>")?;
+    rig.up().await?;
+    sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('first')").await?;
+    events(&rig, 1).await?;
+    rig.relay()?.terminate(LIMIT)?;
+    slot_free(&rig).await?;
+    sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('before')").await?;
     rig.set("outbox.body", r#"["{column.topic}"]"#)?;
     let init = run_cli(&rig, &["init"]).await?;
     ensure!(init.code == 0 && init.err.contains("the relay will not start"), "{}", init.err);
-    sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('before')").await?;
     let fault = run_ends(&mut rig, 3, "column-unpublished").await?;
     ensure!(fault.hint.contains("publish_generated_columns") && fault.hint.contains("repair"), "{fault:?}");
     sql_on(&rig, "ALTER PUBLICATION waljet SET (publish_generated_columns = stored)").await?;
+    Ok(rig)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_publishes_rows_that_the_slot_has_without_their_generated_column() -> Result<()> {
+    let mut rig = with_row_from_before_the_column_was_published().await?;
     succeeds(&rig, "repair --yes").await?;
     good(&rig).await?;
     rig.start_relay()?;
     sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('after')").await?;
-    let messages = events(&rig, 2).await?;
-    assert_eq!(subjects(&messages), ["outbox.before", "outbox.after"]);
-    assert_eq!(messages[0].payload, r#"["outbox.before"]"#);
+    let bodies: Vec<_> = events(&rig, 3).await?.into_iter().map(|message| message.payload).collect();
+    assert_eq!(bodies, ["{}", r#"["outbox.before"]"#, r#"["outbox.after"]"#]);
     Ok(())
 }
 
@@ -249,18 +257,14 @@ mod long {
     /// The row was deleted, so only the slot has its event. A repair waits for 30 seconds before it gives up.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_repair_stops_at_rows_that_only_the_slot_has_without_their_generated_column() -> Result<()> {
-        let mut rig = newest().await?;
-        sql_on(&rig, GENERATED).await?;
-        rig.set("outbox.body", r#"["{column.topic}"]"#)?;
-        rig.init().await?;
-        sql_on(&rig, "INSERT INTO outbox (event_type) VALUES ('before'); DELETE FROM outbox").await?;
-        sql_on(&rig, "ALTER PUBLICATION waljet SET (publish_generated_columns = stored)").await?;
+        let mut rig = with_row_from_before_the_column_was_published().await?;
+        sql_on(&rig, "DELETE FROM outbox").await?;
         let output = run_cli(&rig, &["repair", "--yes"]).await?;
         ensure!(output.code != 0 && output.err.contains("the repair cannot continue"), "{}", output.err);
         ensure!(output.err.contains(r#"renamed = ["topic|"]"#), "{}", output.err);
         rig.set_raw("outbox.columns.renamed", r#"["topic|"]"#)?;
         succeeds(&rig, "repair --yes").await?;
-        assert_eq!(events(&rig, 1).await?[0].payload, "[null]");
+        assert_eq!(events(&rig, 2).await?[1].payload, "[null]");
         Ok(())
     }
 }

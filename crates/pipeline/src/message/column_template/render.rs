@@ -188,6 +188,8 @@ fn single_ascii_line(json: String) -> String {
     let mut line = String::with_capacity(json.len());
     for character in json.trim_ascii().chars() {
         match character {
+            // A value that seems to contain an encoded word would be encoded, too.
+            '?' if line.ends_with('=') => line.push_str("\\u003f"),
             ' '..='~' => line.push(character),
             // Valid JSON has these only between its tokens, and all others only in its strings.
             '\n' | '\r' | '\t' => line.push(' '),

@@ -163,8 +163,9 @@ fn generated(control: &Control, options: &SourceOptions, table: &TableName, row:
     let hint = if control.version >= GENERATED_SENT && text(row, "generated") == "s" {
         let publication = crate::sql::quote_ident(&options.publication);
         hint!(
-            "ALTER PUBLICATION {publication} SET (publish_generated_columns = stored); then publish the rows that the \
-             slot has without the column: {}",
+            "ALTER PUBLICATION {publication} SET (publish_generated_columns = stored); rows that the slot already has \
+             lack the column: if the relay has run before, {} publishes them from the table; otherwise use another \
+             column until the slot has passed them",
             Remedy::CatchUp
         )
     } else {
