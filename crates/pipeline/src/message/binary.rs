@@ -1,4 +1,4 @@
-//! Converts values in binary form to PostgreSQL's text form.
+//! Converts values in binary form to PostgreSQL's text form, and the text of a `bytea` to its bytes.
 //!
 //! The relay requests text. But the server cannot send a row whose text is longer than 1 GB. For such a row, the relay
 //! reconnects and requests binary values, for all rows of that connection. So only the types that ids, keys, headers
@@ -47,6 +47,19 @@ pub fn text(type_oid: Oid, value: &[u8]) -> Option<Cow<'_, [u8]>> {
         }
         _ => None,
     }
+}
+
+/// Decodes a `bytea` in the `hex` output form, which the session sets.
+pub(crate) fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| (*byte as char).to_digit(16).map(|digit| digit as u8);
+    let digits = text.strip_prefix(b"\\x")?;
+    // Reserve all space at once: growing would copy a large value again and again.
+    let mut bytes = Vec::with_capacity(digits.len() / 2);
+    for pair in digits.chunks(2) {
+        let [high, low] = pair else { return None };
+        bytes.push(digit(high)? << 4 | digit(low)?);
+    }
+    Some(bytes)
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ pub(crate) enum ColumnType {
     /// Its values are known to be valid JSON.
     Json,
     Timestamp,
+    /// Its values are kept in hexadecimal form, and decoded for rendering.
+    Bytea,
 }
 
 impl ColumnType {
@@ -26,6 +28,7 @@ impl ColumnType {
     pub(crate) fn of(type_oid: Oid) -> Self {
         match type_oid.0 {
             16 => Self::Boolean,
+            17 => Self::Bytea,
             // int8, int2, int4, float4, float8, numeric
             20 | 21 | 23 | 700 | 701 | 1700 => Self::Number,
             // json, jsonb
@@ -44,21 +47,22 @@ impl ColumnType {
             Self::Boolean => "boolean",
             Self::Json => "json",
             Self::Timestamp => "timestamp",
+            Self::Bytea => "bytea",
         }
     }
 
     /// The inverse of [`name`](Self::name).
     pub(crate) fn named(name: &str) -> Option<Self> {
-        [Self::Text, Self::Number, Self::Boolean, Self::Json, Self::Timestamp]
+        [Self::Text, Self::Number, Self::Boolean, Self::Json, Self::Timestamp, Self::Bytea]
             .into_iter()
             .find(|known| known.name() == name)
     }
 }
 
-/// A value that is not NULL, in PostgreSQL's text format.
-#[derive(Clone, Copy, Debug)]
+/// A value that is not NULL, in PostgreSQL's text format. A `bytea` value is decoded.
+#[derive(Debug)]
 pub(crate) struct ColumnValue<'a> {
-    pub(crate) text: &'a str,
+    pub(crate) text: Cow<'a, str>,
     /// `None` in a dead letter that was stored before a template used the column.
     pub(crate) column_type: Option<ColumnType>,
 }
@@ -100,7 +104,7 @@ impl HeaderTemplate {
         let (is_text, mut unsendable) = (matches!(self.value.parts[..], [Part::Text(_)]), None);
         for column in self.value.columns() {
             let Some(value) = lookup(column)? else { return Ok(None) };
-            unsendable = unsendable.or((is_text && !row_headers::is_value(value.text)).then_some(column));
+            unsendable = unsendable.or((is_text && !row_headers::is_value(&value.text)).then_some(column));
         }
         if let Some(column) = unsendable {
             return Err(EventError::ControlCharacter(column.to_owned()));
@@ -115,10 +119,12 @@ impl HeaderTemplate {
 
 impl Placeholder {
     fn write_value(&self, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Result<(), EventError> {
-        let text = self.text(value)?;
-        let is_json = match (self.format, value.column_type) {
+        let (column_type, text) = (value.column_type, self.text(value)?);
+        let is_json = match (self.format, column_type) {
             (Format::Json, _) | (Format::Typed, Some(ColumnType::Json)) => true,
-            (Format::Text, _) | (Format::Typed, Some(ColumnType::Text | ColumnType::Timestamp)) => false,
+            (Format::Text, _) | (Format::Typed, Some(ColumnType::Text | ColumnType::Timestamp | ColumnType::Bytea)) => {
+                false
+            }
             (Format::Typed, Some(ColumnType::Boolean)) => matches!(&*text, "true" | "false"),
             // JSON has no NaN or Infinity, so they become strings, as in `to_jsonb`.
             (Format::Typed, Some(ColumnType::Number)) => {
@@ -136,12 +142,12 @@ impl Placeholder {
 
     /// Returns the unescaped text that replaces the placeholder.
     fn text<'a>(&self, ColumnValue { text, column_type }: ColumnValue<'a>) -> Result<Cow<'a, str>, EventError> {
-        let text = match (self.format, column_type, text) {
-            (Format::Text, ..) | (_, Some(ColumnType::Json), _) => return Ok(text.into()),
+        let text = match (self.format, column_type, &*text) {
+            (Format::Text, ..) | (_, Some(ColumnType::Json), _) => return Ok(text),
             (_, Some(ColumnType::Boolean), "t") => "true".into(),
             (_, Some(ColumnType::Boolean), "f") => "false".into(),
-            (_, Some(ColumnType::Timestamp), _) => rfc3339(text).map_or(text.into(), Cow::Owned),
-            _ => Cow::Borrowed(text),
+            (_, Some(ColumnType::Timestamp), _) => rfc3339(&text).map_or(text, Cow::Owned),
+            _ => text,
         };
         if self.format == Format::Json && !json::is_valid(text.as_bytes()) {
             return Err(EventError::NotJson(self.column.clone(), "a template embeds it with :json"));

@@ -102,7 +102,7 @@ impl EventError {
             )
             .into(),
             Self::NotInDeadLetter(column) => hint!(
-                "set both with {}, where TYPE is text, number, boolean, json, timestamp or null",
+                "set both with {}, where TYPE is text, number, boolean, json, timestamp, bytea or null",
                 command(format!("dead-letters edit NUMBER --set column.{column}=VALUE --set column.{column}::type=TYPE"))
             ),
             Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),

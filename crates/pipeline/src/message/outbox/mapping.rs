@@ -9,7 +9,7 @@ use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use super::packed::{RowAge, shared};
 use super::template_values::{TemplateColumn, TemplateValues, is_field};
 use super::{EventError, EventOrigin, PackedRow, RawEvent};
-use crate::message::binary;
+use crate::message::binary::{self, decode_hex};
 use crate::message::column_template::ColumnType;
 use crate::message::options::constant;
 use crate::{Columns, TableLayout};
@@ -115,6 +115,8 @@ impl Mapping {
             let (source, is_field) = (find(name), is_field(names, name));
             let is_required = names.in_templates.contains(name) && !earlier(name).iter().any(|name| name.is_empty());
             let column_type = match source {
+                // The payload is already decoded, and the other fields keep their hexadecimal form.
+                Some(FieldSource::Column(_, BYTEA)) if is_field => ColumnType::Text,
                 Some(FieldSource::Column(_, type_oid)) => ColumnType::of(type_oid),
                 // The error for a missing field names its key.
                 _ if !is_field && (is_required || unclear(name)) => return Err(missing(None, name)),
@@ -236,15 +238,10 @@ impl Mapping {
         (packed, first)
     }
 
-    /// Reads the template columns that are not fields of the event. Like a payload, a `bytea` value is decoded.
+    /// Reads the template columns that are not fields of the event.
     fn template_values(&self, row: &Tuple, first: &mut Option<EventError>) -> TemplateValues {
         let read = |(source, column): (&Option<FieldSource>, &TemplateColumn)| {
-            let source = source.as_ref()?;
-            let value = self.field(row, source, &column.name, first)?;
-            let is_hex =
-                matches!(source, FieldSource::Column(index, BYTEA) if matches!(row.get(*index), Some(Value::Text(_))));
-            let decoded = if is_hex { decode_hex(&value) } else { None };
-            Some(shared(row.data(), decoded.map_or(value, Cow::Owned)))
+            self.field(row, source.as_ref()?, &column.name, first).map(|value| shared(row.data(), value))
         };
         let values = self.template_sources.iter().zip(&*self.template_columns).map(read).collect();
         TemplateValues { columns: Arc::clone(&self.template_columns), values }
@@ -349,19 +346,6 @@ fn unpadded(text: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
             Cow::Owned(text)
         }
     }
-}
-
-/// Decodes a `bytea` in the `hex` output form, which the session sets.
-fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| (*byte as char).to_digit(16).map(|digit| digit as u8);
-    let digits = text.strip_prefix(b"\\x")?;
-    // Reserve all space at once: growing would copy a large value again and again.
-    let mut bytes = Vec::with_capacity(digits.len() / 2);
-    for pair in digits.chunks(2) {
-        let [high, low] = pair else { return None };
-        bytes.push(digit(high)? << 4 | digit(low)?);
-    }
-    Some(bytes)
 }
 
 #[cfg(test)]

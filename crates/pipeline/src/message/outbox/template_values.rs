@@ -10,12 +10,14 @@
 //!
 //! This is the stored format of further columns, so releases without templates read it too, and ignore these entries.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{Context, EventError, EventOrigin, OutboxEvent, RawEvent};
 use crate::Columns;
+use crate::message::binary::decode_hex;
 use crate::message::column_template::{ColumnType, ColumnValue};
 use crate::message::json;
 
@@ -125,10 +127,15 @@ impl<'a> TemplateInput<'a> {
             None => self.stored(column, field.is_some())?,
         };
         let Some(bytes) = field.map_or(value, |field| *field) else { return Ok(None) };
-        let mut text = std::str::from_utf8(bytes).map_err(|_| EventError::NotUtf8(column.to_owned()))?;
-        if column == names.id {
-            text = self.origin.ids.row_id(text).unwrap_or(text);
-        }
+        // An operator may have replaced the hexadecimal form of a `bytea` value by plain text.
+        let text = match (column_type == Some(ColumnType::Bytea)).then(|| decode_hex(bytes)).flatten() {
+            Some(decoded) => String::from_utf8(decoded).ok().map(Cow::Owned),
+            None => std::str::from_utf8(bytes).ok().map(|text| {
+                let row_id = (column == names.id).then(|| self.origin.ids.row_id(text)).flatten();
+                Cow::Borrowed(row_id.unwrap_or(text))
+            }),
+        };
+        let text = text.ok_or_else(|| EventError::NotUtf8(column.to_owned()))?;
         // PostgreSQL has validated the JSON of a row, but nobody has validated an edit.
         if self.row.is_none() && column_type == Some(ColumnType::Json) && !json::is_valid(bytes) {
             return Err(EventError::NotJson(column.to_owned(), "its type is json or jsonb"));
