@@ -1,0 +1,372 @@
+"""`waljet config detect` learns from the messages of relays that build them in code, and says what would differ."""
+
+import asyncio
+import base64
+import contextlib
+import json
+import subprocess
+import uuid
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any, TypeVar
+
+import nats
+import psycopg
+import pytest
+from nats.js import JetStreamContext
+from psycopg.rows import dict_row
+from rig.process import PATIENCE, environment, wait_for
+from rig.servers import Nats, Postgres, program, temporary_folder
+
+T = TypeVar("T")
+Row = dict[str, Any]
+Message = tuple[str, dict[str, str], Any]
+
+TOKEN = "eyJhbGciOiJIUzI1NiJ9.c2VjcmV0LXZhbHVl.x9Qw3Lm7Zp2Kd8Vn"
+SERIAL = """id bigserial PRIMARY KEY, aggregate_type text NOT NULL, aggregate_id text NOT NULL, event_type text NOT NULL,
+    payload jsonb NOT NULL, created_at timestamptz NOT NULL DEFAULT clock_timestamp(), attempts int NOT NULL DEFAULT 0,
+    published_at timestamptz"""
+RANDOM = SERIAL.replace("bigserial PRIMARY KEY", "uuid PRIMARY KEY DEFAULT gen_random_uuid()")
+DEBEZIUM = "id uuid PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text NOT NULL, type text, payload jsonb"
+
+
+def event(n: int, **more: Any) -> Row:
+    kinds = {"aggregate_type": ["order", "invoice"][n % 2], "event_type": ["created", "paid", "closed"][n % 3]}
+    return {**kinds, "aggregate_id": f"a{n % 4}", "payload": json.dumps({"total": n, "currency": "EUR"}), **more}
+
+
+def wrapped(value: str) -> str:
+    return json.dumps({"schema": {"type": "string", "optional": False}, "payload": value})
+
+
+def trace() -> str:
+    return f"00-{uuid.uuid4().hex}-{uuid.uuid4().hex[:16]}-01"
+
+
+class Team:
+    """A database and a NATS server, which each test finds empty."""
+
+    def __init__(self, folder: Path, postgres: Postgres, server: Nats, db: psycopg.Connection[Row]) -> None:
+        self.config, self.url, self.db = folder / "waljet.toml", server.url, db
+        self.variables = {"WALJET_POSTGRES__URL": postgres.url(), "WALJET_NATS__URL": server.url}
+
+    def reset(self) -> None:
+        async def delete_streams(js: JetStreamContext) -> None:
+            while streams := await js.streams_info():
+                for stream in streams:
+                    await js.delete_stream(str(stream.config.name))
+
+        wait_for("free slots", lambda: not self.db.execute("SELECT 1 FROM pg_replication_slots WHERE active").rowcount)
+        self.db.execute("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+        self.db.execute("DROP PUBLICATION IF EXISTS waljet; DROP SCHEMA IF EXISTS waljet, public CASCADE")
+        self.db.execute("CREATE SCHEMA public")
+        self.jetstream(delete_streams)
+
+    def jetstream(self, action: Callable[[JetStreamContext], Awaitable[T]]) -> T:
+        async def run() -> T:
+            async with await nats.connect(self.url) as client:
+                return await action(client.jetstream(timeout=PATIENCE))
+
+        return asyncio.run(run())
+
+    def stream(self, name: str, subjects: str, **settings: Any) -> None:
+        self.jetstream(lambda js: js.add_stream(name=name, subjects=subjects.split(), **settings))
+
+    def publish(self, messages: list[Message]) -> None:
+        async def publish(js: JetStreamContext) -> None:
+            for subject, headers, body in messages:
+                data = body if isinstance(body, bytes) else json.dumps(body, separators=(",", ":")).encode()
+                await js.publish(subject, data, headers=headers or None)
+
+        self.jetstream(publish)
+
+    def insert(self, values: Row) -> Row:
+        names, marks = '", "'.join(values), ", ".join(["%s"] * len(values))
+        sql = f'INSERT INTO outbox ("{names}") VALUES ({marks}) RETURNING *'
+        return self.db.execute(sql, list(values.values())).fetchall()[0]
+
+    def sent_rows(self, columns: str, row: Callable[[int], Row] = event) -> list[Row]:
+        self.db.execute(f"CREATE TABLE outbox ({columns})")
+        rows = [self.insert(row(n)) for n in range(12)]
+        self.db.execute("UPDATE outbox SET published_at = now(), attempts = 1")
+        return rows
+
+    def waljet(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [str(program("WALJET_PROGRAM")), *arguments, "--config", str(self.config)]
+        variables = environment() | self.variables
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=PATIENCE, check=False)
+        assert done.returncode == 0, done.stderr
+        return done
+
+    def detect(self) -> tuple[Row, str]:
+        """Writes the configuration, and returns the JSON and everything that is printed without `--json`."""
+        self.config.write_text("")
+        report, text = json.loads(self.waljet("config", "detect", "--json").stdout), self.waljet("config", "detect")
+        self.config.write_text(report["config"])
+        return report, text.stderr + text.stdout
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[Team]:
+    with temporary_folder() as folder, contextlib.ExitStack() as cleanup:
+        postgres = Postgres(folder, program("WALJET_PG_BIN"), from_template=True)
+        cleanup.callback(postgres.crash)
+        server = Nats(folder, program("WALJET_NATS_SERVER"))
+        cleanup.callback(server.kill)
+        db = cleanup.enter_context(psycopg.connect(postgres.url(), autocommit=True, row_factory=dict_row))
+        yield Team(folder, postgres, server, db)
+
+
+@pytest.fixture
+def team(servers: Team) -> Team:
+    servers.reset()
+    return servers
+
+
+@dataclass
+class Relay:
+    """A table, and the code that makes a message from its row. `differences` are `part name` each."""
+
+    message: Callable[[Row], Message]
+    columns: str = SERIAL
+    row: Callable[[int], Row] = event
+    subjects: str = "shop.>"
+    differences: set[str] = field(default_factory=set)
+
+
+RELAYS = {
+    "prefixed id, fixed subject": Relay(
+        lambda r: ("shop.all", {"Nats-Msg-Id": f"outbox-{r['id']}", "X-Source": "shop"}, r["payload"]),
+    ),
+    "no id, repeated payloads": Relay(
+        lambda r: (f"shop.{r['aggregate_type']}.{r['event_type']}", {"Key": r["aggregate_id"]}, r["payload"]),
+        row=lambda n: event(n, payload=json.dumps({"ok": n % 2 == 0})),
+    ),
+    "subject begins with a column": Relay(
+        lambda r: (f"{r['aggregate_type']}.{r['event_type']}", {"Nats-Msg-Id": str(r["id"])}, r["payload"]),
+        subjects="order.* invoice.*",
+    ),
+    "prefix and a column with dots": Relay(
+        lambda r: (f"shop.v1.{r['route']}", {"Event-Type": r["event_type"]}, r["payload"]),
+        columns=RANDOM + ", route text NOT NULL",
+        row=lambda n: event(n, route=f"eu.r{n % 5}"),
+    ),
+    "nested envelope": Relay(
+        lambda r: (
+            f"shop.{r['event_type']}",
+            {"Content-Type": "application/cloudevents+json", "Nats-Msg-Id": str(r["id"])},
+            {
+                "specversion": "1.0",
+                "id": str(r["id"]),
+                "type": f"com.shop.{r['aggregate_type']}.{r['event_type']}",
+                "time": r["created_at"].astimezone(timezone(timedelta(hours=2))).isoformat(),
+                "meta": {"version": r["Schema Version"], "urgent": r["urgent"], "note": r["note"], "tags": ["a"]},
+                "data": r["payload"],
+            },
+        ),
+        columns=SERIAL + ', "Schema Version" int NOT NULL, urgent bool NOT NULL, note text',
+        row=lambda n: event(n, urgent=n % 2 == 0, note=f'say "{n}"' if n % 3 == 0 else None, **{"Schema Version": 2}),
+    ),
+    "large JSON in a text column": Relay(
+        lambda r: ("shop.all", {}, {"kind": r["event_type"], "data": json.loads(r["payload"])}),
+        columns=RANDOM.replace("jsonb", "text"),
+        row=lambda n: event(n, payload=json.dumps({"n": n, "text": "x" * 5000})),
+    ),
+    "bytes and a headers column": Relay(
+        lambda r: ("shop.all", {**r["carrier"], "Aggregate-Id": r["customer"]}, r["payload"]),
+        columns=RANDOM.replace("jsonb", "bytea") + ", carrier jsonb, customer text NOT NULL",
+        row=lambda n: event(
+            n, payload=b"\x08\xff\x00" + uuid.uuid4().bytes, carrier=json.dumps({"traceparent": trace()}), customer=n
+        ),
+    ),
+    "headers column that is not sent": Relay(
+        lambda r: ("shop.all", {"X-Attempt": "1", "X-At": r["created_at"].isoformat()}, r["payload"]),
+        columns=RANDOM + ", metadata jsonb",
+        row=lambda n: event(n, metadata='{"internal": "yes"}'),
+    ),
+    "values made at publish time": Relay(
+        lambda r: (
+            "shop.all",
+            {"traceparent": trace()},
+            {"id": str(uuid.uuid4()), "sentAt": datetime.now(timezone.utc).isoformat(), "data": r["payload"]},
+        ),
+        differences={"header traceparent", "body $.id", "body $.sentAt"},
+    ),
+    "computed subject and id": Relay(
+        lambda r: (f"shop.{r['event_type'].upper()}", {"Nats-Msg-Id": f"{r['event_type']}:{r['id']}"}, r["payload"]),
+        differences={"subject shop.CREATED", "header Nats-Msg-Id"},
+    ),
+    "member added to the payload": Relay(
+        lambda r: ("shop.all", {}, {**r["payload"], "event_id": str(r["id"])}),
+        columns=RANDOM,
+        differences={"body $.event_id"},
+    ),
+    "base64": Relay(
+        lambda r: ("shop.all", {}, {"type": r["event_type"], "data": base64.b64encode(r["payload"]).decode()}),
+        columns=RANDOM.replace("jsonb", "bytea"),
+        row=lambda n: event(n, payload=f"payload {n}".encode()),
+        differences={"body $.data"},
+    ),
+    "non-ASCII header": Relay(
+        lambda r: ("shop.all", {"City": r["city"]}, r["payload"]),
+        columns=SERIAL + ", city text",
+        row=lambda n: event(n, city=["Bern", "Zürich"][n % 2]),
+        differences={"header City"},
+    ),
+}
+
+
+def normalized(value: Any) -> Any:
+    """Replaces times by instants."""
+    if isinstance(value, dict):
+        return {name: normalized(member) for name, member in value.items()}
+    with contextlib.suppress(TypeError, ValueError):
+        return datetime.strptime(value, "%Y-%m-%dT%H:%M:%S.%f%z")
+    return value
+
+
+def assert_publishes(team: Team, condition: str, expected: Message) -> None:
+    team.waljet("init", "--backfill", "--where", condition)
+    subject, headers, body = expected
+    stored = team.jetstream(lambda js: js.get_last_msg("TEAM", subject))
+    assert stored.headers and stored.data and "Waljet-Position" in stored.headers
+    assert normalized({name: stored.headers.get(name) for name in headers}) == normalized(headers)
+    assert "internal" not in stored.headers
+    assert (stored.data if isinstance(body, bytes) else normalized(json.loads(stored.data))) == normalized(body)
+
+
+@pytest.mark.parametrize("name", RELAYS)
+def test_a_relay_is_reproduced_or_each_difference_is_named(team: Team, name: str) -> None:
+    relay = RELAYS[name]
+    team.stream("TEAM", relay.subjects)
+    team.publish([relay.message(row) for row in team.sent_rows(relay.columns, relay.row)])
+    # Another service also counts its events from 1.
+    team.stream("OTHER", "other.>")
+    team.publish([("other.x", {"Nats-Msg-Id": str(n)}, {"n": n}) for n in range(1, 30)])
+    unsent = team.insert(relay.row(13))
+
+    report, text = team.detect()
+    comparison = report["comparison"]
+    assert {f"{found['part']} {found['name']}" for found in comparison["differences"]} == relay.differences, text
+    assert (comparison["compared"], comparison["read"], comparison["unpaired"]) == (12, 41, 0), text
+    assert "EUR" not in text and "{column.attempts}" not in text
+    if relay.differences:
+        assert comparison["identical"] < 12 and "paired messages would differ" in text.splitlines()[0]
+        assert all(step.startswith("#") for step in report["next"]) and "if you accept these differences" in text
+    else:
+        assert text.startswith("all 12 paired messages would be identical")
+        assert ("looks like headers" in text) == ("metadata" in relay.columns)
+        assert_publishes(team, "published_at IS NULL", relay.message(unsent))
+
+
+@pytest.mark.parametrize("has_rows", [True, False])
+def test_no_secret_of_the_old_messages_is_printed(team: Team, has_rows: bool) -> None:
+    key, parent = str(uuid.uuid4()), trace()
+    headers = {"Authorization": "hunter2", "X-Caller": TOKEN, "traceparent": parent, "X-Id": json.dumps({"k": key})}
+    extra = {"password": "hunter2", "auth": {"user": "hunter2"}, "origin": f"service:{TOKEN}", key: 1}
+    extra |= {"url": "postgres://shop:hunter2@db.invalid/shop", "attributes": [{"name": "token", "value": "hunter2"}]}
+    team.stream("TEAM", "shop.>")
+    team.publish([(f"shop.{key}", headers, {"data": row["payload"], **extra}) for row in team.sent_rows(SERIAL)])
+    if not has_rows:
+        team.db.execute("DELETE FROM outbox")
+
+    report, text = team.detect()
+    for secret in ["hunter2", key, parent, *TOKEN.split(".")]:
+        assert secret not in text + json.dumps(report)
+    if has_rows:
+        assert "header Authorization: not from the row" in text and "body $.password: not from the row" in text
+    else:
+        assert text.startswith("warning: nothing could be compared") and report["comparison"]["compared"] == 0
+        assert "X-Caller" in text and "password" in text and "waljet would send" in text
+        assert 'TEAM ["shop.>"]: no column has its subjects' in text
+
+
+@pytest.mark.parametrize("form", ["default", "quoted", "expanded"])
+def test_the_formats_of_debezium_are_recognized_without_rows(team: Team, form: str) -> None:
+    def row(n: int) -> Row:
+        kind = ["Order", "Invoice"][n % 2]
+        return {"id": uuid.uuid4(), "aggregatetype": kind, "aggregateid": n, "type": "x", "payload": f'{{"n": {n}}}'}
+
+    def message(row: Row) -> Message:
+        subject, id, payload = f"outbox.event.{row['aggregatetype']}", str(row["id"]), row["payload"]
+        if form == "default":
+            return subject, {"id": wrapped(id)}, json.loads(wrapped(payload))
+        if form == "quoted":
+            return subject, {"id": json.dumps(id)}, payload
+        return f"{row['aggregatetype']}.events", {"id": json.dumps(id)}, json.loads(payload)
+
+    team.db.execute(f"CREATE TABLE outbox ({DEBEZIUM})")
+    team.stream("TEAM", "Order.events Invoice.events" if form == "expanded" else "outbox.event.>")
+    team.publish([message(row(n)) for n in range(6)])
+    _, text = team.detect()
+    assert text.startswith("warning: nothing could be compared")
+    assert ("waljet keeps null members" in text) == (form == "expanded")
+    team.insert(new := row(7))
+    assert_publishes(team, "true", message(new))
+
+
+def test_copies_are_skipped_and_what_the_pairs_do_not_cover_is_reported(team: Team) -> None:
+    team.stream("TEAM", "shop.>", retention="workqueue")
+    team.stream("AUDIT", "audit.>")
+    rows = [row for row in team.sent_rows(RANDOM) if row["event_type"] != "closed"]
+    for prefix in ["shop", "audit"]:
+        team.publish([(f"{prefix}.{row['event_type']}", {}, row["payload"]) for row in rows])
+    team.publish([("shop.stray", {}, {"n": 1})])
+
+    report, text = team.detect()
+    counts = {"compared": 8, "identical": 8, "unpaired": 1, "uncovered_event_types": ["closed"]}
+    assert {name: report["comparison"][name] for name in counts} == counts, text
+    assert 'stream = "TEAM"' in text and '"AUDIT" also has messages' in text
+    assert not any("verify" in step for step in report["next"])
+    state = team.jetstream(lambda js: js.stream_info("TEAM")).state
+    assert (state.messages, state.consumer_count) == (9, 0)
+
+
+def test_events_in_a_second_stream_are_a_difference(team: Team) -> None:
+    team.stream("TEAM", "created paid")
+    team.stream("CLOSED", "closed")
+    team.publish([(row["event_type"], {}, row["payload"]) for row in team.sent_rows(RANDOM)])
+    (difference,) = team.detect()[0]["comparison"]["differences"]
+    assert (difference["part"], difference["name"], difference["messages"]) == ("stream", "CLOSED", 4)
+
+
+def test_it_finds_the_rows_of_rare_messages_in_a_large_table_and_reads_few_messages(team: Team) -> None:
+    rows = team.sent_rows(RANDOM + ", filler char(1500) NOT NULL DEFAULT ''")
+    team.db.execute("""INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+        SELECT 'order', n, 'paid', '{}' FROM generate_series(1, 3000) n""")
+    team.stream("TEAM", "shop.> other.>")
+    team.publish([("shop.all", {"Nats-Msg-Id": str(row["id"])}, row["payload"]) for row in rows])
+    team.publish([("other.x", {}, {"n": n}) for n in range(1000)])
+    comparison = team.detect()[0]["comparison"]
+    assert comparison["identical"] == 12 and comparison["read"] < 500
+
+
+@pytest.mark.parametrize("layout", ["partitions", "bloated", "bloated with an index"])
+def test_the_sample_has_the_newest_row(team: Team, layout: str) -> None:
+    columns = "id bigserial, topic text, payload text"
+    fill = "INSERT INTO outbox (topic, payload) SELECT 'a.old', repeat('x', {}) FROM generate_series(1, {})"
+    if layout == "partitions":
+        team.db.execute(f"CREATE TABLE outbox ({columns}) PARTITION BY RANGE (id)")
+        for n in range(20):
+            team.db.execute(f"CREATE TABLE p{n} PARTITION OF outbox FOR VALUES FROM ({n * 2000}) TO ({n * 2000 + 2000})")
+        team.db.execute(fill.format(1, 35000))
+        team.insert({"topic": "b.new", "payload": "x"})
+    else:
+        team.db.execute(f"CREATE TABLE outbox ({columns}) WITH (fillfactor = 10, autovacuum_enabled = false)")
+        team.db.execute("CREATE INDEX ON outbox (id)" if "index" in layout else "SELECT")
+        team.insert({"topic": "b.new", "payload": "x"})
+        team.db.execute(fill.format(500, 3000) + "; DELETE FROM outbox WHERE topic = 'a.old'")
+    assert '"b.>"' in team.detect()[0]["config"]
+
+
+def test_a_stream_beyond_the_first_page_of_names_is_found(team: Team) -> None:
+    async def create(js: JetStreamContext) -> None:
+        for n in range(1030):
+            await js.add_stream(name=f"S{n:04}", subjects=[f"s{n}"], storage="memory")
+
+    team.jetstream(create)
+    team.stream("TEAM", "shop.>")
+    team.publish([("shop.all", {}, row["payload"]) for row in team.sent_rows(RANDOM)])
+    assert team.detect()[0]["comparison"]["identical"] == 12
