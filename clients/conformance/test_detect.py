@@ -186,6 +186,7 @@ RELAYS = {
         columns=RANDOM + ", metadata jsonb",
         row=lambda n: event(n, metadata='{"internal": "yes"}'),
     ),
+    "nothing but a serial id": Relay(lambda r: ("shop.all", {}, {"outbox_id": r["id"]})),
     "values made at publish time": Relay(
         lambda r: (
             "shop.all",

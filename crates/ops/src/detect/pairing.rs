@@ -2,7 +2,7 @@
 //!
 //! A message belongs to a row if it contains the row's id or payload. That alone is not always proof: other publishers
 //! also count from 1, many rows have the payload `{}`, and consumers copy events into messages of their own. So such a
-//! match needs a second column, and of several messages for a row only those with the most evidence are kept.
+//! match usually needs a second column, and of several messages for a row only those with the most evidence are kept.
 
 mod contents;
 
@@ -57,6 +57,8 @@ struct Match {
     score: usize,
     strength: Strength,
     has_id_header: bool,
+    /// Whether the row is not marked as unsent, and its id or a payload with some content matches.
+    may_be_sent: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,7 +112,8 @@ impl<'a> Candidates<'a> {
             matches.extend(best);
         }
         matches.reverse();
-        self.keep_credible(&mut matches);
+        // A message of the present relay would have matched the row's subject as well.
+        self.keep_credible(&mut matches, tables.iter().all(|table| table.columns.subject.is_none()));
         let (stream, copies) = self.keep_originals(&mut matches);
         let pairs = |(table, rows): (usize, &TableSample)| {
             let of_table = || matches.iter().filter(|found| found.row.0 == table);
@@ -123,11 +126,20 @@ impl<'a> Candidates<'a> {
     }
 
     /// Drops matches with less evidence than this relay's messages usually have.
-    fn keep_credible(&self, matches: &mut Vec<Match>) {
+    fn keep_credible(&self, matches: &mut Vec<Match>, allows_weak: bool) {
         let count = |strength| matches.iter().filter(|found| found.strength == strength).count();
-        let is_mostly_strong = count(Strength::Strong) >= count(Strength::Plausible);
-        let needed = if is_mostly_strong { Strength::Strong } else { Strength::Plausible };
+        let (strong, plausible) = (count(Strength::Strong), count(Strength::Plausible));
         let subject = |found: &Match| &self.0[found.message].1.subject;
+        if strong + plausible == 0 && allows_weak {
+            // Without better evidence, a subject counts if nearly all of its messages match rows that were sent.
+            matches.retain(|found| found.may_be_sent);
+            let mut counts: HashMap<_, (usize, usize)> = HashMap::new();
+            self.0.iter().for_each(|(_, message, _)| counts.entry(&message.subject).or_default().0 += 1);
+            matches.iter().for_each(|found| counts.entry(subject(found)).or_default().1 += 1);
+            matches.retain(|found| counts.get(subject(found)).is_some_and(|(all, matched)| matched * 10 >= all * 9));
+            return;
+        }
+        let needed = if strong >= plausible { Strength::Strong } else { Strength::Plausible };
         let subjects: HashSet<_> = matches.iter().filter(|found| found.strength >= needed).map(subject).collect();
         matches.retain(|found| found.strength >= needed || found.has_id_header && subjects.contains(subject(found)));
     }
@@ -247,7 +259,9 @@ impl RowIndex {
             let weights = [(has_long_id, 4), (has_own_payload, 3), (has_id_header, 2), (has_id, 2), (has_payload, 2)];
             let score =
                 others + weights.iter().filter(|(applies, _)| *applies).map(|(_, weight)| weight).sum::<usize>();
-            Some(Match { message, row: (table, index), score, strength, has_id_header })
+            let has_content = has_id || row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest));
+            let may_be_sent = !row.is_unsent && has_content;
+            Some(Match { message, row: (table, index), score, strength, has_id_header, may_be_sent })
         })
     }
 }

@@ -27,6 +27,8 @@ pub(super) fn is_secret_value(redaction: &Redaction, text: &str) -> bool {
             .split_once('@')
             .is_some_and(|(_, host)| host.contains(|c: char| c.is_ascii_alphabetic()) && host.contains('.'))
         || scheme.is_some_and(|scheme| ["bearer", "basic"].contains(&scheme.as_str()))
+        // As in "my-secret-1", but not in a subject such as "auth.token.v1".
+        || text.contains(|c: char| c.is_ascii_digit()) && !text.contains('.') && redaction.header(text, "value") == HIDDEN
         || redaction.text(text) != text
 }
 
@@ -52,7 +54,8 @@ fn is_generated_word(word: &str) -> bool {
     let is_hex = word.bytes().all(|byte| byte.is_ascii_hexdigit());
     let has_vowels = word.bytes().filter(|byte| b"aeiouy".contains(&byte.to_ascii_lowercase())).count() * 5 > length;
     digits >= 7
-        || length >= 8 && (is_hex || digits >= 5 || changes(u8::is_ascii_digit) >= 3)
+        || length >= 6 && changes(u8::is_ascii_digit) >= 4
+        || length >= 8 && (is_hex || digits >= 5 || digits >= 3 && changes(u8::is_ascii_digit) >= 2)
         || length >= 16 && (changes(u8::is_ascii_uppercase) * 2 > length || !has_vowels)
         || length >= 48
 }

@@ -1,5 +1,7 @@
 //! The rules, on tables that are written as `name type flags = value | value; …`.
 
+mod learning;
+
 use waljet_config::detected::read_back;
 use waljet_jetstream::ExistingStream;
 use waljet_postgres::{SampledColumn, TableName, TableSample};

@@ -84,7 +84,7 @@ impl Evidence<'_> {
         if let Some(example) = unpaired.last() {
             lines.push(format!(
                 "warning: no row was found for {} on the relay's subjects, such as sequence {} on {}; another \
-                 publisher may use these subjects",
+                 publisher may use these subjects, or the rows are not in the sample",
                 counted(unpaired.len() as u64, "message"),
                 example.sequence,
                 masked(&example.subject)
@@ -142,7 +142,7 @@ impl Evidence<'_> {
             }
             _ if read == 0 => "no stream has a message".to_owned(),
             _ if self.plan.tables.iter().all(|table| table.sample.rows() == 0) => "the table has no rows".to_owned(),
-            _ => format!("none of the {read} messages that were read contains the id or the payload of a row"),
+            _ => format!("none of the {read} messages that were read could be paired with a row"),
         };
         let mut lines = vec![format!("warning: nothing could be compared, because {reason}")];
         let mut samples = self.sample().into_iter().chain(self.samples.iter().filter(|_| self.plan.stream.is_none()));

@@ -37,15 +37,21 @@ fn placeholder(source: &Source<'_>, form: &str) -> String {
     Value::from(format!("{{column.{}{form}}}", source.name())).to_string()
 }
 
+/// Returns whether a column's plain placeholder gives another JSON type than a string.
+fn is_typed(source: &Source<'_>) -> bool {
+    has_type(source.column, NUMBERS) || has_type(source.column, "bool json jsonb")
+}
+
+fn as_string(source: &Source<'_>) -> String {
+    placeholder(source, if is_typed(source) || source.column.type_name == "bytea" { ":text" } else { "" })
+}
+
 /// Returns the placeholder that gives a value in one pair, if this column has it.
 fn placeholder_for(source: &Source<'_>, pair: usize, value: &Value) -> Option<String> {
-    let is_typed = has_type(source.column, NUMBERS) || has_type(source.column, "bool json jsonb");
     match value {
-        Value::String(text) if source.has_text(pair, text) => {
-            Some(placeholder(source, if is_typed || source.column.type_name == "bytea" { ":text" } else { "" }))
-        }
+        Value::String(text) if source.has_text(pair, text) => Some(as_string(source)),
         _ if source.has_json(pair, value) => {
-            (is_typed || has_type(source.column, "text bytea")).then(|| embedded(source))
+            (is_typed(source) || has_type(source.column, "text bytea")).then(|| embedded(source))
         }
         // The comparison shows that the spacing inside the string differs.
         Value::String(text) => json(text)
@@ -164,10 +170,7 @@ impl<'a> DocumentLearner<'a> {
     fn string(&mut self, place: Place<'_>, values: &[(usize, Value)]) -> Option<String> {
         let texts: Vec<_> = values.iter().filter_map(|(pair, value)| Some((*pair, value.as_str()?))).collect();
         let text = Text::learn(self.sources, (place.name, place.path), place.is_secret, &texts, &mut self.findings)?;
-        Some(
-            text.whole()
-                .map_or_else(|| Value::from(text.template()).to_string(), |source| placeholder(source, ":text")),
-        )
+        Some(text.whole().map_or_else(|| Value::from(text.template()).to_string(), as_string))
     }
 
     /// Returns a number, a boolean or null, if it is the same in all pairs.

@@ -12,8 +12,9 @@ use crate::detect::values::{bytes, folded, instant, is_same, is_same_text, json}
 
 pub(super) const NUMBERS: &str = "int2 int4 int8 numeric float4 float8";
 
-/// Parts of the names of the columns with which a poller claims and retries rows.
-const RETRY_WORDS: &str = "attempt retry retries tries error failure locked lockid lease claim nextat";
+/// Parts and beginnings of the names of the columns with which a poller claims and retries rows.
+const RETRY_WORDS: &str = "attempt retry retries error locked claimed nextat";
+const RETRY_PREFIXES: &str = "tries lease lockid lockuntil claimtoken failure";
 
 /// The value of one header or JSON member in some of the pairs, each with the index of its pair.
 pub(super) type Observed<'a> = [(usize, &'a str)];
@@ -36,17 +37,19 @@ impl Source<'_> {
         str::from_utf8(self.bytes[pair].as_deref()?).ok()
     }
 
-    /// Returns whether `text` is the value of this column, or for a time, that value with fewer digits.
+    /// Returns whether `text` is the value of this column, or for a time, that value in milliseconds.
     pub(super) fn has_text(&self, pair: usize, text: &str) -> bool {
         let Some(own) = self.text(pair) else { return false };
         if !has_type(self.column, TIMES) {
             return own == text;
         }
-        let is_rounded = |(own, sent): (i64, i64)| {
-            [1_000, 1_000_000].iter().any(|unit| sent % unit == 0 && own.abs_diff(sent) < unit.unsigned_abs())
-        };
-        is_same_text(own, text)
-            || instant(own).zip(instant(text)).is_some_and(|(own, sent)| is_rounded((own.0, sent.0)))
+        is_same_text(own, text) || self.has_rounded_time(pair, text, 1_000)
+    }
+
+    /// Returns whether `text` is the time in this column, rounded to a multiple of `micros`.
+    pub(super) fn has_rounded_time(&self, pair: usize, text: &str, micros: i64) -> bool {
+        let times = self.text(pair).and_then(instant).zip(instant(text));
+        times.is_some_and(|(own, sent)| sent.0 % micros == 0 && own.0.abs_diff(sent.0) < micros.unsigned_abs())
     }
 
     pub(super) fn has_json(&self, pair: usize, value: &Value) -> bool {
@@ -111,10 +114,11 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Returns whether one name is part of the other, as with `version` and `payloadVersion`.
+/// Returns whether one name is part of the other, as with `version` and `payloadVersion`, or they begin alike.
 pub(super) fn is_related(a: &str, b: &str) -> bool {
     let (a, b) = (folded(a), folded(b));
-    a == b || a.len().min(b.len()) > 2 && (a.contains(&b) || b.contains(&a))
+    let is_alike = a.contains(&b) || b.contains(&a) || a.get(..7).is_some_and(|stem| b.starts_with(stem));
+    a == b || a.len().min(b.len()) > 2 && is_alike
 }
 
 /// waljet sees a row as it is inserted, so it would send another value for such a column than a poller did.
@@ -124,6 +128,7 @@ fn is_changed_by_poller(column: &SampledColumn) -> bool {
     let is_of_event = has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
     [names::SENT, names::STATUS, "updated modified"].iter().any(|names| is_one_of(&column.name, names))
         || !is_of_event && RETRY_WORDS.split(' ').any(|word| name.contains(word))
+        || !is_of_event && RETRY_PREFIXES.split(' ').any(|word| name.starts_with(word))
 }
 
 /// What the pairs could not prove about a template.

@@ -1,7 +1,7 @@
 //! Derives the template of a subject, a header or a JSON string: fixed text with columns in between.
 
-use super::sources::{Findings, NUMBERS, Observed, Source, Sources};
-use crate::detect::names::has_type;
+use super::sources::{Findings, NUMBERS, Observed, Source, Sources, is_related};
+use crate::detect::names::{has_type, is_one_of};
 use crate::detect::values::folded;
 
 /// If no template fits all pairs, one is derived from groups of this size. The comparison reports the other pairs.
@@ -31,7 +31,15 @@ impl<'a> Text<'a> {
     ) -> Option<Self> {
         let ranked = sources.ranked(name);
         let fitting = |text: &Self| observed.iter().filter(|(pair, value)| text.fits(*pair, value)).count();
-        let text = derive(&ranked, observed).or_else(|| {
+        // In whole seconds, the time of publishing often equals that of the insert. Only the name tells them apart.
+        let has_seconds = |source: &&&Source<'_>| {
+            (is_related(source.name(), name) || is_one_of(name, "created occurred time"))
+                && !observed.is_empty()
+                && observed.iter().all(|(pair, text)| source.has_rounded_time(*pair, text, 1_000_000))
+        };
+        let in_seconds = ranked.iter().find(has_seconds).map(|source| Self(vec![Part::Column(source)]));
+        let text = derive(&ranked, observed).filter(|text| text.whole().is_some() || in_seconds.is_none());
+        let text = text.or(in_seconds).or_else(|| {
             let guesses = observed.rchunks(GROUP_SIZE).take(MAX_GROUPS).filter_map(|group| derive(&ranked, group));
             let best = guesses.filter(|text| text.columns().next().is_some()).max_by_key(fitting);
             best.filter(|text| fitting(text) > 1 && fitting(text) * 2 >= observed.len())

@@ -1,0 +1,136 @@
+//! The rules for pairing and learning, on messages that are written as `subject name=value… body`.
+
+use waljet_jetstream::RecentMessage;
+
+use super::super::messages::StreamSample;
+use super::super::pairing::Candidates;
+use super::super::plan::Plan;
+use super::super::secrets::{is_secret_name, is_secret_value};
+use super::super::{learned_plan, values};
+use super::{assert_has, streams, table};
+use crate::Redaction;
+
+/// The columns of all cases. `#` in a message is the number of its row, and `@` is its type.
+const COLUMNS: &str =
+    r#"id int8 unique = 1 | 2 | 3; type text = made | paid | sent; payload jsonb = {"n":1} | {"n":2} | {"n":3}"#;
+
+fn redaction() -> Redaction {
+    Redaction::of(&waljet_config::parsed("postgres.url = 'postgres://a@b/c'"))
+}
+
+fn message(text: &str, number: usize) -> RecentMessage {
+    let text = text.replace('#', &number.to_string()).replace('@', ["made", "paid", "sent"][number - 1]);
+    let words: Vec<_> = text.split(' ').collect();
+    let headers = words[1..words.len() - 1].iter().map(|word| word.split_once('=').unwrap());
+    RecentMessage {
+        sequence: number as u64,
+        subject: words[0].to_owned(),
+        headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        body: words[words.len() - 1].into(),
+        ..RecentMessage::default()
+    }
+}
+
+/// Returns the number of pairs, and the settings.
+fn learn(more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
+    let (tables, streams) = ([table(&format!("{COLUMNS}{more_columns}"))], streams(&["s.> t.*"]));
+    let messages = (1..=3).map(|number| message(text, number)).collect();
+    let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
+    let guess = Plan::guess(&tables, &streams);
+    let pairing = Candidates::new(&samples, &redaction()).pair(&guess.tables, &tables);
+    let (plan, _) = learned_plan(&guess, &pairing, &samples, &redaction());
+    (pairing.tables[0].messages.len(), plan.settings())
+}
+
+#[test]
+fn a_message_is_paired_by_its_id_or_payload_unless_that_may_be_a_coincidence() {
+    for (text, expected) in [
+        (r#"s.x {"n":#}"#, 3),
+        (r#"s.x {"data":"{\"n\":#.0}"}"#, 3),
+        (r##"s.@ id={"schema":{},"payload":"#"} x"##, 3),
+        ("s.@ Nats-Msg-Id=outbox-# x", 3),
+        ("s.x Nats-Msg-Id=# x", 3),
+        (r#"s.@ {"quantity":#}"#, 0),
+        (r#"s.@ {"causation_id":#}"#, 0),
+    ] {
+        assert_eq!(learn("", text).0, expected, "{text}");
+    }
+    for columns in ["; topic text = t.a | t.b | t.c", "; sent_at timestamp null = NULL | NULL | NULL"] {
+        assert_eq!(learn(columns, "s.x Nats-Msg-Id=# x").0, 0, "{columns}");
+    }
+}
+
+#[test]
+fn columns_come_before_constants_but_not_those_of_the_poller() {
+    for (columns, text, expected) in [
+        ("", r#"s.@ {"n":#}"#, "route.subject=s.{event_type}? subjects=[s.>] stream=s.> body=-"),
+        ("", r#"t.x@ {"n":#}"#, "route.subject=t.x{event_type}? subjects=[t.*]"),
+        ("; zone text = eu | eu | eu", r#"s.eu.all {"n":#}"#, "route.subject=s.{column.zone}.all?"),
+        ("; zone text = eu | eu | eu", r#"s.eu-west {"n":#}"#, "route.subject=s.eu-west? subjects=[s.eu-west]"),
+        ("; to text = a.b | a.c | a.d", r#"s.a.x {"n":#}"#, "route.subject=s.a.x?"),
+        ("; to text = x.1 | x.2 | x.3", r#"s.x.# {"n":#}"#, "route.subject=s.{event_type}? event_type=to"),
+        ("; to text = s.1 | s.2 | s.3", r#"s.# {"n":#}"#, "columns.subject=to route.subject=-"),
+        ("; ref text unique = k1 | k2 | k3", r#"s.x Nats-Msg-Id=o:k# {"n":#}"#, "id=ref id_prefix=o:?"),
+        ("; ref text = k | k | k", r#"s.x Nats-Msg-Id=k {"n":#}"#, "id=id"),
+        ("; v int4 = 1 | 1 | 1", r#"s.x V=1 W=1.0 {"n":#}"#, "headers.columns=[v:V]"),
+        ("; attempts int4 = 1 | 1 | 1; status text = ok | ok | ok", r#"s.x A=1 S=ok {"n":#}"#, "headers.columns=-"),
+        ("", r#"s.x Aggregate-Id=@ {"n":#}"#, "aggregate_id=type headers.columns=-"),
+        (
+            r#"; meta jsonb = {"a":1} | {"a":2} | {"a":3}"#,
+            r#"s.x a=# {"n":#}"#,
+            "columns.headers=meta headers.columns=-",
+        ),
+        (r#"; meta jsonb = {"a":1} | {"a":2} | {"a":3}"#, r#"s.x {"n":#}"#, "columns.headers=?"),
+    ] {
+        assert_has(&learn(columns, text).1, expected);
+    }
+}
+
+#[test]
+fn a_body_keeps_its_order_and_types_and_leaves_out_what_is_not_from_the_row() {
+    for (columns, body, expected) in [
+        (
+            "",
+            r#"{"z":#,"s":"x#","d":{"n":#}}"#,
+            r#"{"z": "{column.id}", "s": "x{column.id}", "d": "{column.payload}"}"#,
+        ),
+        ("", r#""{\"n\":#}""#, r#""{column.payload:text}""#),
+        ("", r#"{"d":{"n":#},"c":"{x}","r":#0,"token":"x"}"#, r#"{"d": "{column.payload}", "c": "{{x}}"}"#),
+        (
+            "; a text null = NULL | NULL | NULL; b_id text null = NULL | NULL | NULL",
+            r#"{"d":{"n":#},"bId":null,"c":null}"#,
+            r#"{"d": "{column.payload}", "bId": "{column.b_id}", "c": null}"#,
+        ),
+        ("; doc text = [1] | [2] | [3]", r#"[[#],{"n":#}]"#, r#"["{column.doc:json}", "{column.payload}"]"#),
+    ] {
+        let (_, settings) = learn(columns, &format!("s.x {body}"));
+        assert_eq!(settings.iter().find(|setting| setting.key == "outbox.body").unwrap().value, expected);
+    }
+}
+
+#[test]
+fn tokens_ids_and_times_are_secret_and_ordinary_constants_are_not() {
+    let secret = "ghp_16C7e42F292c6912E7710c838347Ae178B4a 01ARZ3NDEKTSV4RRFFQ69G5FAV AKIAIOSFODNN7EXAMPLE 1767225600 \
+        aaaaaaaa-aaaa-4aaa-aaaa-aaaaaaaaaaaa s3cr3t tok_abc123xyz my-secret-1 xKqPzLmWvBnRtYcD 2027-01-04T12:00:00Z ann@shop.invalid https://a:b@c.invalid";
+    for text in secret.split(' ').chain(["Bearer abc"]) {
+        assert!(is_secret_value(&redaction(), text), "{text}");
+    }
+    let ordinary = "1.0 application/cloudevents+json io.debezium.data.Json OrderPaymentConfirmedV2 /shop/orders utf-8 \
+        https://schemas.shop.invalid/v1 eu-west-1 v1alpha1 auth.token.v1 2024-01-01 orders@1.2.0";
+    for text in ordinary.split(' ') {
+        assert!(!is_secret_value(&redaction(), text), "{text}");
+    }
+    for name in ["traceparent", "b3", "X-B3-Sampled", "X-Api-Key", "X-Auth", "correlationId", "X-Hub-Signature"] {
+        assert!(is_secret_name(&redaction(), name), "{name}");
+    }
+    assert!(!is_secret_name(&redaction(), "author"));
+}
+
+#[test]
+fn equal_json_ignores_the_notation_of_numbers_and_instants_but_no_digit() {
+    let is_same = |a: &str, b: &str| values::is_same(&values::json(a).unwrap(), &values::json(b).unwrap());
+    assert!(is_same(r#"[1.0, "2027-01-04T14:00:00.5+02:00"]"#, r#"[1, "2027-01-04T12:00:00.500000Z"]"#));
+    assert!(!is_same("9007199254740993", "9007199254740992"));
+    assert!(!is_same(r#""2027-01-04T12:00:00.123Z""#, r#""2027-01-04T12:00:00.123456Z""#));
+    assert!(!is_same(r#"{"a": null}"#, "{}"));
+}
