@@ -8,7 +8,7 @@ import subprocess
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,11 +25,16 @@ Row = dict[str, Any]
 Message = tuple[str, dict[str, str], Any]
 
 TOKEN = "eyJhbGciOiJIUzI1NiJ9.c2VjcmV0LXZhbHVl.x9Qw3Lm7Zp2Kd8Vn"
-SERIAL = """id bigserial PRIMARY KEY, aggregate_type text NOT NULL, aggregate_id text NOT NULL, event_type text NOT NULL,
-    payload jsonb NOT NULL, created_at timestamptz NOT NULL DEFAULT clock_timestamp(), attempts int NOT NULL DEFAULT 0,
-    published_at timestamptz"""
+SERIAL = """id bigserial PRIMARY KEY, aggregate_type text NOT NULL, aggregate_id text NOT NULL,
+    event_type text NOT NULL, payload jsonb NOT NULL, created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    attempts int NOT NULL DEFAULT 0, published_at timestamptz"""
 RANDOM = SERIAL.replace("bigserial PRIMARY KEY", "uuid PRIMARY KEY DEFAULT gen_random_uuid()")
 DEBEZIUM = "id uuid PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text NOT NULL, type text, payload jsonb"
+USERS = """no_auth_user: team
+authorization { users: [
+    { user: team, password: team }
+    { user: limited, password: limited, permissions: { publish: { deny: "$JS.API.STREAM.MSG.GET.>" } } }
+] }"""
 
 
 def event(n: int, **more: Any) -> Row:
@@ -113,7 +118,8 @@ def servers() -> Iterator[Team]:
     with temporary_folder() as folder, contextlib.ExitStack() as cleanup:
         postgres = Postgres(folder, program("WALJET_PG_BIN"), from_template=True)
         cleanup.callback(postgres.crash)
-        server = Nats(folder, program("WALJET_NATS_SERVER"))
+        (folder / "nats.conf").write_text(USERS)
+        server = Nats(folder, program("WALJET_NATS_SERVER"), config=folder / "nats.conf")
         cleanup.callback(server.kill)
         db = cleanup.enter_context(psycopg.connect(postgres.url(), autocommit=True, row_factory=dict_row))
         yield Team(folder, postgres, server, db)
@@ -191,7 +197,7 @@ RELAYS = {
         lambda r: (
             "shop.all",
             {"traceparent": trace()},
-            {"id": str(uuid.uuid4()), "sentAt": datetime.now(timezone.utc).isoformat(), "data": r["payload"]},
+            {"id": str(uuid.uuid4()), "sentAt": datetime.now(UTC).isoformat(), "data": r["payload"]},
         ),
         differences={"header traceparent", "body $.id", "body $.sentAt"},
     ),
@@ -325,6 +331,16 @@ def test_copies_are_skipped_and_what_the_pairs_do_not_cover_is_reported(team: Te
     assert (state.messages, state.consumer_count) == (9, 0)
 
 
+def test_without_permission_to_read_messages_it_still_guesses(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    team.stream("TEAM", "shop.>")
+    rows = team.sent_rows(RANDOM + ", topic text", lambda n: event(n, topic="shop.all"))
+    team.publish([(row["topic"], {}, row["payload"]) for row in rows])
+    monkeypatch.setitem(team.variables, "WALJET_NATS__URL", team.url.replace("//", "//limited:limited@"))
+    report, text = team.detect()
+    assert text.startswith('warning: nothing could be compared, because stream "TEAM" could not be read')
+    assert 'stream = "TEAM"' in report["config"] and any(step.startswith("waljet init") for step in report["next"])
+
+
 def test_events_in_a_second_stream_are_a_difference(team: Team) -> None:
     team.stream("TEAM", "created paid")
     team.stream("CLOSED", "closed")
@@ -351,7 +367,9 @@ def test_the_sample_has_the_newest_row(team: Team, layout: str) -> None:
     if layout == "partitions":
         team.db.execute(f"CREATE TABLE outbox ({columns}) PARTITION BY RANGE (id)")
         for n in range(20):
-            team.db.execute(f"CREATE TABLE p{n} PARTITION OF outbox FOR VALUES FROM ({n * 2000}) TO ({n * 2000 + 2000})")
+            team.db.execute(
+                f"CREATE TABLE p{n} PARTITION OF outbox FOR VALUES FROM ({n * 2000}) TO ({n * 2000 + 2000})"
+            )
         team.db.execute(fill.format(1, 35000))
         team.insert({"topic": "b.new", "payload": "x"})
     else:
