@@ -45,7 +45,7 @@ class Event:
 
 
 class Service:
-    """Commits a few hundred events a second, in transactions of one to five."""
+    """Commits a few hundred events a second, in transactions of 1 to 40."""
 
     def __init__(self, url: str, deletes_rows: bool) -> None:
         self.events: list[Event] = []
@@ -68,8 +68,8 @@ class Service:
 
     def _write(self, stop: threading.Event) -> None:
         with psycopg.connect(self._url, autocommit=True) as connection:
-            for size in itertools.cycle(range(1, 6)):
-                if stop.wait(0.01):
+            for size in itertools.cycle([1, 2, 3, 5, 40]):
+                if stop.wait(0.02):
                     return
                 with connection.transaction():
                     events = [self._insert(connection, len(self.events) + index) for index in range(size)]
@@ -90,14 +90,15 @@ class Guide:
     def __init__(self, folder: Path, urls: dict[str, str], cleanup: contextlib.ExitStack) -> None:
         self.blocks: list[str] = re.findall(r"```\w+\n(.*?)```", PAGE.read_text(), re.DOTALL)
         self._folder, self._cleanup, self._numbers = folder, cleanup, itertools.count(1)
-        assert re.findall(r"export (\w+)=", self.take("export")) == list(urls)
         path = f"{program('WALJET_PROGRAM').parent}:{os.environ['PATH']}"
-        self._variables = urls | {"PATH": path, "WALJET_ADMIN__LISTEN": f"127.0.0.1:{free_port()}"}
+        self._admin = f"127.0.0.1:{free_port()}"
+        self._variables = urls | {"PATH": path, "WALJET_ADMIN__LISTEN": self._admin, "no_proxy": "127.0.0.1"}
+        assert re.findall(r"export (\w+)=", self.take("export")) == list(urls)
 
     def take(self, containing: str) -> str:
         block = self.blocks.pop(0)
         assert containing in block, f"expected {containing!r} in the page's next block:\n{block}"
-        return block
+        return block.replace("127.0.0.1:9464", self._admin).replace("\\\n", "")
 
     def start(self, command: str) -> Process:
         name = self._folder / f"command-{next(self._numbers)}"
@@ -105,11 +106,17 @@ class Guide:
         self._cleanup.callback(process.kill)
         return process
 
-    def run(self, command: str) -> None:
+    def run(self, command: str) -> str:
+        """Runs a command that has to succeed, and returns its standard output."""
+        if command.startswith("export "):
+            name, value = command.removeprefix("export ").split("=", 1)
+            self._variables[name] = self.run(f"echo {value}").strip()
+            return ""
         process = self.start(command)
         code = process.wait()
         print(f"$ {command.strip()}\n{process.out.read_text()}{process.log.read_text()}")
         assert code == 0, command
+        return process.out.read_text()
 
 
 @pytest.mark.parametrize("deletes_rows", [False, True], ids=["rows-stay", "rows-are-deleted"])
@@ -159,31 +166,37 @@ def test_consumers_get_the_same_messages_through_the_switch_and_back(deletes_row
             for command in setup:
                 guide.run(command)
             relay = guide.start(run)
-            guide.run(guide.take("waljet wait"))
+            guide.run(wait := guide.take("waljet wait"))
             publish_under_load(relay)
 
             guide.run(guide.take("dead-letters"))
+            pause, status = guide.take("pause").splitlines()
+            guide.run(pause)
+            relay.wait_until("to finish its events", lambda: re.search(r"in flight +0 of", guide.run(status)))
             assert relay.stop() == 0
             service.wait_for_events(100)
             guide.run(guide.take("offsets"))
             debezium.configure(guide.take("snapshot.mode"))
             debezium.process.start()
             publish_under_load(debezium.process)
+
+            debezium.process.stop()
+            relay = guide.start(guide.take("--accept-gap"))
+            publish_under_load(relay)
         assert not guide.blocks
 
         # Duplicates would let a count of the messages end the wait too early.
-        last = service.events[-1].id.encode()
-        debezium.process.wait_until("to publish the last event", lambda: last in stream.last_message().headers)
+        guide.run(wait)
         messages = list(stream.messages().values())
         check_messages(service.events, messages)
         publishers = ["waljet" if message.header("Waljet-Position") else "Debezium" for message in messages]
         runs = [(name, len(list(run))) for name, run in itertools.groupby(publishers)]
         print(f"published: {runs}\n{relay.log.read_text()}")
-        assert [name for name, _ in runs] == ["Debezium", "waljet", "Debezium"] and runs[0][1] == from_debezium
+        assert [name for name, _ in runs] == ["Debezium", "waljet"] * 2 and runs[0][1] == from_debezium
 
 
 def check_messages(events: list[Event], messages: list[Message]) -> None:
-    """Each event is stored once, in the order of its aggregate, and in the form of Debezium's first message."""
+    """Each event is stored once, in the order of its aggregate, and byte for byte in the form of Debezium's first message."""
     ids = [json.loads(message.header("id") or "")["payload"] for message in messages]
     committed, stored = Counter(event.id for event in events), Counter(ids)
     assert not committed - stored, "events are lost"
@@ -199,9 +212,10 @@ def check_messages(events: list[Event], messages: list[Message]) -> None:
 
     model = messages[0]
     names = [line.partition(":")[0] for line in model.headers.decode().splitlines()[1:] if line]
+    schema = json.loads(model.body)["schema"]
     for event, message in zip(published, messages, strict=True):
         assert message.subject == f"outbox.event.{event.aggregate_type}"
-        assert json.loads(message.body) == json.loads(model.body) | {"payload": event.payload}
+        body = {"schema": schema, "payload": event.payload}
+        assert message.body == json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
         for name in set(names) - {RUN_ID}:
-            expected = (model.header(name) or "").replace(ids[0], event.id)
-            assert json.loads(message.header(name) or "null") == json.loads(expected), f"{name} in {message}"
+            assert message.header(name) == (model.header(name) or "").replace(ids[0], event.id), name

@@ -76,11 +76,9 @@ class Stream:
                 query = {"seq": sequence, "next_by_subj": ">"}
                 if not (stored := connection.api(f"STREAM.MSG.GET.{NAME}", query, NO_MESSAGE).get("message")):
                     return found
-                found[stored["seq"]] = _decode(stored)
+                headers, body = (base64.b64decode(stored.get(part, "")) for part in ("hdrs", "data"))
+                found[stored["seq"]] = Message(stored["subject"], headers, body)
                 sequence = stored["seq"] + 1
-
-    def last_message(self) -> Message:
-        return _decode(self.api(f"STREAM.MSG.GET.{NAME}", {"seq": self.state()["last_seq"]})["message"])
 
     def create_consumer(self, name: str, subject: str) -> None:
         config = {"durable_name": name, "filter_subject": subject, "ack_policy": "explicit", "ack_wait": SECOND}
@@ -136,11 +134,6 @@ class Stream:
         with socket.create_connection(("127.0.0.1", port), PATIENCE) as link, link.makefile("rb") as lines:
             link.sendall(b'CONNECT {"verbose": false, "headers": true, "no_responders": true}\r\n')
             yield _Connection(link, lines)
-
-
-def _decode(stored: Mapping[str, Any]) -> Message:
-    headers, body = (base64.b64decode(stored.get(part, "")) for part in ("hdrs", "data"))
-    return Message(stored["subject"], headers, body)
 
 
 class _Connection:
