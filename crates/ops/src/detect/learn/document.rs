@@ -122,7 +122,7 @@ impl<'a> DocumentLearner<'a> {
         let names_secret = all
             .iter()
             .any(|(name, values)| ["name", "key"].contains(&name.as_str()) && is_secret_name(redaction, values[0].1));
-        let mut written = Vec::new();
+        let (mut written, space) = (Vec::new(), spacing(observed, "\":"));
         for (name, values) in &all {
             let is_secret = place.is_secret || names_secret || is_secret_name(redaction, name);
             let (path, mut outer) = (format!("{}.{name}", place.path), self.findings.clone());
@@ -133,7 +133,7 @@ impl<'a> DocumentLearner<'a> {
             let is_constant = self.findings.columns.len() == outer.columns.len();
             let is_doubtful = is_constant && (is_in_payload || values.len() < objects.len());
             match template.filter(|_| !is_doubtful && !is_secret_value(redaction, name)) {
-                Some(template) => written.push(format!("{}: {template}", Value::from(name.as_str()))),
+                Some(template) => written.push(format!("{}:{space}{template}", Value::from(name.as_str()))),
                 None => {
                     outer.gaps += 1;
                     self.findings = outer;
@@ -149,7 +149,7 @@ impl<'a> DocumentLearner<'a> {
             self.findings.columns.push(source.name().to_owned());
             return Some(embedded(source));
         }
-        (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(", ")))
+        (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(&format!(",{space}"))))
     }
 
     fn array(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
@@ -164,7 +164,8 @@ impl<'a> DocumentLearner<'a> {
                 observed.iter().zip(&arrays).map(|((pair, _), items)| (*pair, items[index].get())).collect();
             self.learn(Place { path: &format!("{}[{index}]", place.path), ..place }, &items)
         };
-        Some(format!("[{}]", (0..length).map(item).collect::<Option<Vec<_>>>()?.join(", ")))
+        let separator = format!(",{}", spacing(observed, ","));
+        Some(format!("[{}]", (0..length).map(item).collect::<Option<Vec<_>>>()?.join(&separator)))
     }
 
     fn string(&mut self, place: Place<'_>, values: &[(usize, Value)]) -> Option<String> {
@@ -183,6 +184,13 @@ impl<'a> DocumentLearner<'a> {
             (*first).to_owned()
         })
     }
+}
+
+/// Returns the space, if any, that the old relay writes after a separator. A template keeps its whitespace, so this
+/// preserves the bytes of the messages.
+fn spacing(observed: &Observed<'_>, separator: &str) -> &'static str {
+    let first = observed.iter().find_map(|(_, text)| text.split_once(separator));
+    if first.is_some_and(|(_, rest)| rest.starts_with(' ')) { " " } else { "" }
 }
 
 /// Returns whether most objects have at least half of the members of a column's JSON object.

@@ -89,19 +89,15 @@ fn columns_come_before_constants_but_not_those_of_the_poller() {
 #[test]
 fn a_body_keeps_its_order_and_types_and_leaves_out_what_is_not_from_the_row() {
     for (columns, body, expected) in [
-        (
-            "",
-            r#"{"z":#,"s":"x#","d":{"n":#}}"#,
-            r#"{"z": "{column.id}", "s": "x{column.id}", "d": "{column.payload}"}"#,
-        ),
+        ("", r#"{"z":#,"s":"x#","d":{"n":#}}"#, r#"{"z":"{column.id}","s":"x{column.id}","d":"{column.payload}"}"#),
         ("", r#""{\"n\":#}""#, r#""{column.payload:text}""#),
-        ("", r#"{"d":{"n":#},"c":"{x}","r":#0,"token":"x"}"#, r#"{"d": "{column.payload}", "c": "{{x}}"}"#),
+        ("", r#"{"d":{"n":#},"c":"{x}","r":#0,"token":"x"}"#, r#"{"d":"{column.payload}","c":"{{x}}"}"#),
         (
             "; a text null = NULL | NULL | NULL; b_id text null = NULL | NULL | NULL",
             r#"{"d":{"n":#},"bId":null,"c":null}"#,
-            r#"{"d": "{column.payload}", "bId": "{column.b_id}", "c": null}"#,
+            r#"{"d":"{column.payload}","bId":"{column.b_id}","c":null}"#,
         ),
-        ("; doc text = [1] | [2] | [3]", r#"[[#],{"n":#}]"#, r#"["{column.doc:json}", "{column.payload}"]"#),
+        ("; doc text = [1] | [2] | [3]", r#"[[#],{"n":#}]"#, r#"["{column.doc:json}","{column.payload}"]"#),
     ] {
         let (_, settings) = learn(columns, &format!("s.x {body}"));
         assert_eq!(settings.iter().find(|setting| setting.key == "outbox.body").unwrap().value, expected);
