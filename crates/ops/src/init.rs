@@ -229,6 +229,9 @@ async fn check_and_create(
     {
         reporter.warn(&warning);
     }
+    if request.is_command {
+        warnings::warn_of_unpublished_columns(relay, reporter).await;
+    }
     warnings::warn_of_risks(relay, reporter).await;
     Ok((is_new_slot, unsent))
 }

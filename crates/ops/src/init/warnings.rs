@@ -38,11 +38,15 @@ pub(super) fn warn_of<'a>(checks: impl IntoIterator<Item = &'a Check>, reporter:
     }
 }
 
-/// Warns of unpublished columns, of Patroni, of slots without a reader, and of rows that the slot will not show.
-pub(super) async fn warn_of_risks(relay: &RelayOptions, reporter: &dyn Reporter) {
+/// Warns if the relay needs a column that the publication does not send.
+pub(super) async fn warn_of_unpublished_columns(relay: &RelayOptions, reporter: &dyn Reporter) {
     if let Ok(Some(fault)) = waljet_postgres::unpublished_columns(&relay.source).await {
         reporter.warn(&hint!("the relay will not start: {}; {}", fault.message, fault.advice.unwrap_or_default()));
     }
+}
+
+/// Warns of Patroni, of slots without a reader, and of rows that the slot will not show.
+pub(super) async fn warn_of_risks(relay: &RelayOptions, reporter: &dyn Reporter) {
     let checks = match risks::read(&relay.source).await {
         Ok(Risks { problems, remarks, left_over }) => problems.into_iter().chain(remarks).chain(left_over),
         Err(fault) => return reporter.warn(&hint!("{}; run {}", fault.summary(), command("check"))),
