@@ -37,9 +37,13 @@ impl<'a> ForeignId<'a> {
         if let Some(id) = unwrap_json(&value) {
             return Some(Self { id: id.into(), is_ambiguous: false });
         }
-        let is_number = value.bytes().all(|byte| byte.is_ascii_digit());
-        let is_ambiguous = is_number && name != headers::MSG_ID && header(DEBEZIUM_CONNECTOR).is_none();
-        Some(Self { id: value, is_ambiguous })
+        let plain = Self { id: value, is_ambiguous: false };
+        let is_ambiguous = plain.is_number() && name != headers::MSG_ID && header(DEBEZIUM_CONNECTOR).is_none();
+        Some(Self { is_ambiguous, ..plain })
+    }
+
+    pub(crate) fn is_number(&self) -> bool {
+        self.id.bytes().all(|byte| byte.is_ascii_digit())
     }
 }
 

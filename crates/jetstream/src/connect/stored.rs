@@ -21,6 +21,8 @@ pub(crate) struct StoredHeaders {
     pub(crate) commit_time: Option<Timestamp>,
     /// Its event id, in whichever form its publisher has sent it.
     pub(crate) id: Option<IdDigest>,
+    /// Whether that id is a number which NATS does not deduplicate by. The tables of other services have the same numbers.
+    pub(crate) is_id_local: bool,
     /// The original id, if the message is a copy that a replay published. Such a copy has neither the id nor the
     /// position of an event.
     pub(crate) copy: Option<IdDigest>,
@@ -41,9 +43,11 @@ impl StoredHeaders {
             return Self { sequence, copy: own_id(), ..Self::default() };
         }
         let position = header(headers::POSITION);
-        let id = match position {
-            Some(_) => own_id(),
-            None => ForeignId::find(&header).filter(|found| !found.is_ambiguous).map(|found| IdDigest::of(&found.id)),
+        let (id, is_id_local) = match position {
+            Some(_) => (own_id(), false),
+            None => ForeignId::find(&header).filter(|found| !found.is_ambiguous).map_or((None, false), |found| {
+                (Some(IdDigest::of(&found.id)), found.is_number() && header(headers::MSG_ID) != Some(&found.id))
+            }),
         };
         let parsed: Option<Position> = position.and_then(|text| text.parse().ok());
         let commit_time = header(headers::COMMIT_TIME).and_then(headers::parse_commit_time);
@@ -51,7 +55,13 @@ impl StoredHeaders {
             return Self { sequence, unreadable: true, commit_time, id, late: parsed, ..Self::default() };
         }
         let unreadable = position.is_some() && parsed.is_none();
-        Self { sequence, position: parsed, unreadable, commit_time, id, ..Self::default() }
+        Self { sequence, position: parsed, unreadable, commit_time, id, is_id_local, ..Self::default() }
+    }
+
+    /// Returns the digest under which a message without a position counts as an event. With `compares_subjects`, or
+    /// with a local id, the event must have this subject, too.
+    pub(crate) fn foreign_digest(&self, subject: &str, compares_subjects: bool) -> Option<IdDigest> {
+        self.id.map(|id| if compares_subjects || self.is_id_local { id.under(subject) } else { id })
     }
 }
 

@@ -304,8 +304,8 @@ impl Collected {
         let mut take = |head| {
             let message = Message::from(head);
             let mut stored = stored::StoredHeaders::new(message.position.sequence, |name| message.headers.get(name));
-            if scope.compares_subjects && stored.position.is_none() && !stored.unreadable {
-                stored.id = stored.id.map(|id| id.under(&message.subject));
+            if stored.position.is_none() && !stored.unreadable {
+                stored.id = stored.foreign_digest(&message.subject, scope.compares_subjects);
             }
             self.take(&stored);
             if self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

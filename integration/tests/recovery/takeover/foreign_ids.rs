@@ -60,6 +60,10 @@ async fn the_slot_of_the_previous_relay_repeats_none_of_its_events() -> Result<(
 async fn a_backfill_repeats_none_of_the_events_of_the_previous_relay() -> Result<()> {
     let rig = team(NUMBERED_ROWS).await?;
     publish_as_previous_relay(&rig).await?;
+    // The table of another service has the same numbers as ids.
+    let mut headers = HeaderMap::new();
+    headers.insert("id", r#""7""#);
+    broker(&rig).await?.publish_with_headers("orders.invoiced", headers, "about invoice 7".into()).await?.await?;
     done(&rig, &BACKFILL).await?;
     has_published(&rig, ALL_ROWS).await?;
 

@@ -84,7 +84,8 @@ impl Findings {
                 (self.tail.position, self.tail.sequence) = (stored.position, stored.sequence);
             }
             if self.messages <= LIMIT {
-                ids.extend(stored.id.map(|id| (id, id.under(&message.subject))));
+                let digest = |compares_subjects| stored.foreign_digest(&message.subject, compares_subjects);
+                ids.extend(digest(false).zip(digest(true)));
             }
             oldest_time.get_or_insert(Timestamp(message.position.stored_at));
             last = Some(stored);
