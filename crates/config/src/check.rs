@@ -56,7 +56,7 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let refuse = text("route.unsafe_token").as_deref() == Some("refuse");
     let unsafe_token = if refuse { UnsafeToken::Refuse } else { UnsafeToken::Escape };
     let bounds = Some(effective.list(bounds::KEY)).filter(|filters| !filters.is_empty());
-    let route = Route::within(&text("route.subject").unwrap_or_default(), unsafe_token, bounds.map(Into::into))?;
+    let route = Route::with_bounds(&text("route.subject").unwrap_or_default(), unsafe_token, bounds.map(Into::into))?;
     let mut own = Vec::new();
     for (prefix, table) in tables(effective) {
         let column = |key: &str| Some(column_names(&effective.text_if(&format!("{prefix}.columns.{key}"))?).0);

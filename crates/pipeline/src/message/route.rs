@@ -80,11 +80,17 @@ impl Pattern {
 impl Route {
     /// Reads a template, for all events.
     pub fn new(template: &str, unsafe_token: UnsafeToken) -> Result<Self, InvalidTemplate> {
-        Self::within(template, unsafe_token, None)
+        Self::with_bounds(template, unsafe_token, None)
     }
 
-    /// Like [`new`](Self::new), but `bounds` limits the subjects to [checked](check_subject_filter) filters.
-    pub fn within(
+    /// Limits the subjects to [checked](check_subject_filter) filters.
+    #[must_use]
+    pub fn within(self, bounds: SubjectSpace) -> Self {
+        Self { bounds: Some(bounds), ..self }
+    }
+
+    /// Like [`new`](Self::new) and [`within`](Self::within). With `bounds`, the template may begin with a placeholder.
+    pub fn with_bounds(
         template: &str,
         unsafe_token: UnsafeToken,
         bounds: Option<SubjectSpace>,
@@ -269,10 +275,7 @@ mod tests {
         let rule = Rule { events, subject: Some("payments.{aggregate_id}".parse().unwrap()) };
         for type_column in ["topic", "type"] {
             let tables = vec![(TABLE.to_owned(), Template::of_column("topic", type_column))];
-            let route = Route::within("outbox.{id}", UnsafeToken::Escape, Some(bounds.clone()))
-                .unwrap()
-                .with(tables, vec![rule.clone()])
-                .unwrap();
+            let route = route("outbox.{id}").within(bounds.clone()).with(tables, vec![rule.clone()]).unwrap();
             let subject = |topic: &str| {
                 let columns = vec![("topic".to_owned(), topic.to_owned())];
                 let event_type = if type_column == "topic" { topic } else { "Created" };
@@ -296,7 +299,7 @@ mod tests {
     #[test]
     fn a_template_may_begin_with_a_placeholder_only_within_bounds() {
         let bounds = SubjectSpace::from(vec!["order.events".to_owned(), "invoice.events".to_owned()]);
-        let bounded = Route::within("{aggregate_type}.events", UnsafeToken::Escape, Some(bounds)).unwrap();
+        let bounded = Route::with_bounds("{aggregate_type}.events", UnsafeToken::Escape, Some(bounds)).unwrap();
         assert_eq!(bounded.subject(&event("order", "paid"), TABLE).unwrap().as_str(), "order.events");
         for other in ["user", "_INBOX", "$JS", "*", "order.events"] {
             assert!(bounded.subject(&event(other, "paid"), TABLE).is_err(), "{other}");
