@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::lookup::header;
 use super::resolve::{Effective, Entry};
+use super::templates::without_secrets;
 
 /// Writes the configuration as TOML, each line with its origin as a comment; unset keys as comments.
 pub fn show(effective: &Effective) -> String {
@@ -16,7 +17,7 @@ pub fn show(effective: &Effective) -> String {
             text.push_str(&format!("{gap}{}\n", header(table)));
             section = table;
         }
-        let line = match &entry.value {
+        let line = match without_secrets(effective, entry) {
             Some(value) => format!("{name} = {value}"),
             None => format!("# {name} is not set"),
         };
@@ -30,7 +31,7 @@ pub fn show(effective: &Effective) -> String {
 /// Writes the configuration as an object: path to value and origin.
 pub fn show_json(effective: &Effective) -> String {
     let entries = effective.entries.iter().map(|entry| {
-        let value = entry.value.as_ref().map_or(serde_json::Value::Null, super::value::Value::to_json);
+        let value = without_secrets(effective, entry).map_or(serde_json::Value::Null, |value| value.to_json());
         (entry.path.clone(), json!({ "value": value, "origin": origin(entry) }))
     });
     let object: serde_json::Map<String, serde_json::Value> = entries.collect();
@@ -57,6 +58,15 @@ mod tests {
             "[postgres]\nurl = \"postgres://app:hunter2@db/x\"\npassword = \"hunter2\"\n[nats]\ntoken_file = \"/t\"\n";
         let given = file::read("w.toml", text).unwrap();
         resolve(&given, &|_| Ok("hunter2".to_owned()), &mut Vec::new())
+    }
+
+    #[test]
+    fn a_header_template_with_a_secret_name_is_hidden() {
+        let given = file::read("w.toml", "headers.text = ['X-Api-Key: hunter2', 'X-Source: shop']").unwrap();
+        let effective = resolve(&given, &|_| Ok(String::new()), &mut Vec::new());
+        for text in [show(&effective), show_json(&effective)] {
+            assert!(text.contains("X-Api-Key: <hidden>") && text.contains("X-Source: shop"), "{text}");
+        }
     }
 
     #[test]

@@ -4,7 +4,9 @@ use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, CONTENT_TYPE, EVENT_TY
 use waljet_fault::Fault;
 use waljet_pipeline::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
 
-use super::resolve::Effective;
+use super::resolve::{Effective, Entry};
+use super::secret::HIDDEN;
+use super::value::Value;
 
 type ParseHeader = fn(&str) -> Result<HeaderTemplate, ColumnTemplateError>;
 
@@ -25,6 +27,21 @@ pub(super) fn body(values: &Effective, section: &str) -> Option<ColumnTemplate> 
 pub(super) fn headers(values: &Effective) -> Vec<HeaderTemplate> {
     let of_key = |(key, parse): (&str, ParseHeader)| values.list(key).into_iter().flat_map(move |line| parse(&line));
     HEADER_KEYS.into_iter().flat_map(of_key).collect()
+}
+
+/// Returns the value of an entry for display. A header template can hold a constant secret, so it is hidden if the
+/// header's name matches `dead_letter.redact`.
+pub(super) fn without_secrets(values: &Effective, entry: &Entry) -> Option<Value> {
+    let Some(Value::List(lines)) = entry.value.as_ref().filter(|_| is_key(&entry.path)) else {
+        return entry.value.clone();
+    };
+    let folded = |name: &str| name.to_lowercase().replace(['-', '_'], "");
+    let secrets = Vec::from_iter(values.list("dead_letter.redact").iter().map(|name| folded(name)));
+    let shown = |line: &String| match line.split_once(':') {
+        Some((name, _)) if secrets.iter().any(|secret| folded(name).contains(secret)) => format!("{name}: {HIDDEN}"),
+        _ => line.clone(),
+    };
+    Some(Value::List(lines.iter().map(shown).collect()))
 }
 
 /// Adds the faults of all body and header templates. `sections` are the paths of the outbox tables.
