@@ -162,15 +162,16 @@ pub const CODES: &[(Code, &str)] = &[
     (
         CONTROL_CHARACTER,
         "A column that becomes a header or a part of the subject contains a control character, such as a line break. \
-         The event is a dead letter; correct the column with `waljet dead-letters edit --set COLUMN=VALUE`.",
+         The event is a dead letter; correct the column with `waljet dead-letters edit --set FIELD=VALUE`, where FIELD \
+         is a field such as `aggregate_id`, or `column.NAME` for any other column.",
     ),
     (
         PAYLOAD_INVALID,
         "The payload is not JSON, although it must be. Either `outbox.payload_format` is \"json\", or the message is a \
          structured CloudEvent whose content type is JSON. Correct the payload of the dead letter with `waljet \
          dead-letters edit --payload FILE`, or correct its `Content-Type` with `--set headers=JSON`. The code also \
-         applies to any column that [a template](messages.md#templates) embeds with `:json`. Correct such a column with \
-         `--set column.NAME=JSON`.",
+         applies to any column that [a template](messages.md#templates) embeds with `:json`. Correct the payload column with \
+         `--payload FILE`, and any other with `--set column.NAME=JSON`.",
     ),
     (
         HEADER_RESERVED,

@@ -133,6 +133,8 @@ async fn a_value_that_cannot_be_rendered_is_a_dead_letter_until_it_is_edited() -
     rig.up().await?;
     sql_on(&rig, r"INSERT INTO outbox (id, extra) VALUES (1, '{oops'), (2, '\xff'), (3, NULL)").await?;
     wait_for_dead_letters(&rig, 2, 1).await?;
+    let without_effect = succeeds(&rig, "dead-letters edit 1 --set column.id=9 --reason test").await;
+    ensure!(without_effect.is_err_and(|error| error.to_string().contains("one of the event's own fields")));
     for (number, cause) in [(1, "is not JSON"), (2, "is not valid UTF-8")] {
         let shown = succeeds(&rig, &format!("dead-letters show {number}")).await?;
         ensure!(shown.contains(&format!("column \"extra\" {cause}")), "{shown}");

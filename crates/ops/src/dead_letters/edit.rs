@@ -6,7 +6,7 @@ use bytes::Bytes;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Failure, halt};
 use waljet_pipeline::DeadLetterState;
-use waljet_pipeline::dead_letter::Edit;
+use waljet_pipeline::dead_letter::{COLUMN_FIELD, Edit};
 
 use super::{DeadLetters, LetterResult, Store, payload};
 use crate::error::DEAD_LETTER;
@@ -57,6 +57,7 @@ impl DeadLetters<'_> {
                 let hint = "--set, --null, --payload, --no-payload or --subject";
                 return Err(Failure::usage([halt(DEAD_LETTER, "no change is given").hint(hint)]));
             }
+            self.check_columns(&edit)?;
             let record = self.store.one(number).await?;
             if record.letter.state != DeadLetterState::Dead
                 || !self.store.edit(number, &edit, history_entry(caller, "edit")).await?
@@ -71,6 +72,19 @@ impl DeadLetters<'_> {
             remarks.extend(may_succeed.then(|| self.store.command(&format!("retry {number}"))));
             Ok(Outcome::of(LetterResult { letter: number, done: true, what: what.into() }).remarks(remarks))
         })
+    }
+
+    /// Rejects `column.NAME` for a column that templates read from a field, since that edit would have no effect.
+    fn check_columns(&self, edit: &Edit) -> Result<(), Failure> {
+        let tables = &self.config.relay.outbox.tables;
+        let is_field = |column: &&str| !tables.is_empty() && tables.iter().all(|table| table.columns.is_field(column));
+        let Some(column) = edit.fields.iter().filter_map(|(name, _)| name.strip_prefix(COLUMN_FIELD)).find(is_field)
+        else {
+            return Ok(());
+        };
+        let fault = halt(DEAD_LETTER, format!("column {column:?} is one of the event's own fields"))
+            .hint("use --payload FILE for the payload, or --set with the field's name, as in --set id=VALUE");
+        Err(Failure::usage([fault]))
     }
 
     async fn new_payload(

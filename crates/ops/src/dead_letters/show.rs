@@ -8,7 +8,7 @@ use waljet_dispatch::StoredTry;
 use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
-use waljet_pipeline::dead_letter::{Change, DeadLetterRecord, HistoryEntry};
+use waljet_pipeline::dead_letter::{COLUMN_FIELD, Change, DeadLetterRecord, HistoryEntry};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
 use super::{DeadLetters, Store, Summary};
@@ -161,9 +161,10 @@ impl DeadLetters<'_> {
 
     fn history(&self, mut history: Vec<HistoryEntry>, shows_values: bool) -> Vec<HistoryEntry> {
         for Change { field, before, after } in history.iter_mut().flat_map(|entry| &mut entry.changes) {
+            let column = field.strip_prefix(COLUMN_FIELD).unwrap_or(field);
             for value in [before, after].into_iter().flatten() {
                 *value = match field.as_str() {
-                    _ if !shows_values || self.redaction.hides(field) => HIDDEN.to_owned(),
+                    _ if !shows_values || self.redaction.hides(column) => HIDDEN.to_owned(),
                     "headers" => self.redaction.payload_text(value).into_owned(),
                     _ => self.redaction.text(value).into_owned(),
                 };

@@ -7,7 +7,7 @@ use waljet_event::headers;
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 
 use super::packed::{RowAge, shared};
-use super::template_values::{TemplateColumn, TemplateValues, is_field};
+use super::template_values::{TemplateColumn, TemplateValues};
 use super::{EventError, EventOrigin, PackedRow, RawEvent};
 use crate::message::binary::{self, decode_hex};
 use crate::message::column_template::ColumnType;
@@ -110,9 +110,9 @@ impl Mapping {
             _ => None,
         };
         let (mut template_columns, mut template_sources) = (Vec::new(), Vec::new());
-        let (fields, others): (Vec<_>, Vec<_>) = names.template_columns().partition(|name| is_field(names, name));
+        let (fields, others): (Vec<_>, Vec<_>) = names.template_columns().partition(|name| names.is_field(name));
         for name in others.into_iter().chain(fields) {
-            let (source, is_field) = (find(name), is_field(names, name));
+            let (source, is_field) = (find(name), names.is_field(name));
             let is_required = names.in_templates.contains(name) && !earlier(name).iter().any(|name| name.is_empty());
             let column_type = match source {
                 // The payload is already decoded, and the other fields keep their hexadecimal form.

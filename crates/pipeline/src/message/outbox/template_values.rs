@@ -52,7 +52,7 @@ impl TemplateValues {
         let column = |name: &String| TemplateColumn {
             name: name.clone(),
             column_type: if is_json(name) { ColumnType::Json } else { ColumnType::Text },
-            is_field: is_field(names, name),
+            is_field: names.is_field(name),
         };
         Self { columns: names.template_columns().map(column).collect(), values: Box::default() }
     }
@@ -86,9 +86,12 @@ impl RawEvent {
     }
 }
 
-/// Returns whether templates read a column from a field of the event.
-pub(super) fn is_field(names: &Columns, column: &str) -> bool {
-    field(names, &RawEvent::default(), column).is_some()
+impl Columns {
+    /// Returns whether templates read a column from a field of the event, such as its id or its payload.
+    #[must_use]
+    pub fn is_field(&self, column: &str) -> bool {
+        field(self, &RawEvent::default(), column).is_some()
+    }
 }
 
 /// Returns the field of the event that holds a column's value unchanged, if there is one.
