@@ -13,6 +13,9 @@ use super::names::{self, has_type, is_filled, is_one_of, named, texts};
 const WAITING: &str = "pending new created scheduled ready queued waiting unsent unpublished unprocessed notpublished";
 const GIVEN_UP: &str = "dead deadletter deadlettered discarded cancelled canceled skipped";
 
+/// Where the manual explains how to keep a poller for rows that are due later.
+pub(crate) const SIDE_BY_SIDE: &str = "\"Run both side by side\" in docs/relay/migrate-from-a-poller.md";
+
 /// How a poller tells the rows apart.
 #[derive(Debug, Serialize)]
 pub struct Mark {

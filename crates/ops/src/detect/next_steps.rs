@@ -5,10 +5,8 @@ use waljet_fault::hint::command;
 use waljet_fault::{Hint, Remedy, hint, shell_option, shell_word};
 use waljet_postgres::{ConnectOptions, SqlSession, TableName, TableSample};
 
-use super::mark;
+use super::mark::{self, SIDE_BY_SIDE};
 use crate::problem::counted;
-
-const SIDE_BY_SIDE: &str = "\"Run both side by side\" in docs/relay/migrate-from-a-poller.md";
 
 /// The replication slots that matter for the move.
 #[derive(Debug)]

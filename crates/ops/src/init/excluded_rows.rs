@@ -11,7 +11,7 @@ use waljet_postgres::installation::backfill::{backfill_command, count_excluded};
 use waljet_postgres::{TableName, TableSample};
 use waljet_relay::RelayOptions;
 
-use crate::detect::mark::{self, Mark};
+use crate::detect::mark::{self, Mark, SIDE_BY_SIDE};
 use crate::problem::counted;
 
 /// Checks each table. A failed check is a warning, too: the backfill does not depend on it.
@@ -50,10 +50,15 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
     if !relay.polls() {
         again = hint!("drop the new slot ({DROP_SLOT_WARNING}) with {}, then {}", command("slot drop --yes"), again);
     }
+    let early = if due_later.is_empty() {
+        String::new()
+    } else {
+        format!("; waljet ignores due times, so keep your poller for rows that must wait (see {SIDE_BY_SIDE})")
+    };
     Ok((count > 0).then(|| {
         hint!(
-            "--where excludes {} of {table} that {is} {state}, and waljet will never publish {them}; to include \
-             {them}, do this after the backfill and before you start the relay: {}",
+            "--where excludes {} of {table} that {is} {state}, and waljet will never publish {them}{early}; to publish \
+             {them} at once, do this after the backfill and before you start the relay: {}",
             counted(count, "row"),
             again
         )
