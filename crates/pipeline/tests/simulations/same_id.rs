@@ -178,10 +178,10 @@ async fn an_event_that_an_earlier_version_has_stored_without_its_blanks_is_not_s
 
 #[tokio::test(start_paused = true)]
 async fn the_relay_stays_ready_while_it_reads_the_stream_back_without_a_failure() {
-    let (observe, readiness) = mpsc::channel();
+    let (observe, readiness) = mpsc::sync_channel(8);
     let sink = |sink, monitor: Arc<Monitor>| {
         OnOpen(sink, move |opened| {
-            observe.send(monitor.status().ready).unwrap();
+            observe.try_send(monitor.status().ready).unwrap();
             opened
         })
     };
