@@ -292,7 +292,8 @@ impl Report {
             ),
             (
                 self.count(Difference::Changed) > 0 && own,
-                "if you changed subjects or headers in the configuration, set --since to the time of that change"
+                "if you changed subjects, headers or templates in the configuration, or replaced another relay, set \
+                 --since to the time of that change"
                     .into(),
             ),
             (
