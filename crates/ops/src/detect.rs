@@ -105,7 +105,9 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         if let Some(existing) = plan.stream {
             let mut proposed = RelayOptions { stream: detected.relay.stream.clone(), ..relay.clone() };
             proposed.stream.stream.clone_from(&existing.name);
-            if let Some(conflict) = gap::other_clusters_events(&proposed).await {
+            // The search for another relay's last event would read thousands of messages of a stream that has none.
+            let is_searched = samples.iter().any(|of| of.stream.name == existing.name && of.may_have_waljet_events());
+            if is_searched && let Some(conflict) = gap::other_clusters_events(&proposed).await {
                 let what = format!("{} [{}]", conflict.message, conflict.code);
                 lines.push(format!("warning: the relay would not start: {what}; give it subjects of its own"));
                 let doubt = format!("The relay would not start: {what}. Give it subjects that no other relay uses.");

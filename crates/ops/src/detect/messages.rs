@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use waljet_event::filter::covers;
-use waljet_event::headers::{FILLER, REPLAY};
+use waljet_event::headers::{FILLER, POSITION, REPLAY};
 use waljet_jetstream::{ExistingStream, NatsOptions, RecentMessage, StreamSampler};
 
 use super::names::texts;
@@ -29,6 +29,13 @@ pub(super) struct StreamSample<'a> {
     pub(super) messages: Vec<RecentMessage>,
     /// Why it was not read.
     pub(super) failure: Option<String>,
+}
+
+impl StreamSample<'_> {
+    /// Returns whether a waljet relay has recently published to the stream, or whether that is unknown.
+    pub(super) fn may_have_waljet_events(&self) -> bool {
+        self.failure.is_some() || self.messages.iter().any(|message| message.header(POSITION).is_some())
+    }
 }
 
 /// Samples the guessed stream first, and then the most recently written ones.

@@ -56,6 +56,7 @@ struct Match {
     row: (usize, usize),
     score: usize,
     strength: Strength,
+    has_id: bool,
     has_id_header: bool,
     /// Whether the row is not marked as unsent, and its id or a payload with some content matches.
     may_be_sent: bool,
@@ -100,16 +101,21 @@ impl<'a> Candidates<'a> {
     /// Pairs the messages with `rows`, which has the complete rows for each of `tables`.
     pub(super) fn pair(&self, tables: &[TablePlan<'_>], rows: &[TableSample]) -> Pairing<'a> {
         let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
-        let (mut matches, mut taken) = (Vec::new(), HashSet::new());
-        for (message, (stream, stored, contents)) in self.0.iter().enumerate().rev() {
+        let (mut matches, mut taken) = (Vec::new(), HashMap::new());
+        for (message, (_, stored, contents)) in self.0.iter().enumerate().rev() {
             let found = indexes.iter().enumerate().flat_map(|(table, index)| index.matches(table, message, contents));
             let best = found.max_by_key(|found| {
                 let created = indexes[found.row.0].rows[found.row.1].created;
                 let delay = created.map(|created| Reverse(stored.time.0.abs_diff(created.0)));
-                (found.score, !taken.contains(&(&stream.name, found.row)), delay, found.row)
+                (found.score, !taken.contains_key(&(&stored.subject, found.row)), delay, found.row)
             });
-            taken.extend(best.map(|best| (&stream.name, best.row)));
-            matches.extend(best);
+            let Some(best) = best else { continue };
+            // Only an id shows that a message is a duplicate. Otherwise its own row may have been deleted.
+            let earlier_score = taken.entry((&stored.subject, best.row)).or_insert(0);
+            if best.has_id || best.score > *earlier_score {
+                *earlier_score = best.score;
+                matches.push(best);
+            }
         }
         matches.reverse();
         // A message of the present relay would have matched the row's subject as well.
@@ -243,7 +249,9 @@ impl RowIndex {
                 row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest) && is_own(digest));
             let has_payload = row.payloads.iter().any(|(digest, _)| has(digest))
                 || !row.members.is_empty() && row.members.iter().all(has);
-            if !has_id && !has_payload {
+            // A message with another id is more likely that of a deleted row with the same payload.
+            let is_of_other_row = !contents.header_ids.is_empty() && (row.is_unsent || !has_own_payload);
+            if !has_id && (!has_payload || is_of_other_row) {
                 return None;
             }
             let is_in_subject = |text: &String| text.len() >= 3 && contents.subject.contains(text);
@@ -261,7 +269,7 @@ impl RowIndex {
                 others + weights.iter().filter(|(applies, _)| *applies).map(|(_, weight)| weight).sum::<usize>();
             let has_content = has_id || row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest));
             let may_be_sent = !row.is_unsent && has_content;
-            Some(Match { message, row: (table, index), score, strength, has_id_header, may_be_sent })
+            Some(Match { message, row: (table, index), score, strength, has_id, has_id_header, may_be_sent })
         })
     }
 }

@@ -57,5 +57,6 @@ fn is_generated_word(word: &str) -> bool {
         || length >= 6 && changes(u8::is_ascii_digit) >= 4
         || length >= 8 && (is_hex || digits >= 5 || digits >= 3 && changes(u8::is_ascii_digit) >= 2)
         || length >= 16 && (changes(u8::is_ascii_uppercase) * 2 > length || !has_vowels)
+        || length >= 16 && changes(u8::is_ascii_digit) >= 2 && !word.contains(char::is_lowercase)
         || length >= 48
 }

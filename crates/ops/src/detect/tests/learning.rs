@@ -50,6 +50,7 @@ fn a_message_is_paired_by_its_id_or_payload_unless_that_may_be_a_coincidence() {
         (r##"s.@ id={"schema":{},"payload":"#"} x"##, 3),
         ("s.@ Nats-Msg-Id=outbox-# x", 3),
         ("s.x Nats-Msg-Id=# x", 3),
+        (r#"s.x {"n":1}"#, 1),
         (r#"s.@ {"quantity":#}"#, 0),
         (r#"s.@ {"causation_id":#}"#, 0),
     ] {
@@ -58,6 +59,7 @@ fn a_message_is_paired_by_its_id_or_payload_unless_that_may_be_a_coincidence() {
     for columns in ["; topic text = t.a | t.b | t.c", "; sent_at timestamp null = NULL | NULL | NULL"] {
         assert_eq!(learn(columns, "s.x Nats-Msg-Id=# x").0, 0, "{columns}");
     }
+    assert_eq!(learn("; doc jsonb = {} | {} | {}", "s.@ Nats-Msg-Id=#0 {}").0, 0, "the ids are those of deleted rows");
 }
 
 #[test]
