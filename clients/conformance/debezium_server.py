@@ -196,7 +196,7 @@ def test_consumers_get_the_same_messages_through_the_switch_and_back(deletes_row
 
 
 def check_messages(events: list[Event], messages: list[Message]) -> None:
-    """Each event is stored once, in the order of its aggregate, and byte for byte in the form of Debezium's first message."""
+    """Each event is stored once, in its aggregate's order, and in exactly the format of Debezium's first message."""
     ids = [json.loads(message.header("id") or "")["payload"] for message in messages]
     committed, stored = Counter(event.id for event in events), Counter(ids)
     assert not committed - stored, "events are lost"
