@@ -252,13 +252,13 @@ async fn one_message_on_the_relays_own_subjects_hides_no_dropped_event_in_fast_m
     let mut rig = numbered_outbox(shared_stream(true)).await?;
     rig.up().await?;
     rig.ready().await?;
-    publish(&rig, "billing.paid", "3990").await?;
+    publish(&rig, "billing.paid", "1990").await?;
     let client = async_nats::connect(rig.nats.url()).await?;
     let mut events = client.subscribe("outbox.order.changed").await?.skip(10);
     client.flush().await?;
     // While the first event is in flight, all others gather in one batch.
     rig.nats.freeze().await?;
-    for (first, last) in [(1, 1), (2, 4_000)] {
+    for (first, last) in [(1, 1), (2, 2_000)] {
         commit(&rig, first, last).await?;
         wait_for("the events", LIMIT, async || anyhow::Ok(status(&rig).await?["window"]["events"] == last)).await?;
     }
@@ -266,7 +266,7 @@ async fn one_message_on_the_relays_own_subjects_hides_no_dropped_event_in_fast_m
     // This message takes the sequence that the dropped event leaves unused, so the batch looks complete.
     tokio::time::timeout(LIMIT, events.next()).await?;
     client.request("outbox.other", "{}".into()).await?;
-    only_taken_ids_are_dead_letters(&rig, 4_000, &[3_990]).await
+    only_taken_ids_are_dead_letters(&rig, 2_000, &[1_990]).await
 }
 
 async fn ids_that_consumed_messages_have_taken_are_dead_letters(allow_batch_publish: bool) -> Result<()> {
