@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 import nats
 import psycopg
@@ -339,6 +340,76 @@ def test_without_permission_to_read_messages_it_still_guesses(team: Team, monkey
     report, text = team.detect()
     assert text.startswith('warning: nothing could be compared, because stream "TEAM" could not be read')
     assert 'stream = "TEAM"' in report["config"] and any(step.startswith("waljet init") for step in report["next"])
+
+
+@pytest.mark.parametrize("topic", ["shop.all", None])
+def test_copies_do_not_silently_replace_a_drained_work_queue(team: Team, topic: str | None) -> None:
+    team.stream("TEAM", "shop.>", retention="workqueue")
+    team.stream("AUDIT", "audit.>")
+    rows = team.sent_rows(RANDOM + ", topic text", lambda n: event(n, topic=topic))
+    team.publish([("audit.all", {"Nats-Msg-Id": str(row["id"])}, row["payload"]) for row in rows])
+    report, text = team.detect()
+    if topic:
+        assert text.startswith("warning: nothing could be compared") and 'stream = "TEAM"' in report["config"]
+    else:
+        assert 'the streams ["TEAM"] were not read, or remove consumed messages' in text
+
+
+def test_a_second_message_for_a_row_is_reported_and_those_of_waljet_are_ignored(team: Team) -> None:
+    team.stream("TEAM", "shop.> feed.>")
+    for row in team.sent_rows(RANDOM):
+        headers = {"Nats-Msg-Id": str(row["id"])}
+        own = {"Id": str(row["id"]), "Aggregate-Type": row["aggregate_type"], "Waljet-Position": "1:1:0/5:0"}
+        team.publish([(to, of, row["payload"]) for to, of in [("shop.all", headers), ("feed.all", {})]])
+        team.publish([("shop.all", own, {"data": row["payload"]})])
+    report, text = team.detect()
+    assert text.startswith("all 12 paired messages would be identical") and report["comparison"]["unpaired"] == 0
+    assert "subject feed.all also has messages" in text and "which were ignored" in text
+    assert "body =" not in report["config"]
+
+
+def test_transformed_subjects_are_neither_learned_nor_called_identical(team: Team) -> None:
+    config = {"name": "TEAM", "subjects": ["shop.>"], "subject_transform": {"src": "shop.>", "dest": "shop.v1.>"}}
+
+    async def create() -> None:
+        async with await nats.connect(team.url) as client:
+            await client.request("$JS.API.STREAM.CREATE.TEAM", json.dumps(config).encode(), timeout=PATIENCE)
+
+    asyncio.run(create())
+    rows = team.sent_rows(RANDOM + ", topic text", lambda n: event(n, topic="shop.all"))
+    team.publish([(row["topic"], {}, row["payload"]) for row in rows])
+    report, text = team.detect()
+    assert (report["comparison"]["compared"], report["comparison"]["identical"]) == (12, 0)
+    assert "subject_transform" in text and 'subject = "topic"' in report["config"] and "v1" not in report["config"]
+
+
+def test_a_failed_read_of_complete_rows_leaves_the_guess(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    team.stream("TEAM", "shop.>")
+    team.publish([("shop.all", {}, row["payload"]) for row in team.sent_rows(RANDOM)])
+    # An id in a message adds a lookup to the second read, for which the policy divides by zero.
+    team.publish([("shop.all", {"Nats-Msg-Id": str(uuid.uuid4())}, {})])
+    team.db.execute("""DROP ROLE IF EXISTS reader; CREATE ROLE reader LOGIN PASSWORD 'reader';
+        GRANT USAGE ON SCHEMA public TO reader; GRANT SELECT ON outbox TO reader;
+        ALTER TABLE outbox ENABLE ROW LEVEL SECURITY;
+        CREATE POLICY failing ON outbox USING (1 / (position('= ANY' IN current_query()) = 0)::int = 1)""")
+    url = urlsplit(team.variables["WALJET_POSTGRES__URL"])
+    url = url._replace(netloc="reader:reader@" + url.netloc.rpartition("@")[2])
+    monkeypatch.setitem(team.variables, "WALJET_POSTGRES__URL", url.geturl())
+    assert team.detect()[1].startswith("warning: nothing could be compared, because the rows could not be read in full")
+
+
+@pytest.mark.parametrize("index", ["id", "id DESC", "id DESC NULLS LAST", "id text_pattern_ops", 'id COLLATE "POSIX"'])
+def test_only_an_index_with_the_usual_order_adds_the_newest_rows(team: Team, index: str) -> None:
+    team.db.execute("CREATE TABLE outbox (id text, payload text) WITH (fillfactor = 10)")
+    team.db.execute("INSERT INTO outbox SELECT n, repeat('x', 500) FROM generate_series(1, 1000) n")
+    team.db.execute(f"CREATE INDEX ON outbox ({index})")
+    assert (team.detect()[0]["tables"][0]["rows"] == 1000) == (index in ["id", "id DESC"])
+
+
+def test_a_dead_letter_is_named_by_its_id(team: Team) -> None:
+    team.sent_rows(SERIAL + ", topic text", lambda n: event(n, topic="shop.a b" if n == 4 else "shop.all"))
+    team.stream("TEAM", "shop.>")
+    assert 'dead letters: the row with id "5" in' in team.detect()[1]
 
 
 def test_events_in_a_second_stream_are_a_difference(team: Team) -> None:

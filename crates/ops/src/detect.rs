@@ -82,7 +82,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
 
         let redaction = Redaction::of(&choice.config);
         let samples = Box::pin(messages::read(&relay.nats, &streams, &guess)).await;
-        let pairing = Box::pin(pair(&relay.source.connect, &guess, &samples, &redaction)).await?;
+        let pairing = Box::pin(pair(&relay.source.connect, &guess, &samples, &redaction)).await;
         let (plan, warnings) = learned_plan(&guess, &pairing, &samples, &redaction);
         let mut settings = plan.settings();
         let mut detected = read_back(&setting::toml(&settings)).map_err(Failure::usage)?;
@@ -137,14 +137,19 @@ async fn pair<'a>(
     guess: &Plan<'_>,
     samples: &'a [StreamSample<'a>],
     redaction: &Redaction,
-) -> Result<Pairing<'a>, Fault> {
+) -> Pairing<'a> {
     let (candidates, mut rows) = (Candidates::new(samples, redaction), Vec::new());
     if !candidates.is_empty() {
         for table in &guess.tables {
-            rows.push(table.sample.with_full_rows(connect, pairing::is_key, &candidates.keys()).await?);
+            match table.sample.with_full_rows(connect, pairing::is_key, &candidates.keys()).await {
+                Ok(full) => rows.push(full),
+                Err(fault) => {
+                    return Pairing::failed(format!("the rows could not be read in full: {}", fault.summary()));
+                }
+            }
         }
     }
-    Ok(candidates.pair(&guess.tables, &rows))
+    candidates.pair(guess, &rows)
 }
 
 /// Corrects the guess from the pairs, or else from Debezium's messages. Returns the plan, and notes and warnings.
@@ -155,8 +160,7 @@ fn learned_plan<'a>(
     redaction: &Redaction,
 ) -> (Plan<'a>, Vec<String>) {
     let (mut plan, mut lines) = (guess.clone(), Vec::new());
-    let first = guess.tables.first().filter(|_| pairing.stream.is_none());
-    let of_debezium = Vec::from_iter(first.and_then(|table| debezium::recognize(table, samples)));
+    let of_debezium = Vec::from_iter(pairing.stream.is_none().then(|| debezium::recognize(guess, samples)).flatten());
     let pairs = if of_debezium.is_empty() { &pairing.tables } else { &of_debezium };
     let first_stream = pairs.first().and_then(|pairs| pairs.messages.first()).map(|(stream, _)| *stream);
     let Some(stream) = pairing.stream.or(first_stream) else { return (plan, lines) };

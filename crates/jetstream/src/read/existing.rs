@@ -22,6 +22,8 @@ pub struct ExistingStream {
     pub has_note: bool,
     /// Whether it removes consumed messages, as `workqueue` and `interest` retention do.
     pub removes_consumed: bool,
+    /// Whether it stores messages under other subjects than those to which they were published.
+    pub transforms_subjects: bool,
     /// When it stored its newest message; `None` if it is empty.
     pub last_stored: Option<Timestamp>,
 }
@@ -39,6 +41,7 @@ pub fn existing_streams(nats: &NatsOptions) -> BoxFuture<'_, Result<Vec<Existing
                     takes_batches: fast::unsupported(&api.server().version, &info, &name).is_none(),
                     has_note: info.note().is_some(),
                     removes_consumed: info.removes_consumed(),
+                    transforms_subjects: info.config.subject_transform.is_some(),
                     last_stored: headers::parse_commit_time(&info.state.last_ts).filter(|_| info.state.messages > 0),
                     subjects: info.config.subjects,
                     name,

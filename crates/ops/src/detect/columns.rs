@@ -76,6 +76,14 @@ impl ColumnChoice {
         Self { name: name.into(), doubts: Vec::new() }
     }
 
+    /// Leaves out `unused`, the column with the type of the aggregate.
+    pub(super) fn without_aggregate_type(reason: &str, unused: &str) -> Self {
+        Self::new("").doubt(format!(
+            "{reason}, so event_type is the whole type, without {unused:?}. Aggregates of different types with the same \
+             id then share an ordering key."
+        ))
+    }
+
     pub(super) fn doubt(self, text: impl Into<String>) -> Self {
         self.doubt_if(true, text)
     }
@@ -185,7 +193,11 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
         let other = subject.or_else(|| find(names::SUBJECT)).or(of_aggregate).or_else(|| find(names::QUEUE));
         if other.is_some() {
             let doubt = "No name says which column is the type of the event.";
-            return [none, column(other).doubt_if(subject.is_none(), doubt)];
+            let unused = of_aggregate.filter(|unused| other.is_some_and(|used| used.name != unused.name));
+            let without = |unused: &SampledColumn| {
+                ColumnChoice::without_aggregate_type("The subject is the only type of an event", &unused.name)
+            };
+            return [unused.map_or(none, without), column(other).doubt_if(subject.is_none(), doubt)];
         }
         let mut constant = format!("={}", table.name.name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"));
         constant.truncate(63);
@@ -196,7 +208,7 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
     let aggregate_type = match of_aggregate {
         // Only a whole type keeps its dots in a subject.
         Some(unused) if has_dots(unused) || has_dots(of_event) => {
-            none.doubt(format!("The types have dots, so event_type is the whole type, without {:?}.", unused.name))
+            ColumnChoice::without_aggregate_type("The types have dots", &unused.name)
         }
         _ => column(of_aggregate).doubt_if(
             of_aggregate.is_some() && table.rows() == 0,

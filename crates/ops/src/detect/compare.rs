@@ -97,10 +97,16 @@ impl Comparison {
                     }
                     Step::Event(new) => {
                         let subject = new.subject.as_str();
-                        if subject != old.subject {
+                        if subject != old.subject || stream.transforms_subjects {
                             let (name, other) =
                                 subject_example.get_or_insert_with(|| (masked(&old.subject), masked(subject)));
-                            diff.add(MessagePart::Subject, name, format!("waljet would publish to {other}"));
+                            let mut reason = format!("waljet would publish to {other}");
+                            if stream.transforms_subjects {
+                                reason.push_str(
+                                    "; the stream's subject_transform hides where your present relay publishes",
+                                );
+                            }
+                            diff.add(MessagePart::Subject, name, reason);
                         }
                         if !stream.subjects.iter().any(|filter| covers(filter, subject)) {
                             diff.add(MessagePart::Stream, &stream.name, "it does not listen on waljet's subject");

@@ -11,21 +11,31 @@ use waljet_jetstream::RecentMessage;
 use waljet_postgres::{SampledColumn, TableSample};
 
 use super::messages::StreamSample;
+use super::names::texts;
 use super::pairing::Pairs;
-use super::plan::TablePlan;
-use super::values::{document, folded, json};
+use super::plan::Plan;
+use super::values::{document, folded, instant, json};
 
 const DEFAULT_PREFIX: &str = "outbox.event.";
+/// The usual limit for the time from an insert to its message, in microseconds.
+const MAX_DELAY: i64 = 60_000_000;
 
-/// Returns the router's messages with the rows that they imply. `table` must have the column by which the router
-/// routes by default.
-pub(super) fn recognize<'a>(table: &TablePlan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
+/// Returns the router's messages with the rows that they imply. The first table must have the column by which the
+/// router routes by default.
+pub(super) fn recognize<'a>(guess: &Plan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
+    let (table, known) = (guess.tables.first()?, guess.stream_of_subject_column());
     let route = table.sample.columns.iter().find(|column| folded(&column.name) == "aggregatetype")?;
     let of_router = |sample: &'a StreamSample<'a>| {
         (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_of_router(message))))
     };
-    let (stream, messages) = samples.iter().rev().map(of_router).max_by_key(|(_, messages)| messages.len())?;
-    let first = messages.first()?;
+    let samples = samples.iter().filter(|sample| known.is_none_or(|known| known.name == sample.stream.name));
+    let (stream, messages) = samples.rev().map(of_router).max_by_key(|(_, messages)| messages.len())?;
+    let (first, last) = (messages.first()?, messages.last()?);
+    // Rows from the same time would have been paired, so these are the messages of another service.
+    let created = table.sample.columns.iter().filter(|column| column.name == table.columns.created_at.name);
+    if created.flat_map(texts).filter_map(instant).any(|at| (first.time.0 - MAX_DELAY..=last.time.0).contains(&at.0)) {
+        return None;
+    }
     let mut subjects: BTreeSet<&str> = messages.iter().map(|message| message.subject.as_str()).collect();
     if subjects.len() == 1 {
         // One subject does not show which of its tokens varies, but the wildcard in the stream's filter does.

@@ -13,7 +13,7 @@ use waljet_pipeline::row_headers::{check_name, parse_row_headers};
 use waljet_postgres::SampledColumn;
 
 use self::document::{DocumentLearner, Place, embedded};
-use self::sources::{Findings, Source, Sources};
+use self::sources::{Findings, Observed, Source, Sources};
 use self::text::{Part, Text};
 use super::columns::{ColumnChoice, is_distinct};
 use super::names::{self, has_type, is_one_of, texts};
@@ -34,13 +34,15 @@ pub(super) fn apply(plan: &mut Plan<'_>, pairs: &[Pairs<'_>], redaction: &Redact
     let (mut spaces, mut subjects) = (Vec::new(), Vec::new());
     for (index, (table, pairs)) in plan.tables.iter_mut().zip(pairs).enumerate() {
         if !pairs.messages.is_empty() {
-            let sources = Sources::new(&pairs.rows, table.sample, &table.columns, redaction);
+            let sources = Sources::new(pairs, table.sample, &table.columns, redaction);
             let messages: Vec<_> = pairs.messages.iter().map(|(_, message)| *message).collect();
             let mut learner =
                 Learner { table: &mut *table, sources: &sources, messages: &messages, findings: Vec::new() };
-            match learner.subject() {
-                SubjectRange::Below(space) => spaces.push(space),
-                SubjectRange::Values(values) => subjects.extend(values),
+            // A template for the stored subjects would have the stream transform them twice.
+            match plan.stream.is_none_or(|stream| !stream.transforms_subjects).then(|| learner.subject()) {
+                Some(SubjectRange::Below(space)) => spaces.push(space),
+                Some(SubjectRange::Values(values)) => subjects.extend(values),
+                None => {}
             }
             learner.id(index == 0);
             learner.body();
@@ -98,7 +100,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), Findings::default());
         let mut seen: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
         let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
-            return self.closest_subject(seen);
+            return self.closest_subject(seen, &observed);
         };
         self.table.columns.subject = text.whole().and_then(|source| self.sampled(source));
         if self.table.columns.subject.is_some() {
@@ -111,7 +113,10 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         };
         if let Some(dotted) = text.columns().find(has_dots) {
             self.table.columns.event_type = ColumnChoice::new(dotted.name());
-            self.table.columns.aggregate_type = ColumnChoice::new("");
+            let of_aggregate = &mut self.table.columns.aggregate_type;
+            if !of_aggregate.name.is_empty() {
+                *of_aggregate = ColumnChoice::without_aggregate_type("The subjects need the dots", &of_aggregate.name);
+            }
         }
         let event_type = &self.table.columns.event_type.name;
         let template = text.write(|source| match source.name() {
@@ -135,10 +140,11 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// For subjects that the relay computes: keeps the tokens with which all of them begin, so that they stay in the stream.
-    fn closest_subject(&mut self, seen: Vec<String>) -> SubjectRange {
+    fn closest_subject(&mut self, seen: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
         let is_common = |prefix: &&str| seen.iter().all(|subject| subject.starts_with(prefix));
-        let prefixes = seen[0].match_indices('.').map(|(at, _)| &seen[0][..=at]);
-        let prefix = prefixes.filter(is_common).rfind(|prefix| !is_secret_value(self.sources.redaction, prefix));
+        let end = self.sources.publish_date_at(&seen[0]).unwrap_or(seen[0].len());
+        let prefixes = seen[0][..end].match_indices('.').map(|(at, _)| &seen[0][..=at]);
+        let prefix = prefixes.filter(is_common).rfind(|prefix| self.sources.may_copy(prefix, observed));
         let range = prefix.map(|prefix| SubjectRange::Below(format!("{prefix}>")));
         self.table.columns.subject = None;
         self.table.subject = Some(Learned {

@@ -10,6 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use waljet_event::Timestamp;
+use waljet_event::headers::POSITION;
 use waljet_jetstream::{ExistingStream, RecentMessage};
 use waljet_postgres::{SampledColumn, TableSample};
 
@@ -18,7 +19,8 @@ use super::columns::{KEYS, TIMES};
 use super::mark;
 use super::messages::StreamSample;
 use super::names::{self, has_type, is_one_of};
-use super::plan::TablePlan;
+use super::plan::{Plan, TablePlan};
+use super::secrets::masked;
 use super::values::{bytes, folded, instant};
 use crate::Redaction;
 
@@ -35,14 +37,22 @@ pub(super) struct Pairs<'a> {
 }
 
 /// The result of pairing.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pairing<'a> {
     /// The stream to which the present relay publishes most events.
     pub(super) stream: Option<&'a ExistingStream>,
     /// One entry for each table.
     pub(super) tables: Vec<Pairs<'a>>,
-    /// Other streams with messages for the same rows.
-    pub(super) copies: Vec<&'a str>,
+    /// Describes the other streams and subjects with messages for the same rows.
+    pub(super) copies: BTreeSet<String>,
+    /// Why there are no pairs, although messages may match rows.
+    pub(super) failure: Option<String>,
+}
+
+impl Pairing<'_> {
+    pub(super) fn failed(reason: String) -> Self {
+        Self { failure: Some(reason), ..Self::default() }
+    }
 }
 
 /// The sampled messages, ready for pairing.
@@ -98,8 +108,19 @@ impl<'a> Candidates<'a> {
         keys.filter(|key| seen.insert(*key)).take(MAX_KEYS).collect()
     }
 
-    /// Pairs the messages with `rows`, which has the complete rows for each of `tables`.
-    pub(super) fn pair(&self, tables: &[TablePlan<'_>], rows: &[TableSample]) -> Pairing<'a> {
+    /// Pairs the messages with `rows`, which has the complete rows for each table of `guess`.
+    pub(super) fn pair(self, guess: &Plan<'_>, rows: &[TableSample]) -> Pairing<'a> {
+        // waljet's own messages may be left from a trial, so they count only if no others pair.
+        let (own, others) = self.0.into_iter().partition(|(_, message, _)| message.header(POSITION).is_some());
+        let pairing = Self(others).pair_all(guess, rows);
+        if pairing.stream.is_some() {
+            return pairing;
+        }
+        Some(Self(own).pair_all(guess, rows)).filter(|own| own.stream.is_some()).unwrap_or(pairing)
+    }
+
+    fn pair_all(&self, guess: &Plan<'_>, rows: &[TableSample]) -> Pairing<'a> {
+        let tables = &guess.tables;
         let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
         let (mut matches, mut taken) = (Vec::new(), HashMap::new());
         for (message, (_, stored, contents)) in self.0.iter().enumerate().rev() {
@@ -121,6 +142,15 @@ impl<'a> Candidates<'a> {
         // A message of the present relay would have matched the row's subject as well.
         self.keep_credible(&mut matches, tables.iter().all(|table| table.columns.subject.is_none()));
         let (stream, copies) = self.keep_originals(&mut matches);
+        // If the real stream is drained or unreadable, a consumer's copies are all that is left to match.
+        if let Some((known, other)) = guess.stream_of_subject_column().zip(stream)
+            && matches.iter().all(|found| self.0[found.message].0.name != known.name)
+        {
+            return Pairing::failed(format!(
+                "the table has the subjects of stream {:?}, but the paired messages are in stream {:?} and may be copies",
+                known.name, other.name
+            ));
+        }
         let pairs = |(table, rows): (usize, &TableSample)| {
             let of_table = || matches.iter().filter(|found| found.row.0 == table);
             Pairs {
@@ -128,7 +158,7 @@ impl<'a> Candidates<'a> {
                 messages: of_table().map(|found| (self.0[found.message].0, self.0[found.message].1)).collect(),
             }
         };
-        Pairing { stream, tables: rows.iter().enumerate().map(pairs).collect(), copies }
+        Pairing { stream, tables: rows.iter().enumerate().map(pairs).collect(), copies, failure: None }
     }
 
     /// Drops matches with less evidence than this relay's messages usually have.
@@ -150,8 +180,8 @@ impl<'a> Candidates<'a> {
         matches.retain(|found| found.strength >= needed || found.has_id_header && subjects.contains(subject(found)));
     }
 
-    /// Drops what consumers have made of the relay's messages. Returns the relay's stream, and the streams with copies.
-    fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, Vec<&'a str>) {
+    /// Drops what consumers have made of the relay's messages. Returns the relay's stream, and where the copies are.
+    fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, BTreeSet<String>) {
         let stream = |found: &Match| self.0[found.message].0.name.as_str();
         let rank = |found: &Match| (found.score, Reverse(self.0[found.message].1.time));
         let mut originals: HashMap<_, Match> = HashMap::new();
@@ -173,9 +203,17 @@ impl<'a> Candidates<'a> {
         }
         let main = tally.into_iter().max_by_key(|(_, (lead, count))| (*lead >= 0, *count)).map(|(name, _)| name);
         copies.retain(|name| Some(*name) != main);
-        matches.retain(|found| !copies.contains(stream(found)) && found.score == originals[&found.row].score);
+        matches.retain(|found| !copies.contains(stream(found)));
+        let subject = |found: &Match| self.0[found.message].1.subject.as_str();
+        let mut dropped: HashSet<_> = matches.iter().map(subject).collect();
+        matches.retain(|found| found.score == originals[&found.row].score);
+        for found in matches.iter() {
+            dropped.remove(subject(found));
+        }
+        let subjects = dropped.into_iter().map(|subject| format!("subject {}", masked(subject)));
+        let copies = copies.into_iter().map(|name| format!("stream {name:?}")).chain(subjects);
         let main = self.0.iter().map(|(stream, ..)| *stream).find(|stream| Some(stream.name.as_str()) == main);
-        (main.filter(|_| !matches.is_empty()), copies.into_iter().collect())
+        (main.filter(|_| !matches.is_empty()), copies.collect())
     }
 }
 

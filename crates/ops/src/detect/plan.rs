@@ -106,6 +106,11 @@ impl<'a> Plan<'a> {
         all
     }
 
+    /// Returns the stream of a guess, if it stores the subjects in a column.
+    pub(super) fn stream_of_subject_column(&self) -> Option<&'a ExistingStream> {
+        self.stream.filter(|_| self.tables.iter().any(|table| table.columns.subject.is_some()))
+    }
+
     /// Returns whether the subjects of a table are only a guess below `outbox.>`.
     pub(super) fn uses_default_subject(&self) -> bool {
         let has_template = |table: &TablePlan<'_>| table.subject.is_some();

@@ -60,7 +60,13 @@ impl Preview {
                 }),
                 Step::Refused(event) => {
                     dead_letters += 1;
-                    reason.get_or_insert_with(|| event.fault.summary());
+                    // The rows of a sample have no real position.
+                    let id = event.raw.id.as_deref().map(String::from_utf8_lossy);
+                    let row =
+                        id.map_or_else(|| "a row without an id".to_owned(), |id| format!("the row with id {id:?}"));
+                    reason.get_or_insert_with(|| {
+                        event.fault.summary().replace(&format!("the event at {}", event.position), &row)
+                    });
                 }
                 _ => {}
             }

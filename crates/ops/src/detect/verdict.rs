@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use waljet_config::Config;
+use waljet_event::headers::POSITION;
 use waljet_fault::Fault;
 use waljet_jetstream::RecentMessage;
 use waljet_pipeline::Step;
@@ -90,14 +91,33 @@ impl Evidence<'_> {
                 masked(&example.subject)
             ));
         }
-        for other in &self.pairing.copies {
+        for other in self.pairing.copies.iter().take(MAX_LISTED) {
             lines.push(format!(
-                "warning: stream {other:?} also has messages for these rows; if your present relay publishes those too, \
+                "warning: {other} also has messages for these rows; if your present relay publishes those too, \
                  waljet would not"
             ));
         }
+        let is_hidden =
+            |of: &&StreamSample<'_>| of.stream.name != stream && (of.failure.is_some() || of.stream.removes_consumed);
+        let hidden: Vec<_> = self.samples.iter().filter(is_hidden).take(MAX_LISTED).map(|of| &of.stream.name).collect();
+        if !hidden.is_empty() {
+            lines.push(format!(
+                "warning: the streams {hidden:?} were not read, or remove consumed messages; if your present relay \
+                 publishes to one of them, the paired messages may be copies: set WALJET_NATS__STREAM to its name"
+            ));
+        }
+        if self.samples.iter().flat_map(|sample| &sample.messages).any(self.is_ignored()) {
+            lines.push("note: the sample also has messages that waljet has published, which were ignored".to_owned());
+        }
         lines.push("note: this assumes that your service does not change a row after inserting it".to_owned());
         lines
+    }
+
+    /// Returns a test for waljet's own messages, unless the pairs consist of them.
+    fn is_ignored(&self) -> impl Fn(&RecentMessage) -> bool {
+        let is_own = |message: &RecentMessage| message.header(POSITION).is_some();
+        let has_others = self.pairing.tables.iter().flat_map(|pairs| &pairs.messages).any(|(_, of)| !is_own(of));
+        move |message| has_others && is_own(message)
     }
 
     /// Returns the messages on the relay's subjects without a row. A cleanup deletes the oldest rows first, so it
@@ -112,8 +132,10 @@ impl Evidence<'_> {
         let keeping = self.plan.tables.iter().filter(|table| mark::find(&table.sample.columns).is_some());
         let times = keeping.flat_map(|table| column_texts(table.sample, &table.columns.created_at.name));
         let (first, oldest_row) = (paired.iter().min().copied().unwrap_or(0), times.filter_map(instant).min());
+        let is_ignored = self.is_ignored();
         let is_unpaired = |message: &&RecentMessage| {
             !paired.contains(&message.sequence)
+                && !is_ignored(message)
                 && (message.sequence > first || oldest_row.is_some_and(|oldest| message.time > oldest))
                 && self.config.relay.stream.subject_space.covers(&message.subject)
         };
@@ -142,7 +164,8 @@ impl Evidence<'_> {
             }
             _ if read == 0 => "no stream has a message".to_owned(),
             _ if self.plan.tables.iter().all(|table| table.sample.rows() == 0) => "the table has no rows".to_owned(),
-            _ => format!("none of the {read} messages that were read could be paired with a row"),
+            _ => (self.pairing.failure.clone())
+                .unwrap_or_else(|| format!("none of the {read} messages that were read could be paired with a row")),
         };
         let mut lines = vec![format!("warning: nothing could be compared, because {reason}")];
         let mut samples = self.sample().into_iter().chain(self.samples.iter().filter(|_| self.plan.stream.is_none()));

@@ -16,6 +16,8 @@ use crate::sql::{array_literal, quote_ident};
 /// The object ids of `text` and `varchar`.
 const TEXT: u32 = 25;
 const VARCHAR: u32 = 1043;
+/// The flags in `pg_index.indoption` for the reverse of the default order.
+const DESC_NULLS_FIRST: u8 = 3;
 /// A value with more bytes is read as `{}`. It can only be a payload or headers, and would need further pages.
 const LONGEST_VALUE: u32 = 2000;
 
@@ -45,8 +47,10 @@ pub struct SampledColumn {
     pub is_serial: bool,
     /// Whether an index makes it unique, alone or together with the partition key.
     pub is_unique: bool,
-    /// Whether a B-tree index of all rows begins with it.
+    /// Whether a B-tree index of all rows begins with it, in the column's collation.
     pub is_indexed: bool,
+    /// Whether such an index also has the order of a plain `ORDER BY`, forward or backward.
+    pub is_ordered: bool,
     /// Its default, as SQL.
     pub default: Option<String>,
     /// Its text in each row.
@@ -65,14 +69,17 @@ impl TableSample {
                     EXISTS (SELECT FROM pg_index, LATERAL (SELECT (indkey::int2[])[0:indnkeyatts - 1] AS keys) k
                         WHERE indrelid = attrelid AND indisunique AND indisvalid AND indpred IS NULL
                             AND attnum = ANY (keys) AND keys <@ (partattrs::int2[] || attnum)) AS is_unique,
-                    EXISTS (SELECT FROM pg_index JOIN pg_class i ON i.oid = indexrelid JOIN pg_am am ON am.oid = i.relam
-                        WHERE indrelid = attrelid AND indisvalid AND indpred IS NULL AND indkey[0] = attnum
-                            AND amname = 'btree') AS is_indexed
+                    btree.is_indexed, btree.is_ordered
                 FROM pg_attribute JOIN pg_class c ON c.oid = attrelid AND relkind IN ('r', 'p')
                     JOIN pg_type t ON t.oid = atttypid
                     JOIN pg_type base ON base.oid = coalesce(nullif(t.typbasetype, 0), t.oid)
                     LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-                    LEFT JOIN pg_partitioned_table ON partrelid = attrelid
+                    LEFT JOIN pg_partitioned_table ON partrelid = attrelid,
+                    LATERAL (SELECT count(*) > 0 AS is_indexed,
+                            count(*) FILTER (WHERE opcdefault AND indoption[0] IN (0, {DESC_NULLS_FIRST})) > 0 AS is_ordered
+                        FROM pg_index JOIN pg_opclass op ON op.oid = indclass[0] JOIN pg_am am ON am.oid = opcmethod
+                        WHERE indrelid = attrelid AND indisvalid AND indpred IS NULL AND indkey[0] = attnum
+                            AND indcollation[0] = attcollation AND amname = 'btree') btree
                 WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
                 crate::domains::resolved_atttypid(),
                 table.oid()
@@ -88,6 +95,7 @@ impl TableSample {
                     is_serial: flag(row, "is_serial"),
                     is_unique: flag(row, "is_unique"),
                     is_indexed: flag(row, "is_indexed"),
+                    is_ordered: flag(row, "is_ordered"),
                     default: optional(row, "default"),
                     values: Vec::new(),
                 });

@@ -7,7 +7,7 @@ use super::sources::{Findings, NUMBERS, Observed, Source, Sources, is_related};
 use super::text::Text;
 use crate::detect::names::has_type;
 use crate::detect::secrets::{is_secret_name, is_secret_value};
-use crate::detect::values::{is_same, json, members};
+use crate::detect::values::{folded, is_same, json, members};
 
 /// Larger objects and arrays are data, not an envelope.
 const MAX_MEMBERS: usize = 200;
@@ -69,7 +69,7 @@ impl<'a> DocumentLearner<'a> {
         let mut exact = columns.iter().filter(|(count, ..)| *count == values.len());
         if let Some((_, source, template)) = exact.next() {
             self.findings.ambiguous.extend(exact.map(|(_, other, _)| (place.path.to_owned(), other.name().to_owned())));
-            self.findings.columns.push(source.name().to_owned());
+            self.findings.add_column(source, (place.name, place.path), observed);
             return Some(template.clone());
         }
         let composed = match values.iter().map(|(_, value)| value).find(|value| !value.is_null()) {
@@ -119,9 +119,10 @@ impl<'a> DocumentLearner<'a> {
         let (redaction, before) = (self.sources.redaction, self.findings.clone());
         let merged = self.sources.all.iter().find(|source| is_merged_into(source, values));
         // In a list of attributes, one member has the name and another one the value.
-        let names_secret = all
-            .iter()
-            .any(|(name, values)| ["name", "key"].contains(&name.as_str()) && is_secret_name(redaction, values[0].1));
+        let has_value = all.iter().any(|(name, _)| folded(name).ends_with("value"));
+        let names_secret = all.iter().any(|(name, values)| {
+            (has_value || ["name", "key"].contains(&folded(name).as_str())) && self.names_secret(values[0].1)
+        });
         let (mut written, space) = (Vec::new(), spacing(observed, "\":"));
         for (name, values) in &all {
             let is_secret = place.is_secret || names_secret || is_secret_name(redaction, name);
@@ -162,10 +163,17 @@ impl<'a> DocumentLearner<'a> {
         let item = |index: usize| {
             let items: Vec<_> =
                 observed.iter().zip(&arrays).map(|((pair, _), items)| (*pair, items[index].get())).collect();
-            self.learn(Place { path: &format!("{}[{index}]", place.path), ..place }, &items)
+            // In a list of attributes, a value follows its name.
+            let is_secret = place.is_secret || arrays[0][..index].iter().any(|name| self.names_secret(name.get()));
+            self.learn(Place { path: &format!("{}[{index}]", place.path), is_secret, ..place }, &items)
         };
         let separator = format!(",{}", spacing(observed, ","));
         Some(format!("[{}]", (0..length).map(item).collect::<Option<Vec<_>>>()?.join(&separator)))
+    }
+
+    /// Returns whether a JSON text is a string with the name of a secret.
+    fn names_secret(&self, text: &str) -> bool {
+        matches!(json(text), Some(Value::String(name)) if is_secret_name(self.sources.redaction, &name))
     }
 
     fn string(&mut self, place: Place<'_>, values: &[(usize, Value)]) -> Option<String> {

@@ -1,20 +1,25 @@
 //! The columns from which a template may take values, and the record of what a person should check.
 
 use serde_json::Value;
+use waljet_event::Timestamp;
 use waljet_postgres::{SampledColumn, TableSample};
 
 use crate::Redaction;
 use crate::detect::columns::{ColumnPlan, TIMES};
 use crate::detect::mark;
 use crate::detect::names::{self, has_type, is_one_of};
+use crate::detect::pairing::Pairs;
 use crate::detect::secrets::{is_secret_value, masked};
-use crate::detect::values::{bytes, folded, instant, is_same, is_same_text, json};
+use crate::detect::values::{bytes, folded, instant, is_same, is_same_text, json, number_text};
 
 pub(super) const NUMBERS: &str = "int2 int4 int8 numeric float4 float8";
 
 /// Parts and beginnings of the names of the columns with which a poller claims and retries rows.
 const RETRY_WORDS: &str = "attempt retry retries error locked claimed nextat";
-const RETRY_PREFIXES: &str = "tries lease lockid lockuntil claimtoken failure";
+const RETRY_PREFIXES: &str = "tries lease lockid lockuntil claimtoken failure trycount numtries deliverycount \
+    sendcount failcount failedcount";
+/// Noon in UTC is at most so many microseconds away from any time that has the same date in some time zone.
+const SAME_DATE: u64 = 26 * 3_600_000_000;
 
 /// The value of one header or JSON member in some of the pairs, each with the index of its pair.
 pub(super) type Observed<'a> = [(usize, &'a str)];
@@ -66,12 +71,14 @@ impl Source<'_> {
 pub(super) struct Sources<'a> {
     pub(super) all: Vec<Source<'a>>,
     pub(super) redaction: &'a Redaction,
+    /// When the messages were stored.
+    times: Vec<Timestamp>,
 }
 
 impl<'a> Sources<'a> {
-    /// `rows` has the row of each pair, and `table` is the whole sample.
+    /// `table` is the whole sample.
     pub(super) fn new(
-        rows: &'a TableSample,
+        Pairs { rows, messages }: &'a Pairs<'_>,
         table: &TableSample,
         plan: &ColumnPlan<'_>,
         redaction: &'a Redaction,
@@ -92,7 +99,7 @@ impl<'a> Sources<'a> {
         let known: Vec<_> =
             chosen.chain([&plan.payload, &plan.event_type, &plan.created_at].map(|of| &of.name)).collect();
         all.sort_by_key(|source| known.iter().position(|name| *name == source.name()).unwrap_or(known.len()));
-        Self { all, redaction }
+        Self { all, redaction, times: messages.iter().map(|(_, message)| message.time).collect() }
     }
 
     /// Returns the columns, first those whose names resemble that of a header or a member.
@@ -106,11 +113,36 @@ impl<'a> Sources<'a> {
     pub(super) fn may_copy(&self, text: &str, observed: &Observed<'_>) -> bool {
         // One or two messages cannot show that a value from inside the payload is fixed.
         let is_in_payload = |source: &Source<'_>| {
-            let pair = observed[0].0;
-            source.json[pair].as_ref().is_some_and(Value::is_object)
-                && source.text(pair).is_some_and(|json| json.contains(&format!("\"{text}\"")))
+            let json = source.json[observed[0].0].as_ref();
+            json.is_some_and(|json| (json.is_object() || json.is_array()) && has_value_of(text, json))
         };
-        !is_secret_value(self.redaction, text) && (observed.len() > 2 || !self.all.iter().any(is_in_payload))
+        !is_secret_value(self.redaction, text)
+            && self.publish_date_at(text).is_none()
+            && (observed.len() > 2 || !self.all.iter().any(is_in_payload))
+    }
+
+    /// Returns where a text has the date on which a message was published. Another date can be a version.
+    pub(super) fn publish_date_at(&self, text: &str) -> Option<usize> {
+        (0..text.len()).find(|at| {
+            let date = text.get(*at..at + 10).map(|date| date.replace(['.', '/', '_'], "-"));
+            let noon = date.and_then(|date| instant(&format!("{date}T12:00:00Z")));
+            noon.is_some_and(|noon| self.times.iter().any(|time| time.0.abs_diff(noon.0) <= SAME_DATE))
+        })
+    }
+}
+
+/// Returns whether a text contains a string or a number from a document. A short one must be a whole word.
+fn has_value_of(text: &str, json: &Value) -> bool {
+    let has = |value: &str| {
+        let is_word = || text.split(|c: char| !c.is_alphanumeric()).any(|word| word == value);
+        !value.is_empty() && if value.len() < 3 { text == value || is_word() } else { text.contains(value) }
+    };
+    match json {
+        Value::Object(members) => members.values().any(|member| has_value_of(text, member)),
+        Value::Array(items) => items.iter().any(|item| has_value_of(text, item)),
+        Value::String(value) => has(value),
+        Value::Number(number) => has(&number_text(number)),
+        Value::Bool(_) | Value::Null => false,
     }
 }
 
@@ -124,8 +156,9 @@ pub(super) fn is_related(a: &str, b: &str) -> bool {
 /// waljet sees a row as it is inserted, so it would send another value for such a column than a poller did.
 fn is_changed_by_poller(column: &SampledColumn) -> bool {
     let name = folded(&column.name);
-    // A poller's counter starts at a number. One that can start as NULL belongs to the event.
-    let is_of_event = has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
+    // An optional number such as `error_code` belongs to the event, unless its name is that of a counter.
+    let is_counter = ["attempts", "tries", "errors", "failures", "count"].iter().any(|word| name.contains(word));
+    let is_of_event = !is_counter && has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
     [names::SENT, names::STATUS, "updated modified"].iter().any(|names| is_one_of(&column.name, names))
         || !is_of_event && RETRY_WORDS.split(' ').any(|word| name.contains(word))
         || !is_of_event && RETRY_PREFIXES.split(' ').any(|word| name.starts_with(word))
@@ -140,6 +173,8 @@ pub(super) struct Findings {
     pub(super) ambiguous: Vec<(String, String)>,
     /// Places with fixed text that may be computed, each with the column that it resembles.
     pub(super) resembling: Vec<(String, String)>,
+    /// Places that may equal their column by chance, each with that column.
+    pub(super) coincidences: Vec<(String, String)>,
     /// The columns in use.
     pub(super) columns: Vec<String>,
     /// How many values could not be derived.
@@ -147,11 +182,23 @@ pub(super) struct Findings {
 }
 
 impl Findings {
+    /// Records that the header or member `name` is taken from `source`.
+    pub(super) fn add_column(&mut self, source: &Source<'_>, (name, place): (&str, &str), observed: &Observed<'_>) {
+        if has_type(source.column, NUMBERS) && !source.varies(observed) && !is_related(source.name(), name) {
+            self.coincidences.push((place.to_owned(), source.name().to_owned()));
+        }
+        self.columns.push(source.name().to_owned());
+    }
+
     pub(super) fn doubts(&self) -> Vec<String> {
         let places: Vec<_> = self.constants.iter().map(|place| masked(place)).collect();
         let constants =
             format!("No column has the fixed text of {}. Is it the same for all events?", places.join(", "));
         let ambiguous = |(place, column): &(String, String)| format!("Column {column:?} also fits {}.", masked(place));
-        (!places.is_empty()).then_some(constants).into_iter().chain(self.ambiguous.iter().map(ambiguous)).collect()
+        let coincidence = |(place, column): &(String, String)| {
+            format!("Column {column:?} has the same number in all pairs. Does {} really come from it?", masked(place))
+        };
+        let others = self.ambiguous.iter().map(ambiguous).chain(self.coincidences.iter().map(coincidence));
+        (!places.is_empty()).then_some(constants).into_iter().chain(others).collect()
     }
 }

@@ -49,7 +49,7 @@ impl<'a> Text<'a> {
         }
         let fixed = folded(&text.literals().collect::<String>());
         findings.constants.extend((!fixed.is_empty() || text.columns().next().is_none()).then(|| place.to_owned()));
-        findings.columns.extend(text.columns().map(|source| source.name().to_owned()));
+        text.columns().for_each(|source| findings.add_column(source, (name, place), observed));
         for other in ranked.iter().filter(|other| text.columns().all(|used| used.name() != other.name())) {
             let value = folded(other.text(observed[0].0).unwrap_or_default());
             let is_word = other.column.type_name == "text" && value.len() >= 3;

@@ -24,6 +24,7 @@ fn message(text: &str, number: usize) -> RecentMessage {
     let headers = words[1..words.len() - 1].iter().map(|word| word.split_once('=').unwrap());
     RecentMessage {
         sequence: number as u64,
+        time: values::instant("2027-01-04T23:00:00Z").unwrap(),
         subject: words[0].to_owned(),
         headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         body: words[words.len() - 1].into(),
@@ -33,13 +34,17 @@ fn message(text: &str, number: usize) -> RecentMessage {
 
 /// Returns the number of pairs, and the settings.
 fn learn(more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
+    learn_from(3, more_columns, text)
+}
+
+fn learn_from(count: usize, more_columns: &str, text: &str) -> (usize, Vec<super::Setting>) {
     let (tables, streams) = ([table(&format!("{COLUMNS}{more_columns}"))], streams(&["s.> t.*"]));
-    let messages = (1..=3).map(|number| message(text, number)).collect();
+    let messages = (1..=count).map(|number| message(text, number)).collect();
     let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
     let guess = Plan::guess(&tables, &streams);
-    let pairing = Candidates::new(&samples, &redaction()).pair(&guess.tables, &tables);
+    let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
     let (plan, _) = learned_plan(&guess, &pairing, &samples, &redaction());
-    (pairing.tables[0].messages.len(), plan.settings())
+    (pairing.tables.iter().map(|pairs| pairs.messages.len()).sum(), plan.settings())
 }
 
 #[test]
@@ -103,6 +108,61 @@ fn a_body_keeps_its_order_and_types_and_leaves_out_what_is_not_from_the_row() {
     ] {
         let (_, settings) = learn(columns, &format!("s.x {body}"));
         assert_eq!(settings.iter().find(|setting| setting.key == "outbox.body").unwrap().value, expected);
+    }
+}
+
+#[test]
+fn counters_dates_attributes_and_values_of_few_payloads_stay_out_of_templates() {
+    for counter in ["attempts", "try_count", "num_tries", "delivery_count", "send_count", "fail_count"] {
+        let (_, settings) = learn(&format!("; {counter} int4 null = 1 | 1 | 1"), r#"s.x {"version":1,"d":{"n":#}}"#);
+        assert_has(&settings, "body={version:1,d:{column.payload}}?");
+    }
+    let (shard, doc) = ("; shard int4 = 7 | 7 | 7", r#"; doc jsonb = {"a":[42,"ann"]} | {"a":[42,"ann"]} | {}"#);
+    for (count, columns, member, expected) in [
+        (3, shard, r#""version":7"#, ",version:{column.shard}}?"),
+        (3, shard, r#""shard":7"#, ",shard:{column.shard}}"),
+        (3, "", r#""date":"2027-01-04""#, "}"),
+        (3, "", r#""path":"day/2027/01/05""#, "}"),
+        (3, "", r#""api":"2024-01-01""#, ",api:2024-01-01}?"),
+        (3, "", r#""a":[{"Key":"Authorization","Value":"hunter2"}]"#, "}"),
+        (3, "", r#""a":[{"Header":"Authorization","StringValue":"hunter2"}]"#, "}"),
+        (3, "", r#""a":[["password","hunter2"]]"#, "}"),
+        (3, "", r#""a":[["region","eu"]]"#, ",a:[[region,eu]]}?"),
+        (2, doc, r#""total":42"#, "}"),
+        (2, doc, r#""who":"user-ann""#, "}"),
+        (2, doc, r#""source":"shop""#, ",source:shop}?"),
+    ] {
+        let (_, settings) = learn_from(count, columns, &format!(r#"s.x {{"d":{{"n":#}},{member}}}"#));
+        assert_has(&settings, &format!("body={{d:{{column.payload}}{expected}"));
+    }
+    assert_has(&learn("", r#"s.2027.01.04 {"n":#}"#).1, "route.subject=s.{event_type}?");
+}
+
+#[test]
+fn an_unused_aggregate_type_gets_a_comment() {
+    for (column, subject) in [("to text = x.1 | x.2 | x.3", "s.x.#"), ("to text = x | y | z", "s.@")] {
+        let (_, settings) =
+            learn(&format!("; aggregate_type text = a | b | c; {column}"), &format!(r#"{subject} {{"n":#}}"#));
+        assert_has(&settings, if subject == "s.@" { "aggregate_type=aggregate_type" } else { "aggregate_type=?" });
+    }
+    let tables = [table("aggregate_type text = order; topic text = a.b")];
+    assert_has(&Plan::guess(&tables, &[]).settings(), "aggregate_type=? event_type=topic");
+}
+
+#[test]
+fn the_debezium_messages_of_another_service_are_not_adopted() {
+    for (columns, expected) in [
+        ("created_at timestamptz = 2027-01-03 23:00:00+00", "stream=t.>"),
+        ("created_at timestamptz = 2027-01-04 22:59:59+00", "stream=-"),
+        ("topic text = s.x", "stream=s.>"),
+    ] {
+        let tables = [table(&format!("id text unique = a; aggregatetype text = b; payload jsonb = []; {columns}"))];
+        let streams = streams(&["s.>", "t.>"]);
+        let messages = vec![message(r#"t.other id="x" {"n":#}"#, 1)];
+        let samples = [StreamSample { stream: &streams[1], messages, failure: None }];
+        let guess = Plan::guess(&tables, &streams);
+        let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
+        assert_has(&learned_plan(&guess, &pairing, &samples, &redaction()).0.settings(), expected);
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) async fn read(
 /// Returns the indexed column that most likely grows with each insert.
 fn growing_column(sample: &TableSample) -> Option<&SampledColumn> {
     let is_time = |column: &SampledColumn| column.type_name.starts_with("timestamp") && !column.is_nullable;
-    let indexed = sample.columns.iter().filter(|column| column.is_indexed);
+    let indexed = sample.columns.iter().filter(|column| column.is_ordered);
     indexed.min_by_key(|column| (!column.is_serial, !is_time(column), !column.is_unique))
 }
 
