@@ -28,7 +28,6 @@ fn message(text: &str, number: usize) -> RecentMessage {
         subject: words[0].to_owned(),
         headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         body: words[words.len() - 1].into(),
-        ..RecentMessage::default()
     }
 }
 
