@@ -385,16 +385,14 @@ def test_transformed_subjects_are_neither_learned_nor_called_identical(team: Tea
 
 def test_a_failed_read_of_complete_rows_leaves_the_guess(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     team.stream("TEAM", "shop.>")
-    team.publish([("shop.all", {}, row["payload"]) for row in team.sent_rows(RANDOM)])
-    # An id in a message adds a lookup to the second read, for which the policy divides by zero.
-    team.publish([("shop.all", {"Nats-Msg-Id": str(uuid.uuid4())}, {})])
-    team.db.execute("""DROP ROLE IF EXISTS reader; CREATE ROLE reader LOGIN PASSWORD 'reader';
-        GRANT USAGE ON SCHEMA public TO reader; GRANT SELECT ON outbox TO reader;
-        ALTER TABLE outbox ENABLE ROW LEVEL SECURITY;
-        CREATE POLICY failing ON outbox USING (1 / (position('= ANY' IN current_query()) = 0)::int = 1)""")
-    url = urlsplit(team.variables["WALJET_POSTGRES__URL"])
-    url = url._replace(netloc="reader:reader@" + url.netloc.rpartition("@")[2])
-    monkeypatch.setitem(team.variables, "WALJET_POSTGRES__URL", url.geturl())
+    team.publish([("shop.all", {}, {})])
+    team.db.execute("CREATE DATABASE legacy TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'")
+    url = urlsplit(team.variables["WALJET_POSTGRES__URL"])._replace(path="/legacy").geturl()
+    with psycopg.connect(url) as db:
+        db.execute("CREATE TABLE outbox (id int PRIMARY KEY, payload text)")
+        # The first read skips a long value, and the server cannot send this one as UTF-8.
+        db.execute(r"INSERT INTO outbox VALUES (1, repeat('x', 3000) || E'\xff')")
+    monkeypatch.setitem(team.variables, "WALJET_POSTGRES__URL", url)
     assert team.detect()[1].startswith("warning: nothing could be compared, because the rows could not be read in full")
 
 

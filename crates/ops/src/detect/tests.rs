@@ -41,7 +41,8 @@ fn streams(all: &[&str]) -> Vec<ExistingStream> {
 /// Expects words such as `columns.id=uuid`. A `?` at the end is a doubt, and the value `-` is no setting.
 fn assert_has(settings: &[Setting], expected: &str) {
     for (key, value) in expected.split(' ').map(|word| word.split_once('=').unwrap()) {
-        let shown = |of: &Setting| of.value.to_string().replace('"', "") + if of.doubts.is_empty() { "" } else { "?" };
+        let shown =
+            |of: &Setting| of.value.to_string().replace(['"', '\\'], "") + if of.doubts.is_empty() { "" } else { "?" };
         let found = settings.iter().find(|of| format!(".{}", of.key).ends_with(&format!(".{key}"))).map(shown);
         assert_eq!(found.as_deref().unwrap_or("-"), value, "{key} of {expected} in\n{}", toml(settings));
     }
