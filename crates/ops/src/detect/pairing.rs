@@ -282,7 +282,8 @@ impl RowIndex {
             let has_long_id = row.ids.iter().any(|(id, is_long)| *is_long && has(id));
             let has_id_header = row.ids.iter().any(|(id, _)| contents.header_ids.contains(id));
             let has_id = has_long_id || has_id_header || row.ids.iter().any(|(id, _)| contents.member_ids.contains(id));
-            let is_own = |digest: &u64| self.by_digest.get(digest).is_some_and(|rows| rows.len() == 1);
+            // A payload with one member has the digest of that member, so its row is listed twice.
+            let is_own = |digest: &u64| self.by_digest.get(digest).is_some_and(|rows| rows.first() == rows.last());
             let has_own_payload =
                 row.payloads.iter().any(|(digest, is_long)| *is_long && has(digest) && is_own(digest));
             let has_payload = row.payloads.iter().any(|(digest, _)| has(digest))
