@@ -167,7 +167,7 @@ fn learned_plan<'a>(
     if pairing.stream.is_none() {
         lines.push(format!(
             "note: the configuration follows the format of Debezium's messages in stream {:?}; check that the subject \
-             uses the column that route.by.field names",
+             uses the column by which Debezium routes events",
             stream.name
         ));
     }

@@ -9,7 +9,7 @@ use waljet_config::keys::KEYS;
 use super::Cli;
 
 /// Words that follow the program's name in sentences. Any other word after it counts as a command.
-const SENTENCES: [&str; 43] = [
+const SENTENCES: [&str; 46] = [
     "and",
     "answers",
     "called",
@@ -32,10 +32,12 @@ const SENTENCES: [&str; 43] = [
     "may",
     "needs",
     "program",
+    "publishes",
     "reads",
     "recognizes",
     "reconnects",
     "refuses",
+    "rejects",
     "relays",
     "requested",
     "retries",
@@ -52,6 +54,7 @@ const SENTENCES: [&str; 43] = [
     "uses",
     "waits",
     "was",
+    "will",
     "would",
 ];
 
