@@ -241,7 +241,7 @@ fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> ColumnC
 }
 
 fn header_refusal(text: &str, id: Option<&str>) -> Option<String> {
-    let mut json = values::from_hex(text).unwrap_or_else(|| text.into());
+    let mut json = values::content(text);
     if let Ok(Value::Object(mut members)) = serde_json::from_slice(&json) {
         members.retain(|name, value| !name.eq_ignore_ascii_case(MSG_ID) || value.as_str() != id);
         json = Value::Object(members).to_string().into_bytes();

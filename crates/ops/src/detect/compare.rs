@@ -13,7 +13,7 @@ use waljet_pipeline::{OutboundMessage, Step};
 
 use super::pairing::Pairs;
 use super::secrets::masked;
-use super::values::{document, instant, is_same, is_same_text, json};
+use super::values::{instant, is_same, is_same_document, is_same_text, json};
 
 /// The most differences that are listed.
 const MAX_DIFFERENCES: usize = 100;
@@ -155,10 +155,7 @@ impl Diff {
                 ([], _) if OWN_HEADERS.contains(&name) => continue,
                 ([], _) => ADDED,
                 (_, []) => NOT_FROM_THE_ROW,
-                ([old], [new])
-                    if is_same_text(old, new)
-                        || document(old).zip(document(new)).is_some_and(|(old, new)| is_same(&old, &new)) =>
-                {
+                ([old], [new]) if is_same_text(old, new) || is_same_document(old, new) => {
                     self.is_reformatted = true;
                     continue;
                 }
@@ -211,7 +208,7 @@ impl Diff {
 
 /// Says how two texts differ.
 fn changed_text(old: &str, new: &str) -> &'static str {
-    if document(old).zip(document(new)).is_some_and(|(old, new)| is_same(&old, &new)) {
+    if is_same_document(old, new) {
         "the string would contain the same JSON with other spacing or another order of members"
     } else if instant(old).zip(instant(new)).is_some_and(|(old, new)| old.0.abs_diff(new.0) < 1_000_000) {
         "waljet would send the time with all its microseconds"

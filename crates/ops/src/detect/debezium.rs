@@ -11,7 +11,7 @@ use waljet_jetstream::RecentMessage;
 use waljet_postgres::{SampledColumn, TableSample};
 
 use super::messages::StreamSample;
-use super::names::texts;
+use super::names::column_texts;
 use super::pairing::Pairs;
 use super::plan::Plan;
 use super::values::{document, folded, instant, json};
@@ -32,8 +32,8 @@ pub(super) fn recognize<'a>(guess: &Plan<'_>, samples: &'a [StreamSample<'a>]) -
     let (stream, messages) = samples.rev().map(of_router).max_by_key(|(_, messages)| messages.len())?;
     let (first, last) = (messages.first()?, messages.last()?);
     // Rows from the same time would have been paired, so these are the messages of another service.
-    let created = table.sample.columns.iter().filter(|column| column.name == table.columns.created_at.name);
-    if created.flat_map(texts).filter_map(instant).any(|at| (first.time.0 - MAX_DELAY..=last.time.0).contains(&at.0)) {
+    let created = column_texts(table.sample, &table.columns.created_at.name);
+    if created.filter_map(instant).any(|at| (first.time.0 - MAX_DELAY..=last.time.0).contains(&at.0)) {
         return None;
     }
     let mut subjects: BTreeSet<&str> = messages.iter().map(|message| message.subject.as_str()).collect();

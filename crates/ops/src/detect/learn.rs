@@ -213,8 +213,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         let (guess, payload) = (self.table.columns.headers.name.clone(), &self.table.columns.payload.name);
         let is_sent = |source: &&Source<'_>| {
             // A column that the guess has rejected would turn rows into dead letters.
-            let is_valid =
-                |json: &str| parse_row_headers(&values::from_hex(json).unwrap_or_else(|| json.into())).is_ok();
+            let is_valid = |json: &str| parse_row_headers(&values::content(json)).is_ok();
             let is_allowed =
                 source.name() == guess || self.sampled(source).is_some_and(|column| texts(column).all(is_valid));
             let outcomes = outcomes(source);

@@ -1,6 +1,6 @@
 //! The usual names of an outbox's columns. Each list has the most likely name first, in lower case and without signs.
 
-use waljet_postgres::SampledColumn;
+use waljet_postgres::{SampledColumn, TableSample};
 
 pub(super) const EVENT_ID: &str =
     "natsmsgid msgid eventid messageid uuid guid ulid dedupid dedupkey dedupekey deduplicationid idempotencykey";
@@ -63,6 +63,11 @@ pub(super) fn has_type(column: &SampledColumn, types: &str) -> bool {
 /// Returns the values of a column that are not NULL.
 pub(super) fn texts(column: &SampledColumn) -> impl Iterator<Item = &str> {
     column.values.iter().flatten().map(String::as_str)
+}
+
+/// Returns the [`texts`] of the column with this name, or nothing if the table lacks that column.
+pub(super) fn column_texts<'a>(table: &'a TableSample, name: &'a str) -> impl Iterator<Item = &'a str> {
+    table.columns.iter().filter(move |column| column.name == name).flat_map(texts)
 }
 
 /// Returns whether each row of the sample has a value that is not blank.

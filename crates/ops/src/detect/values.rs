@@ -6,12 +6,12 @@ use serde_json::value::RawValue;
 use serde_json::{Number, Value};
 use waljet_event::Timestamp;
 use waljet_event::headers::parse_commit_time;
+use waljet_pipeline::binary::decode_hex;
 use waljet_postgres::SampledColumn;
 
-/// Decodes the text of a `bytea`.
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-    text.strip_prefix("\\x")?.as_bytes().chunks(2).map(byte).collect()
+/// Returns the content of a column that holds a document as text or as `bytea`.
+pub(super) fn content(text: &str) -> Vec<u8> {
+    decode_hex(text.as_bytes()).unwrap_or_else(|| text.into())
 }
 
 /// Returns the value of a column in a row as a message would contain it.
@@ -20,7 +20,7 @@ pub(super) fn bytes(column: &SampledColumn, row: usize) -> Option<Vec<u8>> {
     const BPCHAR: u32 = 1042;
     let text = column.values.get(row)?.as_deref()?;
     match column.type_name.as_str() {
-        "bytea" => from_hex(text),
+        "bytea" => decode_hex(text.as_bytes()),
         "bool" => Some(text.starts_with('t').to_string().into()),
         _ if column.type_oid == BPCHAR => Some(text.trim_end_matches(' ').into()),
         _ => Some(text.into()),
@@ -53,6 +53,11 @@ pub(super) fn instant(text: &str) -> Option<Timestamp> {
 /// Returns whether two texts are equal, or name the same instant.
 pub(super) fn is_same_text(a: &str, b: &str) -> bool {
     a == b || instant(a).is_some_and(|a| instant(b) == Some(a))
+}
+
+/// Returns whether two texts are [documents](document) with [equal](is_same) values.
+pub(super) fn is_same_document(a: &str, b: &str) -> bool {
+    document(a).zip(document(b)).is_some_and(|(a, b)| is_same(&a, &b))
 }
 
 /// Returns whether two JSON values are equal, apart from the notation of numbers and instants.

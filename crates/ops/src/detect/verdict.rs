@@ -7,12 +7,11 @@ use waljet_event::headers::POSITION;
 use waljet_fault::Fault;
 use waljet_jetstream::RecentMessage;
 use waljet_pipeline::Step;
-use waljet_postgres::TableSample;
 
 use super::compare::{Comparison, Difference, sent_headers};
 use super::mark;
 use super::messages::StreamSample;
-use super::names::{self, named, texts};
+use super::names::{self, column_texts, named};
 use super::pairing::Pairing;
 use super::plan::Plan;
 use super::secrets::masked;
@@ -246,10 +245,6 @@ impl Evidence<'_> {
         }
         lines
     }
-}
-
-fn column_texts<'a>(table: &'a TableSample, name: &'a str) -> impl Iterator<Item = &'a str> {
-    table.columns.iter().filter(move |column| column.name == name).flat_map(texts)
 }
 
 fn outline<'a>(subject: &str, headers: impl Iterator<Item = &'a str>, body: &str) -> String {

@@ -50,7 +50,8 @@ pub fn text(type_oid: Oid, value: &[u8]) -> Option<Cow<'_, [u8]>> {
 }
 
 /// Decodes a `bytea` in the `hex` output form, which the session sets.
-pub(crate) fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
+#[must_use]
+pub fn decode_hex(text: &[u8]) -> Option<Vec<u8>> {
     let digit = |byte: &u8| (*byte as char).to_digit(16).map(|digit| digit as u8);
     let digits = text.strip_prefix(b"\\x")?;
     // Reserve all space at once: growing would copy a large value again and again.
