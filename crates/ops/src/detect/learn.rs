@@ -12,7 +12,7 @@ use waljet_jetstream::RecentMessage;
 use waljet_pipeline::row_headers::{check_name, parse_row_headers};
 use waljet_postgres::SampledColumn;
 
-use self::document::{DocumentLearner, Place, embedded};
+use self::document::{DocumentLearner, JsonField, embedded};
 use self::sources::{Findings, Observed, Source, Sources};
 use self::text::{Part, Text};
 use super::columns::{ColumnChoice, is_distinct};
@@ -186,7 +186,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         if payload.is_none() && observed.len() * 2 >= self.messages.len() {
             let mut learner = DocumentLearner { sources: self.sources, findings: Findings::default() };
             let name = self.table.columns.payload.name.clone();
-            let template = learner.learn(Place { name: &name, path: "$", is_secret: false }, &observed);
+            let template = learner.learn(JsonField { name: &name, path: "$", is_secret: false }, &observed);
             payload = self.sources.all.iter().find(|source| template == Some(embedded(source)));
             let findings = learner.findings;
             // A template of nothing but constants would hide that the real content is unknown.
@@ -258,7 +258,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         let is_json = !observed.is_empty() && observed.iter().all(|(_, value)| values::document(value).is_some());
         let (kind, template) = if is_json {
             let mut learner = DocumentLearner { sources: self.sources, findings };
-            let template = learner.learn(Place { name, path: &place, is_secret }, &observed)?;
+            let template = learner.learn(JsonField { name, path: &place, is_secret }, &observed)?;
             findings = Some(learner.findings).filter(|findings| findings.gaps == 0)?;
             (HeaderKind::JsonTemplate, template)
         } else {

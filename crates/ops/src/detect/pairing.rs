@@ -222,7 +222,7 @@ impl<'a> Candidates<'a> {
 struct RowDigests {
     /// Each id, and whether it is too long to match by chance.
     ids: Vec<(u64, bool)>,
-    /// The same for each column that may be the payload.
+    /// Each column that may be the payload, and whether its value is too long to match by chance.
     payloads: Vec<(u64, bool)>,
     members: Vec<u64>,
     /// The other columns, each with its letters and digits.

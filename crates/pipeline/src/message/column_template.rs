@@ -70,13 +70,13 @@ pub struct HeaderTemplate {
 /// Why a body or header template is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ColumnTemplateError {
-    /// It exceeds the size limit.
+    /// The template exceeds the size limit.
     #[error("the template is longer than {MAX_LENGTH} bytes")]
     TooLong,
-    /// It exceeds the nesting limit.
+    /// The template exceeds the nesting limit.
     #[error("the template has more than {MAX_DEPTH} levels of objects and arrays")]
     TooDeep,
-    /// It is not a JSON document.
+    /// The template is not a JSON document.
     #[error("the template is not valid JSON ({0}); placeholders go inside strings, as in \"{{column.id}}\"")]
     NotJson(String),
     /// A brace has no partner.

@@ -14,7 +14,7 @@ const MAX_MEMBERS: usize = 200;
 
 /// The position of a value in the document.
 #[derive(Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct JsonField<'a> {
     /// The name of its member or header.
     pub(super) name: &'a str,
     pub(super) path: &'a str,
@@ -63,7 +63,7 @@ fn placeholder_for(source: &Source<'_>, pair: usize, value: &Value) -> Option<St
 
 impl<'a> DocumentLearner<'a> {
     /// Returns the template for these JSON texts; `None` if they are not from the row.
-    pub(super) fn learn(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
+    pub(super) fn learn(&mut self, place: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let values: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, json(text)?))).collect();
         let columns = self.fitting_columns(place.name, &values);
         let mut exact = columns.iter().filter(|(count, ..)| *count == values.len());
@@ -104,7 +104,7 @@ impl<'a> DocumentLearner<'a> {
         ranked.filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
     }
 
-    fn object(&mut self, place: Place<'_>, observed: &Observed<'_>, values: &[(usize, Value)]) -> Option<String> {
+    fn object(&mut self, place: JsonField<'_>, observed: &Observed<'_>, values: &[(usize, Value)]) -> Option<String> {
         let mut all: Vec<(String, Vec<(usize, &str)>)> = Vec::new();
         let objects: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, members(text)?))).collect();
         for (pair, (name, value)) in
@@ -127,7 +127,7 @@ impl<'a> DocumentLearner<'a> {
         for (name, values) in &all {
             let is_secret = place.is_secret || names_secret || is_secret_name(redaction, name);
             let (path, mut outer) = (format!("{}.{name}", place.path), self.findings.clone());
-            let template = self.learn(Place { name, path: &path, is_secret }, values);
+            let template = self.learn(JsonField { name, path: &path, is_secret }, values);
             // A value that only some events have, or that is from inside the payload, is not a constant.
             let is_in_payload = merged
                 .is_some_and(|source| source.json[values[0].0].as_ref().is_some_and(|json| json.get(name).is_some()));
@@ -153,7 +153,7 @@ impl<'a> DocumentLearner<'a> {
         (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(&format!(",{space}"))))
     }
 
-    fn array(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
+    fn array(&mut self, place: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let parse = |(_, text): &(usize, &'_ str)| serde_json::from_str::<Vec<Box<RawValue>>>(text).ok();
         let arrays: Vec<_> = observed.iter().map(parse).collect::<Option<_>>()?;
         let length = arrays.first()?.len();
@@ -165,7 +165,7 @@ impl<'a> DocumentLearner<'a> {
                 observed.iter().zip(&arrays).map(|((pair, _), items)| (*pair, items[index].get())).collect();
             // In a list of attributes, a value follows its name.
             let is_secret = place.is_secret || arrays[0][..index].iter().any(|name| self.names_secret(name.get()));
-            self.learn(Place { path: &format!("{}[{index}]", place.path), is_secret, ..place }, &items)
+            self.learn(JsonField { path: &format!("{}[{index}]", place.path), is_secret, ..place }, &items)
         };
         let separator = format!(",{}", spacing(observed, ","));
         Some(format!("[{}]", (0..length).map(item).collect::<Option<Vec<_>>>()?.join(&separator)))
@@ -176,14 +176,14 @@ impl<'a> DocumentLearner<'a> {
         matches!(json(text), Some(Value::String(name)) if is_secret_name(self.sources.redaction, &name))
     }
 
-    fn string(&mut self, place: Place<'_>, values: &[(usize, Value)]) -> Option<String> {
+    fn string(&mut self, place: JsonField<'_>, values: &[(usize, Value)]) -> Option<String> {
         let texts: Vec<_> = values.iter().filter_map(|(pair, value)| Some((*pair, value.as_str()?))).collect();
         let text = Text::learn(self.sources, (place.name, place.path), place.is_secret, &texts, &mut self.findings)?;
         Some(text.whole().map_or_else(|| Value::from(text.template()).to_string(), as_string))
     }
 
     /// Returns a number, a boolean or null, if it is the same in all pairs.
-    fn constant(&mut self, place: Place<'_>, observed: &Observed<'_>) -> Option<String> {
+    fn constant(&mut self, place: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let (_, first) = observed.first()?;
         let is_harmless =
             !first.contains(|c: char| c.is_ascii_digit()) || !place.is_secret && self.sources.may_copy(first, observed);
