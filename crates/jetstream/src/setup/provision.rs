@@ -1,8 +1,11 @@
 //! Creates the stream if it does not exist.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use tokio::time::{Instant, sleep};
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint, shell_word};
@@ -15,6 +18,12 @@ use crate::connect::client::{Connection, Reconnect};
 use crate::connect::version::{ATOMIC_SINCE, BATCHES_SINCE, Version, version};
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
+
+/// The JetStream error for a stream whose replicas the cluster cannot place.
+const NO_SUITABLE_PEERS: u64 = 10005;
+/// How long to wait for the servers of a cluster that has just started. They report at least every ten seconds.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
+const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The settings for a new stream, in the form of the JetStream API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -190,7 +199,7 @@ async fn create(
             RefillNote::set(Some(note), &mut settings, api.has_metadata());
             note_copies(copies, &mut settings, api.has_metadata());
         }
-        api.create_stream(name, &settings).await
+        retry_placement(PLACEMENT_TIMEOUT, || api.create_stream(name, &settings)).await
     };
     let edited = inherited.map(|lost| edits::apply(&lost.settings, &planned)).filter(|edited| *edited != planned);
     let mut created = create(edited.clone().unwrap_or_else(|| planned.clone())).await;
@@ -220,6 +229,29 @@ async fn create(
     }
 }
 
+/// Repeats `create` while the cluster reports an offline peer.
+///
+/// The leader of a new cluster places no replica on a server until it has received that server's statistics. They can
+/// arrive seconds after the election, when every health check already passes.
+async fn retry_placement<F>(timeout: Duration, mut create: impl FnMut() -> F) -> Result<(), ApiError>
+where
+    F: Future<Output = Result<(), ApiError>>,
+{
+    let deadline = Instant::now() + timeout;
+    loop {
+        match create().await {
+            Err(ApiError::Broker { err_code, description })
+                if is_peer_offline(err_code, &description) && Instant::now() < deadline => {}
+            result => return result,
+        }
+        sleep(PLACEMENT_RETRY_INTERVAL).await;
+    }
+}
+
+fn is_peer_offline(err_code: u64, description: &str) -> bool {
+    err_code == NO_SUITABLE_PEERS && description.contains("peer offline")
+}
+
 /// Returns why the broker does not create the stream, and how to fix it.
 async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description: &str) -> Fault {
     let name = &options.stream;
@@ -234,7 +266,11 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
             );
             (error::STREAM_OVERLAP, error::overlap_hint(&others).into())
         }
-        10005 | 10074 => {
+        _ if is_peer_offline(err_code, description) => (
+            error::STREAM_CREATE,
+            "a server of the NATS cluster is offline; start it, and run this command again".into(),
+        ),
+        NO_SUITABLE_PEERS | 10074 => {
             let replicas = options.replicas;
             (
                 error::STREAM_CREATE,
@@ -260,7 +296,24 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+
+    #[tokio::test]
+    async fn creating_a_stream_is_retried_only_while_a_peer_is_offline_and_only_until_the_timeout() {
+        let (offline, too_few) = ("no suitable peers for placement, peer offline", "no suitable peers for placement");
+        let minute = Duration::from_secs(60);
+        for (description, timeout, expected) in
+            [(offline, minute, (true, 3)), (offline, Duration::ZERO, (false, 1)), (too_few, minute, (false, 1))]
+        {
+            let mut attempts = 0;
+            let fail_twice = || {
+                attempts += 1;
+                let error = ApiError::Broker { err_code: NO_SUITABLE_PEERS, description: description.to_owned() };
+                std::future::ready(if attempts > 2 { Ok(()) } else { Err(error) })
+            };
+            let created = retry_placement(timeout, fail_twice).await.is_ok();
+            assert_eq!((created, attempts), expected, "{description}");
+        }
+    }
 
     #[test]
     fn with_a_size_limit_the_stream_refuses_new_events_and_keeps_old_ones() {

@@ -77,8 +77,8 @@ impl NatsCluster {
 
     /// Waits until all members are running, have a leader, and have caught up with it.
     ///
-    /// Healthy members and a leader are not enough: streams with three replicas are refused for some more seconds. So
-    /// the leader's own information about the others decides.
+    /// Even then, the leader may reject a stream with three replicas until it has received the other servers'
+    /// statistics. No monitoring endpoint shows that, so create the first stream with `waljet init`, which retries.
     pub async fn wait_ready(&self) -> Result<()> {
         let ports: Vec<(String, u16)> =
             self.nodes.iter().map(|node| (node.name().to_owned(), node.monitor_port())).collect();
