@@ -167,8 +167,11 @@ impl Invocation {
     #[must_use]
     pub fn command(&self, arguments: &str) -> String {
         let (arguments, flags) = (arguments.trim_end(), self.flags());
-        // Nothing after `--` counts as a flag.
-        if arguments.contains(" -- ") {
+        if arguments.split(' ').next() == Some("docs") {
+            // The manual is the same for every installation.
+            format!("waljet {arguments}")
+        } else if arguments.contains(" -- ") {
+            // Nothing after `--` counts as a flag.
             format!("waljet{flags} {arguments}")
         } else {
             format!("waljet {arguments}{flags}")
@@ -227,5 +230,12 @@ mod tests {
         let invocation = Invocation { config: Some("my shop.toml".to_owned()), ..Invocation::default() };
         assert_eq!(invocation.command("trace a"), "waljet trace a --config 'my shop.toml'");
         assert_eq!(invocation.command("trace -- -a"), "waljet --config 'my shop.toml' trace -- -a");
+    }
+
+    #[test]
+    fn the_docs_command_gets_no_flags() {
+        let (config, slot) = (Some("shop.toml".to_owned()), Some("shop".to_owned()));
+        let invocation = Invocation { config, slot, ..Invocation::default() };
+        assert_eq!(invocation.command("docs errors same-id"), "waljet docs errors same-id");
     }
 }
