@@ -17,6 +17,7 @@ pub mod provision;
 pub mod publication;
 pub mod risks;
 pub mod slot;
+mod slot_order;
 pub mod standby;
 pub mod subscribers;
 pub(crate) mod timers;

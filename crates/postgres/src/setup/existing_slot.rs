@@ -11,7 +11,7 @@ use crate::connect::control::Control;
 use crate::connect::row::{flag, parsed, text};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::publication::Published;
-use crate::setup::slot;
+use crate::setup::{slot, slot_order};
 use crate::sql::quote_literal;
 
 /// A usable slot, and the publications of its database.
@@ -62,9 +62,10 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
         };
         let sql = format!(
             "SELECT pubname, least(age(p.xmin), (SELECT min(age(xmin)) FROM pg_publication_rel
-                WHERE prpubid = p.oid AND prrelid = ANY ({}))) <= age(s.catalog_xmin) AS is_newer
+                WHERE prpubid = p.oid AND prrelid = ANY ({}))) <= {} AS is_newer
             FROM pg_publication p, pg_replication_slots s WHERE slot_name = {} ORDER BY puballtables, p.oid",
             tables(source),
+            slot_order::slot_age(&source.slot),
             quote_literal(&source.slot)
         );
         let (mut configured, mut others, mut unrelated) = (Configured::Missing, Vec::new(), Vec::new());

@@ -21,7 +21,7 @@ use crate::setup::install::{Done, Outcome};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
 use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
-use crate::setup::{install, publication, slot};
+use crate::setup::{install, publication, slot, slot_order};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -397,7 +397,11 @@ async fn create_publication(control: &Control, options: &ProvisionOptions, step:
     if published.exists() {
         return published.fault(&source).map_or(Ok(Outcome::Existed), Err);
     }
-    create(control, step).await
+    let mut step = step.clone();
+    if slot::read(control, &options.slot).await?.is_none() {
+        step.sql.push_str(&slot_order::comment_statement(&options.publication, &options.slot));
+    }
+    create(control, &step).await
 }
 
 async fn create_slot(control: &Control, options: &ProvisionOptions) -> Result<Outcome, Fault> {

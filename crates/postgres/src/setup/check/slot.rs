@@ -10,8 +10,8 @@ use crate::connect::row::flag;
 use crate::error::{SLOTS_EXHAUSTED, TOO_MANY_CONNECTIONS};
 use crate::options::SourceOptions;
 use crate::setup::risks::patroni;
-use crate::setup::slot;
 use crate::setup::slot::SlotState;
+use crate::setup::{slot, slot_order};
 use crate::sql::quote_literal;
 
 /// The first version that copies logical slots to standbys.
@@ -132,15 +132,15 @@ async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>,
 /// Warns if the publication is newer than the slot's position. The server uses the publication as it was when a row was
 /// written. So it skips rows from before the publication, or cannot decode them.
 ///
-/// The age of the slot's position follows from `catalog_xmin`. If there are other slots, a new slot takes over their
-/// older value, so the check is skipped. A transaction that was open during `waljet init` holds it back, too. That
-/// cannot be told apart later, so the warning names only a possibility.
+/// If there are other slots, a new slot inherits their older `catalog_xmin`, so the check is skipped. Even without them,
+/// the [age of the slot](slot_order::slot_age) is an estimate, so the warning names only a possibility.
 async fn older_than_publication(control: &Control, options: &SourceOptions) -> Result<Option<Check>, Fault> {
     let sql = format!(
-        "SELECT age(p.xmin) < age(s.catalog_xmin) AS newer FROM pg_publication p, pg_replication_slots s \
+        "SELECT age(p.xmin) < {} AS newer FROM pg_publication p, pg_replication_slots s \
          WHERE p.pubname = {} AND s.slot_name = {} AND s.confirmed_flush_lsn < pg_current_wal_lsn() \
          AND NOT EXISTS (SELECT FROM pg_replication_slots o WHERE o.slot_name <> s.slot_name \
          AND (o.catalog_xmin IS NOT NULL OR o.xmin IS NOT NULL))",
+        slot_order::slot_age(&options.slot),
         quote_literal(&options.publication),
         quote_literal(&options.slot)
     );
@@ -177,13 +177,18 @@ fn room_for_sender(settings: &Settings) -> Option<Check> {
 
 /// Checks the limits after which the server removes the WAL of a slot.
 fn retention(settings: &Settings) -> Vec<Check> {
-    // Neither is a warning: a limit is recommended, and no limit is the server's default. A slot near the limit has its
-    // own warning.
-    let limit = match settings.number("max_slot_wal_keep_size") {
-        Some(megabytes) if megabytes >= 0 => format!("{megabytes} MB; a relay that is further behind loses its slot"),
-        _ => "no limit; set one, so that a long outage of the relay cannot fill the disk".to_owned(),
-    };
-    let mut checks = vec![Check::good("max_slot_wal_keep_size", limit)];
+    const NAME: &str = "max_slot_wal_keep_size";
+    let mut checks = vec![match settings.number(NAME) {
+        Some(megabytes) if megabytes >= 0 => {
+            Check::good(NAME, format!("{megabytes} MB; a relay that is further behind loses its slot"))
+        }
+        _ => Check::warning(
+            NAME,
+            "no limit: during a long outage of the relay or NATS, WAL can fill the disk",
+            "set a limit that covers your longest outage and fits on the disk, for example: ALTER SYSTEM SET \
+             max_slot_wal_keep_size = '10GB'; SELECT pg_reload_conf();",
+        ),
+    }];
     if let Some(seconds) = settings.number("idle_replication_slot_timeout").filter(|seconds| *seconds > 0) {
         let message = format!("{seconds} s: if the relay does not run for longer, the slot and its events are lost");
         checks.push(if seconds < SHORT_IDLE_SECONDS {

@@ -1,0 +1,27 @@
+//! Finds out whether a publication is older than a slot.
+//!
+//! PostgreSQL records the creation time of neither. A slot's `catalog_xmin` is only a lower bound, because any
+//! transaction or other slot that exists when the slot is created holds it back. So `waljet init` records the order in a
+//! comment on the publication.
+
+use crate::sql::{quote_ident, quote_literal};
+
+/// Returns the statement that records that a slot does not exist yet. It must run in the transaction that creates the
+/// publication.
+pub(crate) fn comment_statement(publication: &str, slot: &str) -> String {
+    format!("COMMENT ON PUBLICATION {} IS {};", quote_ident(publication), comment(slot))
+}
+
+/// Returns an SQL expression for the greatest age, in transactions, that the position of slot `s` can have. The comment
+/// on publication `p` counts only until the publication is altered, or restored from a dump.
+pub(crate) fn slot_age(slot: &str) -> String {
+    format!(
+        "least(age(s.catalog_xmin), (SELECT age(d.xmin) - 1 FROM pg_description d \
+         WHERE d.classoid = 'pg_publication'::regclass AND d.objoid = p.oid AND d.xmin = p.xmin AND d.description = {}))",
+        comment(slot)
+    )
+}
+
+fn comment(slot: &str) -> String {
+    quote_literal(&format!("Created by waljet before replication slot {slot}"))
+}
