@@ -28,7 +28,7 @@ pub use self::site::NewSlot;
 use self::site::Servers;
 use crate::assemble::{CatchingUp, Relay, Run, Views, assemble_finite};
 use crate::checkpoint::Store;
-use crate::drive::Ended;
+use crate::drive::{Ended, OnConfigurationError};
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;
 use crate::{CheckpointStore, RelayOptions};
@@ -40,6 +40,7 @@ pub struct Prepared {
     /// The relay that reads the tables.
     tables: Relay<FiniteSource>,
     on_slot_pass: Option<OnPass>,
+    on_error: OnConfigurationError,
 }
 
 /// Finds out what is missing, stores the plan, and begins to read the tables. `None` if the relay can continue without
@@ -86,7 +87,7 @@ pub fn prepare<'a>(
             return recovery.map(|_| None);
         };
         let tables = servers.tables(&mut recovery, process)?;
-        Ok(Some(Prepared { recovery, servers, tables, on_slot_pass: None }))
+        Ok(Some(Prepared { recovery, servers, tables, on_slot_pass: None, on_error: OnConfigurationError::Wait }))
     })
 }
 
@@ -119,6 +120,12 @@ impl Prepared {
         self.on_slot_pass = Some(Box::new(report));
     }
 
+    /// Makes it fail if the configuration of waljet or NATS prevents publishing. By default, it waits for a fix.
+    #[must_use]
+    pub fn stopping_at_configuration_errors(self) -> Self {
+        Self { on_error: OnConfigurationError::Stop, ..self }
+    }
+
     /// Publishes what is missing.
     ///
     /// # Errors
@@ -126,12 +133,13 @@ impl Prepared {
     /// A fault that only a person can repair, or [`CATCH_UP`] if it has to start again.
     pub fn run(self, shutdown: &mut Shutdown, progress: Box<dyn Progress>) -> Job<'_, Ended> {
         Box::pin(async move {
-            let Self { recovery, servers, tables, on_slot_pass } = self;
+            let Self { recovery, servers, tables, on_slot_pass, on_error } = self;
             let snapshot = recovery.snapshot().clone();
             info!(rows = snapshot.rows, up_to = %snapshot.at.lsn, "catching up from the table");
             let views = Arc::clone(&tables.views);
             let (store, tables) = (recovery.pass_store(), Some((tables, snapshot.rows)));
-            let mut publisher = Publisher { servers: &servers, tables, store, shutdown, progress, views, on_slot_pass };
+            let mut publisher =
+                Publisher { servers: &servers, tables, store, shutdown, progress, views, on_slot_pass, on_error };
             let recovered = tokio::select! {
                 biased;
                 // What another relay publishes in the meantime is found by its ids when this starts again.

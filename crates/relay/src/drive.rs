@@ -4,7 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use waljet_fault::{Action, Code, Fault};
+use waljet_jetstream::error as nats;
 use waljet_job::{Failure, Shutdown, halt};
+use waljet_pipeline::error::{DEAD_LETTERS_FULL, DEAD_LETTERS_MISSING};
+use waljet_pipeline::{ConnectionState, Status};
 
 use crate::assemble::{Relay, Views};
 use crate::source::FiniteSource;
@@ -12,6 +16,36 @@ use waljet_job::error::ABORTED;
 
 /// How often the progress is reported.
 const PROGRESS: Duration = Duration::from_millis(250);
+
+/// How long a configuration error must last before a command stops. A NATS server that is starting or reloading can
+/// briefly report some of them.
+const CONFIGURATION_ERROR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The faults that a relay retries, but that only a change of configuration can end.
+const CONFIGURATION_ERRORS: [Code; 13] = [
+    nats::AUTHENTICATION,
+    nats::TLS,
+    nats::PERMISSION,
+    nats::STREAM_MISSING,
+    nats::STREAM_SUBJECTS,
+    nats::STREAM_SEALED,
+    nats::STREAM_NO_ACK,
+    nats::STREAM_MIRROR,
+    nats::STREAM_NO_BATCHES,
+    nats::STREAM_NOT_ATOMIC,
+    nats::ACK_STREAM,
+    DEAD_LETTERS_MISSING,
+    DEAD_LETTERS_FULL,
+];
+
+/// What to do if the configuration of waljet or NATS prevents publishing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnConfigurationError {
+    /// Retry until somebody fixes it, as a service does.
+    Wait,
+    /// Fail, because a person or a script waits for the command to end.
+    Stop,
+}
 
 /// How it ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +63,7 @@ pub enum Ended {
 /// A fault that only a person can fix, or a second signal.
 pub(crate) async fn drive(
     relay: Relay<FiniteSource>,
+    on_error: OnConfigurationError,
     shutdown: &mut Shutdown,
     on_progress: &mut dyn FnMut(&Views),
 ) -> Result<(Ended, Arc<Views>), Failure> {
@@ -47,7 +82,14 @@ pub(crate) async fn drive(
             }
             () = shutdown.draining(), if !*stop.borrow() => drop(stop.send_replace(true)),
             _ = done.wait_for(|done| *done), if !*stop.borrow() => drop(stop.send_replace(true)),
-            _ = ticks.tick() => on_progress(&relay.views),
+            _ = ticks.tick() => {
+                on_progress(&relay.views);
+                if on_error == OnConfigurationError::Stop
+                    && let Some(fault) = lasting_configuration_error(relay.views.snapshot().pipeline)
+                {
+                    return Err(fault.into());
+                }
+            }
             ended = &mut running => {
                 ended?;
                 let ended = if *finished.borrow() { Ended::Done } else { Ended::Stopped };
@@ -55,4 +97,21 @@ pub(crate) async fn drive(
             }
         }
     }
+}
+
+/// Returns the fault that keeps the relay from publishing, if further retries cannot help.
+fn lasting_configuration_error(status: Status) -> Option<Fault> {
+    // The store of dead letters can have a fault for which no event waits.
+    let mut faults = status.sink.fault.into_iter().chain(status.dead_letters.fault);
+    let fault = faults.find(|fault| status.code.as_deref() == Some(fault.code))?;
+    // While the stream is being read back, the last fault may already be fixed.
+    if fault.seconds < CONFIGURATION_ERROR_TIMEOUT.as_secs_f64() || status.sink.state == ConnectionState::Connecting {
+        return None;
+    }
+    // With `dead_letter.order = "halt"`, an event that can never be published blocks all later ones.
+    let is_blocked = status.sink.state == ConnectionState::Blocked;
+    let codes = nats::CODES.iter().chain(waljet_pipeline::error::CODES).map(|(code, _)| *code);
+    let blocking = codes.filter(|code| is_blocked && code.action() == Action::DeadLetter);
+    let code = CONFIGURATION_ERRORS.into_iter().chain(blocking).find(|code| code.name() == fault.code)?;
+    Some(halt(code, fault.message).with_advice(fault.hint))
 }

@@ -34,7 +34,7 @@ use self::journal::{Kept, Range};
 pub use self::removed::Removed;
 use crate::assemble::{Run, Views, assemble_finite};
 use crate::checkpoint::Store;
-use crate::drive::{Ended, drive};
+use crate::drive::{Ended, OnConfigurationError, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;
@@ -526,7 +526,7 @@ impl Prepared {
             let relay = assemble_finite(&config, source, Store::None(NoCheckpoints), run, &ProcessState::default())?;
             let (ended, views) = tokio::select! {
                 biased;
-                driven = Box::pin(drive(relay, shutdown, on_progress)) => driven?,
+                driven = Box::pin(drive(relay, OnConfigurationError::Stop, shutdown, on_progress)) => driven?,
                 fault = relay::lost(lock) => return Err(fault.into()),
             };
             Ok(Published { ended, views, gone: gone.load(Ordering::Relaxed) })

@@ -131,6 +131,7 @@ async fn publish(
         reporter.warn(&uncertainty.into());
     }
     let views = Arc::clone(prepared.views());
+    let prepared = if request.is_command { prepared.stopping_at_configuration_errors() } else { prepared };
     let ended = prepared.run(&mut shutdown, reporter.begin("backfill")).await;
     if !matches!(ended, Ok(Ended::Done)) {
         warn_of_unread_slot(relay, reporter).await;

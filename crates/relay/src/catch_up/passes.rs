@@ -14,7 +14,7 @@ use super::owner::Owner;
 use super::site::Servers;
 use crate::assemble::{Relay, Run, Views, assemble_finite};
 use crate::checkpoint::Store;
-use crate::drive::{Ended, drive};
+use crate::drive::{Ended, OnConfigurationError, drive};
 use crate::source::FiniteSource;
 
 /// Receives the state of a pass when it starts.
@@ -31,6 +31,7 @@ pub(super) struct Publisher<'a> {
     /// The state of the relay of the tables, which the admin endpoint shows.
     pub(super) views: Arc<Views>,
     pub(super) on_slot_pass: Option<OnPass>,
+    pub(super) on_error: OnConfigurationError,
 }
 
 impl Publisher<'_> {
@@ -46,7 +47,7 @@ impl Publisher<'_> {
             progress.show(views.settled(), rows);
             progress.waits_for(views.reason());
         };
-        let (ended, _) = Box::pin(drive(relay, self.shutdown, &mut show)).await?;
+        let (ended, _) = Box::pin(drive(relay, self.on_error, self.shutdown, &mut show)).await?;
         Ok(if ended == Ended::Stopped { Passed::Stopped } else { Passed::All })
     }
 
@@ -55,7 +56,7 @@ impl Publisher<'_> {
         let relay = assemble_finite(&self.servers.config, source, store, Run::UpToEnd, &self.views.process)?;
         self.on_slot_pass.iter().for_each(|report| report(&relay.views));
         let views = &self.views;
-        match Box::pin(drive(relay, self.shutdown, &mut |_| views.mark_alive())).await {
+        match Box::pin(drive(relay, self.on_error, self.shutdown, &mut |_| views.mark_alive())).await {
             Ok((Ended::Done, _)) => Ok(Passed::All),
             Ok((Ended::Stopped, _)) => Ok(Passed::Stopped),
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
