@@ -159,7 +159,8 @@ pub const CODES: &[(Code, &str)] = &[
     (
         STREAM_SUBJECTS,
         "The stream does not store the subjects that events are published to. Add them with `nats stream edit`, or \
-         change `route.subject`.",
+         change `route.subject`. If the stream has a narrower filter that covers all events, such as `orders.*`, \
+         list that filter in `route.subjects`.",
     ),
     (
         STREAM_OVERLAP,
@@ -355,7 +356,8 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
             format!("create another stream: a sealed one never accepts messages again (nats stream info {stream})")
         }
         STREAM_SUBJECTS => format!(
-            "give this relay a stream of its own with nats.stream and waljet init; or nats \
+            "if the stream's subjects cover all of your events, list them in route.subjects; \
+            or give this relay a stream of its own with nats.stream and waljet init; or nats \
             stream edit {stream} --subjects=SUBJECT,... with the present subjects and the new ones, because it \
             replaces the list"
         ),
@@ -373,10 +375,19 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
             format!("raise max_payload of the server and: nats stream edit {stream} --max-msg-size=SIZE")
         }
         HEADERS_TOO_LARGE => "write fewer or shorter headers".to_owned(),
+        SUBJECT_TOO_LONG => "shorten route.subject or nats.inbox_prefix".to_owned(),
         STREAM_NO_BATCHES => format!("nats stream edit {stream} --interactive, and set allow_batched: true"),
         STREAM_NOT_ATOMIC => format!("nats stream edit {stream} --interactive, and set allow_atomic: true"),
         _ => return None,
     })
+}
+
+/// Returns how to fix a dead letter with the code `reason`, if its message exceeds a limit of NATS or of `stream`.
+#[must_use]
+pub fn size_limit_hint(reason: &str, stream: &str) -> Option<String> {
+    let code =
+        [MESSAGE_TOO_LARGE, HEADERS_TOO_LARGE, SUBJECT_TOO_LONG].into_iter().find(|code| code.name() == reason)?;
+    remedy(code, stream)
 }
 
 /// Creates the fault for an error answer of the broker; `what` is a verb and its object: `write to the bucket`.

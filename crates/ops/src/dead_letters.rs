@@ -21,7 +21,7 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 pub use self::decide::{Decisions, LetterResult, Selection};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
-pub use self::show::{Details, FailedTry, ShowRequest};
+pub use self::show::{Details, ExplainedDeadLetter, FailedTry, ShowRequest};
 use self::store::Store;
 use crate::consumers::{Consumers, location};
 use crate::type_filter::{HOW_TO_ASK, check_type};

@@ -396,6 +396,15 @@ pub const CODES: &[(Code, &str)] = &[
     ),
 ];
 
+/// Returns how to fix the [`SAME_ID`] dead letter with this number.
+#[must_use]
+pub fn same_id_hint(number: &str) -> Hint {
+    hint!(
+        "make the ids unique, and give this event another one: {}",
+        hint::command(format!("dead-letters edit {number} --set id=VALUE --reason TEXT"))
+    )
+}
+
 /// Returns the hint for a stream that contains events of another database. It does not offer to accept the gap, since
 /// the relay of that database would then stop at this very fault.
 #[must_use]

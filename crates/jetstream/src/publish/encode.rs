@@ -66,7 +66,8 @@ fn check_size(message: &OutboundMessage, headers: usize, reply_len: usize, limit
             line,
             "protocol line",
             MAX_CONTROL_LINE,
-        ));
+        )
+        .hint("shorten route.subject or nats.inbox_prefix"));
     }
     if headers > MAX_HEADERS {
         return Err(too_large(error::HEADERS_TOO_LARGE, "the headers", headers, "JetStream limit", MAX_HEADERS)

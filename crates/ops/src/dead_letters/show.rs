@@ -1,14 +1,17 @@
 //! One dead letter with its error and history, without the values that must stay hidden.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use serde::Serialize;
 use waljet_dispatch::StoredTry;
-use waljet_fault::Fault;
+use waljet_fault::{Fault, Hint, hint};
+use waljet_jetstream::error::size_limit_hint;
 use waljet_job::halt;
 use waljet_job::units::human_bytes;
 use waljet_pipeline::dead_letter::{COLUMN_FIELD, Change, DeadLetterRecord, HistoryEntry};
+use waljet_pipeline::error::{SAME_ID, same_id_hint};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
 use super::{DeadLetters, Store, Summary};
@@ -22,7 +25,8 @@ use crate::{ExactJson, Operation, Outcome};
 pub struct ShowRequest {
     /// Its number.
     pub number: u64,
-    /// Whether payload and header values are shown, except those that `dead_letter.redact` names.
+    /// Whether the values of the payload, the headers and the columns are shown, except those that
+    /// `dead_letter.redact` names.
     pub values: bool,
     /// A file to which the payload is written, with nothing hidden.
     pub save: Option<PathBuf>,
@@ -55,6 +59,21 @@ pub struct Details {
     pub stack: Option<String>,
 }
 
+/// A dead letter together with what an operator needs to fix it.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct ExplainedDeadLetter {
+    /// The dead letter.
+    #[serde(flatten)]
+    pub details: Details,
+    /// The columns that only templates, rules and headers use. `None` stands for NULL.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub columns: BTreeMap<String, Option<String>>,
+    /// How to fix a dead letter of the relay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<Hint>,
+}
+
 /// A try of a handler that has had no effect.
 #[derive(Debug, Serialize)]
 pub struct FailedTry {
@@ -68,7 +87,12 @@ pub struct FailedTry {
 
 impl DeadLetters<'_> {
     /// Reads one dead letter.
-    pub fn show(&self, ShowRequest { number, values, save }: ShowRequest) -> Operation<'_, Details> {
+    pub fn show(&self, request: ShowRequest) -> Operation<'_, Details> {
+        Box::pin(async move { Ok(self.explain(request).await?.map(|explained| explained.details)) })
+    }
+
+    /// Reads one dead letter, and says how to fix it.
+    pub fn explain(&self, ShowRequest { number, values, save }: ShowRequest) -> Operation<'_, ExplainedDeadLetter> {
         Box::pin(async move {
             let record = self.numbered(&[number]).await?.remove(&number).ok_or_else(|| self.store.missing(number))?;
             let payload = if values || save.is_some() { self.store.payload(number).await? } else { None };
@@ -84,6 +108,14 @@ impl DeadLetters<'_> {
                 (Store::Relay(_), DeadLetterState::Dead) => Some(self.preview(&record).await?),
                 _ => None,
             };
+            let hint = would.as_ref().map(|would| self.hint(&record, would.as_ref().err()));
+            let mut columns = record.letter.event.further_columns();
+            for (name, value) in &mut columns {
+                let is_hidden = !values || self.redaction.hides(name);
+                *value = value
+                    .as_deref()
+                    .map(|value| if is_hidden { HIDDEN.into() } else { self.redaction.text(value).into() });
+            }
             let is_binary = values && payload.as_ref().is_some_and(|payload| str::from_utf8(payload).is_err());
             let remark = saved.or_else(|| is_binary.then(|| "--save FILE writes the payload".to_owned()));
             let tries = self.store.last_tries(number).await?;
@@ -101,8 +133,23 @@ impl DeadLetters<'_> {
                 subject: record.letter.subject,
                 history: self.history(record.history, values),
             };
-            Ok(Outcome::of(details).remarks(remark))
+            Ok(Outcome::of(ExplainedDeadLetter { details, columns, hint }).remarks(remark))
         })
+    }
+
+    /// Says how to fix a dead letter of the relay. Hints are not stored, so this one follows from the `error` that the
+    /// current configuration finds, or else from the code of a rejection by NATS.
+    fn hint(&self, record: &DeadLetterRecord, error: Option<&EventError>) -> Hint {
+        let (number, reason) = (record.number, &record.letter.reason);
+        let retry = self.store.command(&format!("retry {number}"));
+        match (error, size_limit_hint(reason, &self.config.relay.stream.stream)) {
+            (Some(error), _) => error.hint(),
+            (None, Some(fix)) => hint!("{fix}; then run: {}", retry),
+            (None, None) if reason == SAME_ID.name() => {
+                hint!("{}; then run: {}", same_id_hint(&number.to_string()), retry)
+            }
+            (None, None) => hint!("to publish it, run: {}", retry),
+        }
     }
 
     /// Describes a dead letter without the values that must stay hidden. Only the error of a handler can have one.

@@ -8,7 +8,7 @@ use serde_json::json;
 use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure, halt};
 use waljet_ops::dead_letters::{
-    self, Decisions, Details, FailedTry, LetterResult, Listing, Owner, ShowRequest, Summary,
+    self, Decisions, ExplainedDeadLetter, FailedTry, LetterResult, Listing, Owner, ShowRequest, Summary,
 };
 use waljet_ops::error::DEAD_LETTER;
 use waljet_ops::servers::Access;
@@ -96,7 +96,7 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
             }
             Command::Show(Show { number, payload, save, json }) => {
                 let request = ShowRequest { number: *number, values: *payload, save: save.clone() };
-                global.print(letters.show(request).await?, *json, details)
+                global.print(letters.explain(request).await?, *json, details)
             }
             Command::Retry(Retry { which, reason, who, wait }) => {
                 let decided =
@@ -150,7 +150,7 @@ fn short(text: &str) -> String {
     text.char_indices().nth(40).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
 
-fn details(details: &Details) -> String {
+fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLetter) -> String {
     let of = &details.summary;
     let [kind, aggregate_type, aggregate_id, id] =
         [&of.event_type, &of.aggregate_type, &of.aggregate_id, &of.id].map(word);
@@ -169,10 +169,12 @@ fn details(details: &Details) -> String {
         ("headers", word(&details.headers)),
         ("payload", word(&of.payload_bytes.map(human_bytes))),
     ];
+    rows.extend(columns.iter().map(|(name, value)| ("column", format!("{name} = {}", json!(value)))));
     rows.extend(details.subject.clone().map(|subject| ("subject", subject)));
     let published = |subject| ("now", format!("it would be published to {subject}, if the broker takes it"));
     rows.extend(details.would_go_to.as_ref().map(published));
     rows.extend(details.would_be_refused.as_ref().map(|why| ("now", format!("it would be refused: {why}"))));
+    rows.extend(hint.as_ref().map(|hint| ("hint", printed(hint))));
     rows.extend(of.sequence.map(|sequence| ("stream", format!("sequence {sequence}"))));
     let failed = |FailedTry { attempt, at, error }: &FailedTry| ("failed", format!("{at} attempt {attempt}: {error}"));
     rows.extend(details.last_tries.iter().map(failed));

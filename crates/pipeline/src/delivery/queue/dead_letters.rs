@@ -271,6 +271,7 @@ impl Queue {
         if self.window.get(number).is_some_and(|entry| entry.refusal.is_some()) {
             self.report_end(number);
         }
+        let hint = self.window.get(number).and_then(|entry| entry.refusal.as_ref()?.fault.printed_hint());
         let Some(dead_letter) = self.dead_letter(number) else { return true };
         if dead_letter.state == DeadLetterState::Dead {
             let DeadLetter { position, reason, error, .. } = &dead_letter;
@@ -278,6 +279,7 @@ impl Queue {
                 %position,
                 code = reason,
                 error,
+                hint = hint.map(display),
                 "event becomes a dead letter: {}",
                 command("dead-letters list").printed()
             );

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep};
+use tracing::field::display;
 use tracing::{debug, info, warn};
 use waljet_event::{Position, headers};
 use waljet_fault::hint::command;
@@ -362,7 +363,8 @@ impl Queue {
     }
 
     fn retry_failed(&mut self, dead_letter: u64, fault: &Fault) {
-        warn!(dead_letter, code = %fault.code, error = fault.summary(), "the retry of a dead letter failed");
+        let hint = fault.printed_hint().map(display);
+        warn!(dead_letter, code = %fault.code, error = fault.summary(), hint, "the retry of a dead letter failed");
         self.dead_letters.open.refused(dead_letter, fault.code.name());
         self.dead_letters
             .in_transit

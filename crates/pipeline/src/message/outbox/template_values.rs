@@ -11,6 +11,7 @@
 //! This is the stored format of further columns, so releases without templates read it too, and ignore these entries.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -74,6 +75,20 @@ impl TemplateValues {
 }
 
 impl RawEvent {
+    /// Returns the columns that a dead letter keeps for templates, rules and headers. `None` stands for NULL.
+    #[must_use]
+    pub fn further_columns(&self) -> BTreeMap<String, Option<String>> {
+        let context = self.context.as_deref().and_then(Context::parse).unwrap_or_default();
+        let (types, values): (Vec<_>, Vec<_>) =
+            context.columns.into_iter().partition(|(name, _)| name.ends_with(TYPE_SUFFIX));
+        let nulls = types.iter().filter(|(_, stored_type)| stored_type == NULL);
+        let nulls = nulls.filter_map(|(name, _)| Some((name.strip_suffix(TYPE_SUFFIX)?.to_owned(), None)));
+        // An edit that sets a value leaves the stored type as it is.
+        let mut columns: BTreeMap<String, Option<String>> = nulls.collect();
+        columns.extend(values.into_iter().map(|(name, value)| (name, Some(value))));
+        columns
+    }
+
     /// Sets a column in the context of a dead letter, and returns its previous value.
     pub(crate) fn set_column(&mut self, column: &str, value: Option<&str>) -> Option<String> {
         let mut context = self.context.as_deref().and_then(Context::parse).unwrap_or_default();

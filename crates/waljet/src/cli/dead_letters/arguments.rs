@@ -80,7 +80,8 @@ pub(super) struct Show {
     /// The dead letter's number
     #[arg(value_name = "NUMBER", value_parser = number)]
     pub(super) number: u64,
-    /// Also print the payload and the values of the headers, except the values that `dead_letter.redact` hides
+    /// Also print the payload and the values of headers and template columns, except the values that
+    /// `dead_letter.redact` hides
     #[arg(long)]
     pub(super) payload: bool,
     /// Write the payload to this file, byte for byte and with nothing hidden

@@ -17,8 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use waljet_event::Position;
-use waljet_fault::hint::command;
-use waljet_fault::{Action, Fault, hint};
+use waljet_fault::{Action, Fault};
 
 use crate::delivery::queue::Queue;
 use crate::delivery::queue::allowance::Allowance;
@@ -32,10 +31,7 @@ const BATCH_SILENCE: Duration = Duration::from_secs(8);
 /// The fault of an event whose id another event already has.
 pub(in crate::delivery::queue) fn same_id() -> Fault {
     let what = "the stream has another event of the same id, and the broker regards this one as its duplicate";
-    Fault::acting(error::SAME_ID, Action::DeadLetter, what).hint(hint!(
-        "make the ids unique, and give this event another one: {}",
-        command("dead-letters edit NUMBER --set id=VALUE --reason TEXT")
-    ))
+    Fault::acting(error::SAME_ID, Action::DeadLetter, what).hint(error::same_id_hint("NUMBER"))
 }
 
 impl Queue {
