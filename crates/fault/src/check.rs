@@ -9,7 +9,7 @@ pub struct Check {
     pub name: String,
     /// The result.
     pub finding: Finding,
-    /// How to fix a warning, or to see more of a good result. A fault has its own advice.
+    /// How to fix a warning. A fault has its own advice, and a good result never asks for action.
     pub advice: Option<Hint>,
     /// What its hint asks for. The hint itself is only for people.
     pub remedy: Remedy,

@@ -42,7 +42,7 @@ pub use read::removed::remains;
 pub use read::seek::{Consumer, commits, consumer, ids_since, place_consumer};
 pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
 pub use read::{failed, open_stream};
-pub use setup::check::{check, check_with_lane};
+pub use setup::check::{check, check_with_lane, stream_conflicts};
 pub use setup::copiers::{Copier, copiers};
 pub use setup::edits::removes_consumed;
 pub use setup::provision::{Done, Inherited, Outcome, StreamSettings, check_init, init, plan};

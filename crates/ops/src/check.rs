@@ -12,15 +12,16 @@ use serde::Serialize;
 use waljet_config::Config;
 use waljet_deliver::error::SETTINGS;
 use waljet_fault::Remedy::StartRelay;
-use waljet_fault::{Action, Check, Code, Finding, Hint, hint};
+use waljet_fault::{Action, Check, Code, Finding, Hint};
 use waljet_postgres::error::{COLUMN_MISSING, SLOT_MISSING};
 use waljet_postgres::{Duty, SharedControl, risks, subscribers};
 use waljet_relay::preflight::Preflight;
 use waljet_tls::Weakness;
 
 pub use self::standby::StandbyChecks;
+use crate::consumers::causes::DEAD_LETTERS;
 use crate::init::Parts;
-use crate::overview::durable_consumers;
+use crate::overview::{self, durable_consumers};
 use crate::servers::OtherTables;
 use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, served, timers};
 
@@ -69,9 +70,7 @@ impl CheckResult {
     /// Describes a check of one server or part.
     pub fn new(end: &'static str, check: &Check) -> Self {
         let (message, verdict) = match &check.finding {
-            Finding::Good(found) => {
-                (check.advice.as_ref().map_or_else(|| found.into(), |more| hint!("{found}: {}", more)), Verdict::Ok)
-            }
+            Finding::Good(found) => (found.into(), Verdict::Ok),
             Finding::Warning { message, .. } => {
                 (message.into(), Verdict::Warning { hint: check.advice.clone().unwrap_or_default() })
             }
@@ -138,6 +137,9 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         let of_dispatcher = if only_reads { Vec::new() } else { dispatcher::check(config, duties.dispatch).await };
         let has_readers = delivers || !of_dispatcher.is_empty();
         preflight.postgres.extend(of_dispatcher);
+        if has_readers && !preflight.has_fault() {
+            preflight.postgres.extend(dead_letters_of_readers(config).await);
+        }
         preflight.postgres.extend(Box::pin(streams::of_consumers(config, duties.dispatch)).await);
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
             // Those who may not list the consumers learn nothing about them, and need no warning for it.
@@ -147,7 +149,8 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             if has_readers {
                 preflight.nats.extend(Box::pin(streams::of_own_readers(config, delivers)).await);
             }
-            preflight.nats.extend(Box::pin(publishing::check(config)).await);
+            let has_fault = preflight.has_fault();
+            Box::pin(publishing::add_to(&mut preflight.nats, config, has_fault)).await;
         }
         preflight.nats.extend(waljet_relay::journal::checks(&config.relay).await);
         preflight.nats.extend(Box::pin(streams::of_other_services(config, duties.dispatch)).await);
@@ -164,6 +167,16 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.summary(runs, |name| if name == "run" { Hint::from(StartRelay) } else { with.command(name) });
         Ok(Outcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
     })
+}
+
+/// Warns of the open dead letters of workers and webhook targets.
+async fn dead_letters_of_readers(config: &Config) -> Vec<Check> {
+    let problems = overview::problems(config).await.map(|found| found.report).unwrap_or_default();
+    let warning = |problem: overview::Problem| {
+        let what = problem.part.line(&problem.name, &problem.what, None).plain();
+        Check::warning(DEAD_LETTERS, what, problem.hint.unwrap_or_default())
+    };
+    problems.into_iter().filter(|problem| problem.state == DEAD_LETTERS).map(warning).collect()
 }
 
 /// Adds the protections that logins lack. This comes last, since the connections of the other checks find them.

@@ -231,6 +231,9 @@ async fn check_and_create(
     }
     if request.is_command {
         warnings::warn_of_unpublished_columns(relay, reporter).await;
+        if !request.without_stream {
+            warnings::warn_of_stream_conflicts(relay, reporter).await;
+        }
     }
     warnings::warn_of_risks(relay, reporter).await;
     Ok((is_new_slot, unsent))

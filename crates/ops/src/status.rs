@@ -196,7 +196,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
 
 /// Says how a relay gets its rate back that has fallen back to the mode `serial`. The built-in server has no other
 /// publisher than a replay, and needs the journal.
-fn ways_out_of_serial(relay: &RelayOptions, said: &RunningRelay) -> Option<Hint> {
+pub(crate) fn ways_out_of_serial(relay: &RelayOptions, said: &RunningRelay) -> Option<Hint> {
     let (stream, mode) = (&said.details.nats.stream, said.details.sink.mode.as_deref());
     let has_fallen_back = mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.lane.shared;
     (has_fallen_back && !relay.has_own_broker).then(|| {

@@ -169,11 +169,10 @@ pub(crate) async fn check(config: &Config) -> Vec<Check> {
         return Vec::new();
     }
     let mut check = timers.check().await.ok();
-    if let Some(Check { finding, .. }) = &mut check
-        && let Finding::Warning { message, .. } = finding
+    if let Some(Check { name, finding: Finding::Warning { message, .. }, .. }) = &check
         && !are_wanted(&config.relay, &timers).await
     {
-        *finding = Finding::Good(format!("not in use, and not ready for use ({message})"));
+        check = Some(Check::good(name, format!("not in use, and not ready for use ({message})")));
     }
     // A role that can get around a policy is a risk before it does so.
     check.into_iter().chain(timers.check_policies().await.ok().flatten()).collect()

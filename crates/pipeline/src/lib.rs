@@ -108,5 +108,5 @@ pub use retry::{Backoff, DEFAULT_RETRY_MAX, DEFAULT_RETRY_MIN, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
 pub use source::{ColumnLayout, Frame, Horizon, Moves, Source, SourceChange, TableLayout, Visible};
 pub use status::{ConnectionState, EventCounts, Monitor, MonitorOptions, Status};
-pub use store_check::store_check;
+pub use store_check::{dead_letter_store_check, store_check};
 pub use stream_mark::{StoredEvent, StreamMark, StreamReading};

@@ -1,7 +1,9 @@
 //! The check of a store of checkpoints or dead letters.
 
-use waljet_fault::{Check, Fault};
+use waljet_fault::hint::command;
+use waljet_fault::{Check, Fault, hint};
 
+use crate::dead_letter::describe_store;
 use crate::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING};
 
 /// Makes a check of what was `found` in a store. A relay can start without the store, so its absence is a warning.
@@ -13,5 +15,18 @@ pub fn store_check(name: &str, found: Result<String, Fault>) -> Check {
             Check::warning(name, fault.summary(), fault.advice.unwrap_or_default()).asking_for(fault.remedy)
         }
         Err(fault) => Check::fault(name, fault),
+    }
+}
+
+/// Checks a store of dead letters, given its numbers of `open` dead letters and of events that are parked behind them.
+#[must_use]
+pub fn dead_letter_store_check(store: &str, open: Result<(usize, usize), Fault>) -> Check {
+    const NAME: &str = "dead letters";
+    match open {
+        Ok((dead, parked)) if dead + parked > 0 => {
+            let hint = hint!("retry or discard them; to list them, run: {}", command("dead-letters list"));
+            Check::warning(NAME, describe_store(store, dead, parked), hint)
+        }
+        open => store_check(NAME, open.map(|_| describe_store(store, 0, 0))),
     }
 }

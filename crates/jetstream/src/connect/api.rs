@@ -133,6 +133,15 @@ pub(crate) struct ClusterInfo {
     pub(crate) name: Option<String>,
     pub(crate) leader: Option<String>,
     pub(crate) leader_since: Option<String>,
+    pub(crate) replicas: Option<Vec<ReplicaInfo>>,
+}
+
+/// A server that follows the leader of a stream.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReplicaInfo {
+    pub(crate) name: String,
+    pub(crate) offline: bool,
 }
 
 impl Api {

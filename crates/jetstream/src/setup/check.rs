@@ -1,16 +1,18 @@
 //! The checks of the broker: one line for each, with its remedy.
 
+mod publisher_mode;
+
 use futures_util::future::BoxFuture;
 use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
-use waljet_fault::{Action, Check, Fault, Hint, hint, shell_word};
+use waljet_fault::{Action, Check, Fault, Finding, Hint, hint, shell_word};
 
 use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{Connection, Reconnect};
 use crate::connect::version::version;
-use crate::options::{DEFAULT_DUPLICATE_WINDOW, LaneOptions, ModeChoice, NatsOptions, StreamOptions};
-use crate::publish::{atomic, fast, limits};
+use crate::options::{DEFAULT_DUPLICATE_WINDOW, LaneOptions, NatsOptions, StreamOptions};
+use crate::publish::limits;
 use crate::setup::permission;
 use crate::{error, subject};
 
@@ -69,10 +71,9 @@ pub fn check_with_lane<'a>(
         ));
         checks.extend(subjects(&info, options, nats.inbox_prefix.as_deref()));
         checks.extend(overlaps(&api, options).await);
-        checks.push(
-            shared_mode(&server.version, &info, options, lane).unwrap_or_else(|| mode(&server.version, &info, options)),
-        );
+        checks.push(publisher_mode::check(&server.version, &info, options, lane));
         checks.extend(settings(&info, options));
+        checks.push(replicas(&info, options));
         checks.extend(fullness(&info, &options.stream));
         if !info.config.no_ack && !info.config.sealed {
             for filter in options.subject_space.filters() {
@@ -80,6 +81,32 @@ pub fn check_with_lane<'a>(
             }
         }
         checks
+    })
+}
+
+/// Returns the settings of an existing stream that keep a relay with these options from publishing to it. This needs
+/// only the permission to read the stream's information.
+///
+/// # Errors
+///
+/// Any fault of the connection, or JetStream is off.
+pub fn stream_conflicts<'a>(
+    nats: &'a NatsOptions,
+    options: &'a StreamOptions,
+    lane: LaneOptions,
+) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
+    Box::pin(async move {
+        let client = crate::connect::client::connect(nats).await?;
+        let api = Api::on_client(&client, nats, nats.connect_timeout);
+        let Some(info) = api.find_stream("look for the stream", &options.stream).await? else { return Ok(Vec::new()) };
+        let mut checks = subjects(&info, options, nats.inbox_prefix.as_deref());
+        checks.push(publisher_mode::check(&api.server().version, &info, options, lane));
+        checks.extend(settings(&info, options));
+        let conflict = |check: Check| match check.finding {
+            Finding::Fault(fault) => Some(fault),
+            Finding::Good(_) | Finding::Warning { .. } => None,
+        };
+        Ok(checks.into_iter().filter_map(conflict).collect())
     })
 }
 
@@ -126,8 +153,14 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
     } else {
         let what = format!("stream {stream:?} stores {taken}, expected {space}");
         let fault = Fault::acting(error::STREAM_SUBJECTS, Action::Halt, what);
+        let narrower: Vec<&String> = filters.iter().filter(|filter| space.covers(filter)).collect();
+        let restrict = if narrower.is_empty() {
+            String::new()
+        } else {
+            format!("if these subjects cover all of your events, set route.subjects = {narrower:?}; ")
+        };
         let hint = hint!(
-            "if another relay uses this stream, set nats.stream to a new name and run {}; otherwise: {}",
+            "{restrict}if another relay uses this stream, set nats.stream to a new name and run {}; otherwise: {}",
             Init,
             set_subjects(stream, &all)
         );
@@ -152,70 +185,6 @@ async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
     let what = format!("subjects of {:?} belong to stream {others}", options.subject_space);
     let hint = error::overlap_hint(&others);
     Some(Check::fault("other streams", Fault::new(error::STREAM_OVERLAP, what).hint(hint)))
-}
-
-/// Reports the mode that `publisher.mode = "auto"` uses, and whether the stream supports atomic mode if that is
-/// configured.
-fn mode(server: &str, info: &StreamInfo, options: &StreamOptions) -> Check {
-    let (stream, space, name) = (&options.stream, &options.subject_space, "publisher mode");
-    let others = info.config.subjects.iter().map(String::as_str).filter(|filter| !space.covers(filter));
-    let others: Vec<&str> = others.collect();
-    let own = "give the outbox a stream of its own, with nats.stream and another prefix in route.subject";
-    if options.atomic {
-        return match atomic::unsupported(server, info, stream) {
-            None if others.is_empty() => Check::good(name, "atomic: each transaction in one batch"),
-            None => Check::warning(
-                name,
-                format!("atomic, one transaction at a time: stream {stream:?} also stores {}", others.join(", ")),
-                own,
-            ),
-            Some((why, hint)) => {
-                let what = format!("publisher.mode is atomic: {why}");
-                Check::fault(name, Fault::new(error::STREAM_NOT_ATOMIC, what).hint(hint))
-            }
-        };
-    }
-    match fast::unsupported(server, info, stream) {
-        None => Check::good(name, "auto is fast: batches that the broker keeps in order"),
-        Some((why, _)) if others.is_empty() => Check::good(name, format!("auto is chain: {why}")),
-        Some((why, hint)) => Check::warning(
-            name,
-            format!(
-                "auto is lanes, one event of each key at a time: stream {stream:?} also stores {}, and {why}",
-                others.join(", ")
-            ),
-            format!("{hint}; or {own}"),
-        ),
-    }
-}
-
-/// Reports the mode on a stream that is declared as shared, where it differs from the usual one.
-fn shared_mode(server: &str, info: &StreamInfo, options: &StreamOptions, lane: LaneOptions) -> Option<Check> {
-    let (name, stream) = ("publisher mode", &options.stream);
-    let set_auto = "set publisher.mode to auto";
-    match lane.mode {
-        _ if !lane.shared => None,
-        ModeChoice::Atomic => atomic::unsupported(server, info, stream).is_none().then(|| {
-            let what = "atomic, one transaction at a time: its messages have Nats-Batch-… headers, with which NATS \
-                        rejects copies of them";
-            Check::warning(name, what, format!("remove these headers from the copies, or {set_auto}"))
-        }),
-        ModeChoice::Chain => {
-            Some(Check::warning(name, "serial: chain needs a header that publisher.shared turns off", set_auto))
-        }
-        ModeChoice::Lanes => Some(Check::good(name, "lanes: one event of each key at a time")),
-        ModeChoice::Serial => Some(Check::good(name, "serial: one event at a time")),
-        ModeChoice::Fast => None,
-        ModeChoice::Auto => {
-            let (why, hint) = fast::unsupported(server, info, stream)?;
-            Some(if lane.has_keys {
-                Check::good(name, format!("auto is lanes, which keeps the order of each key: {why}"))
-            } else {
-                let what = format!("auto is serial, one event at a time: a table has no ordering key, and {why}");
-                Check::warning(name, what, format!("{hint}; or set outbox.columns.aggregate_id"))
-            })
-        }
-    }
 }
 
 /// Reports a stream that refuses every event, because it has reached a limit. A relay waits until there is room.
@@ -344,15 +313,23 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
             edit("--no-allow-rollup").into(),
         );
     }
-    checks.push(replicas(info, options));
     checks
 }
 
 /// Says what the failure of one server does to the stream.
 fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
     let (name, stream, count) = ("stream replicas", &options.stream, info.config.num_replicas);
-    let ClusterInfo { name: cluster, leader, .. } = info.cluster.clone().unwrap_or_default();
-    let leader = leader.as_deref().unwrap_or("nobody");
+    let ClusterInfo { name: cluster, leader, replicas, .. } = info.cluster.clone().unwrap_or_default();
+    let leader = leader.as_deref().unwrap_or_default();
+    let start_servers = error::remedy(error::STREAM_LEADERLESS, stream).unwrap_or_default();
+    if count > 1 && leader.is_empty() {
+        let fault = Fault::new(error::STREAM_LEADERLESS, format!("stream {stream:?} has no leader"));
+        return Check::fault(name, fault.hint(start_servers));
+    }
+    if let Some(replica) = replicas.iter().flatten().find(|replica| replica.offline) {
+        let what = format!("{count}, led by {leader}, but the replica on server {:?} is offline", replica.name);
+        return Check::warning(name, what, start_servers);
+    }
     if count > 1 {
         return Check::good(name, format!("{count}, led by {leader}"));
     }
@@ -380,7 +357,7 @@ fn replicas(info: &StreamInfo, options: &StreamOptions) -> Check {
 
 #[cfg(test)]
 mod tests {
-    use waljet_fault::{Code, Finding};
+    use waljet_fault::Code;
 
     use super::*;
     use crate::connect::api::StreamConfig;
@@ -412,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_stream_on_other_subjects_is_a_fault_and_a_wider_one_is_not() {
-        let of = |subjects: &[&str]| codes(&super::subjects(&on(subjects, false), &StreamOptions::default(), None));
+        let of = |subjects: &[&str]| codes(&super::subjects(&on(subjects), &StreamOptions::default(), None));
         assert_eq!(of(&["outbox.>"]), []);
         assert_eq!(of(&["outbox.>", "other.>"]), []);
         assert_eq!(of(&["outbox.*"]), [error::STREAM_SUBJECTS]);
@@ -421,29 +398,20 @@ mod tests {
         assert_eq!(of(&["outbox.>", "_INBOX.>"]), [error::STREAM_CAPTURES_REPLIES]);
     }
 
-    fn on(subjects: &[&str], allow_batched: bool) -> StreamInfo {
-        let subjects = subjects.iter().map(|s| (*s).into()).collect();
-        info(StreamConfig { subjects, allow_batched, ..StreamConfig::default() })
+    fn on(subjects: &[&str]) -> StreamInfo {
+        info(StreamConfig { subjects: subjects.iter().map(|s| (*s).into()).collect(), ..StreamConfig::default() })
     }
 
     #[test]
-    fn the_mode_follows_server_and_stream() {
-        let of = |server, subjects: &[&str], allow_batched| match mode(
-            server,
-            &on(subjects, allow_batched),
-            &StreamOptions::default(),
-        )
-        .finding
-        {
-            Finding::Good(text) => text,
-            Finding::Warning { message, .. } => message,
-            Finding::Fault(fault) => fault.message,
+    fn a_replicated_stream_is_good_only_with_a_leader_and_all_replicas() {
+        let of = |cluster: &str| {
+            let info = StreamInfo { cluster: serde_json::from_str(cluster).ok(), ..on(&[]) };
+            replicas(&info, &StreamOptions::default()).finding
         };
-        assert!(of("2.15.1", &["outbox.>"], true).starts_with("auto is fast"));
-        assert!(of("2.15.1", &["outbox.>", "other.>"], true).starts_with("auto is fast"));
-        assert!(of("2.15.1", &["outbox.>"], false).starts_with("auto is chain"));
-        assert!(of("2.9.10", &["outbox.>"], false).starts_with("auto is chain"));
-        assert!(of("2.9.10", &["outbox.>", "other.>"], false).starts_with("auto is lanes"));
+        assert!(matches!(of(r#"{"leader": "a", "replicas": [{"name": "b"}]}"#), Finding::Good(_)));
+        let offline = of(r#"{"leader": "a", "replicas": [{"name": "b", "offline": true}]}"#);
+        assert!(matches!(offline, Finding::Warning { .. }));
+        assert!(matches!(of(r#"{"replicas": [{"name": "b"}]}"#), Finding::Fault(_)));
     }
 
     #[test]

@@ -29,11 +29,11 @@ use tokio::sync::Mutex;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault};
-use waljet_pipeline::dead_letter::{Counted, Place, describe_store};
+use waljet_pipeline::dead_letter::{Counted, Place};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN};
 use waljet_pipeline::{
     DeadLetter, DeadLetterState, DeadLetters, IdDigest, KnownDeadLetters, OpenDeadLetter, Outcome, StreamMark,
-    store_check,
+    dead_letter_store_check,
 };
 
 use crate::error;
@@ -95,9 +95,9 @@ impl DeadLetterBucket {
     pub async fn check(&self) -> Check {
         let found = self.records(|_, record| record.open.then_some(record.state)).await.map(|(open, _)| {
             let parked = open.values().filter(|state| **state == DeadLetterState::Parked).count();
-            describe_store(&format!("bucket {DEAD_LETTER_BUCKET:?}"), open.len() - parked, parked)
+            (open.len() - parked, parked)
         });
-        store_check("dead letters", found)
+        dead_letter_store_check(&format!("bucket {DEAD_LETTER_BUCKET:?}"), found)
     }
 
     /// Removes all dead letters of the slot and the stream, with all that is known about them.

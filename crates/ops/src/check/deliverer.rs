@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use waljet_config::Config;
 use waljet_deliver::{Prepared, Targets};
+use waljet_fault::Remedy::StartDeliverer;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, shell_option, shell_word};
 use waljet_job::units::format_duration;
@@ -48,6 +49,10 @@ async fn targets(config: &Config, duty: Duty) -> Result<Check, Fault> {
         return Ok(check);
     }
     let overview = Targets::new(connect).overview().await?;
+    if overview.owner.is_none() && overview.target_count > 0 {
+        let what = format!("{}; no deliverer runs, so their webhooks are not sent", overview.target_count);
+        return Ok(Check::warning(TARGETS, what, StartDeliverer));
+    }
     let owner = overview.owner.map_or_else(|| "no deliverer runs".to_owned(), |owner| format!("{owner} delivers"));
     Ok(Check::good(TARGETS, format!("{}; {owner}", overview.target_count)))
 }

@@ -1,21 +1,48 @@
-//! Asks a running relay whether NATS stores its events. No check of settings finds a full disk.
+//! Asks a running relay whether it publishes. No check of settings finds a full disk, or a relay with an old password.
 
 use waljet_config::Config;
-use waljet_fault::{Action, Check, Fault};
+use waljet_fault::{Action, Check, Fault, hint};
 use waljet_jetstream::error::ACK_TIMEOUT;
+use waljet_postgres::error::SLOT_ACTIVE;
 
 use crate::running_relay::{self, RunningRelay};
+use crate::status::ways_out_of_serial;
+
+const NAME: &str = "publishing";
+const PUBLISHER_MODE: &str = "publisher mode";
 
 /// A relay that is not ready and has waited so long for an acknowledgement stores nothing, also between two faults.
 const STALLED_SECONDS: f64 = 9.0;
 
-/// Returns a fault if the relay of this stream runs, and cannot store its events.
-pub(super) async fn check(config: &Config) -> Option<Check> {
-    let (RunningRelay { ready, details, .. }, _) = running_relay::status(config).await.ok()?;
+/// Adds what the running relay of this stream reports to the `checks` of NATS. If `has_fault`, another check has
+/// probably named the cause of a relay's failure to read.
+pub(super) async fn add_to(checks: &mut Vec<Check>, config: &Config, has_fault: bool) {
+    let Ok((relay, _)) = running_relay::status(config).await else { return };
+    // The relay on this machine may be that of another service.
+    if relay.details.nats.stream != config.relay.stream.stream {
+        return;
+    }
+    if let Some(hint) = ways_out_of_serial(&config.relay, &relay)
+        && let Some(mode) = checks.iter_mut().find(|check| check.name == PUBLISHER_MODE)
+    {
+        *mode = Check::warning(PUBLISHER_MODE, "auto has fallen back to serial in the running relay", hint);
+    }
+    let source = source_failure(&relay).filter(|_| !has_fault);
+    checks.extend(sink_failure(relay).or(source));
+}
+
+/// Returns a warning if the relay cannot read its events, although it is no standby.
+fn source_failure(RunningRelay { ready, details, .. }: &RunningRelay) -> Option<Check> {
+    let fault = details.source.fault.as_ref().filter(|fault| !ready && fault.code != SLOT_ACTIVE.name())?;
+    let hint = details.hint.clone().unwrap_or_else(|| hint::command("status"));
+    Some(Check::warning(NAME, format!("the running relay reads no events: {}", fault.message), hint))
+}
+
+/// Returns a fault if the relay cannot store its events.
+fn sink_failure(RunningRelay { ready, details, .. }: RunningRelay) -> Option<Check> {
     let is_stalled = details.window.events > 0
         && (details.sink.fault.is_some() || details.window.oldest_unacked_seconds >= STALLED_SECONDS);
-    // The relay on this machine may be that of another service.
-    if ready || !is_stalled || details.nats.stream != config.relay.stream.stream {
+    if ready || !is_stalled {
         return None;
     }
     let mut codes = waljet_jetstream::CODES.iter().chain(waljet_pipeline::error::CODES).map(|(code, _)| *code);
@@ -24,5 +51,5 @@ pub(super) async fn check(config: &Config) -> Option<Check> {
     let fault =
         Fault::acting(code.unwrap_or(ACK_TIMEOUT), Action::Retry, format!("the running relay stores no events: {why}"));
     let hint = details.hint.unwrap_or_else(|| "read the log of nats-server, whose disk may be full".into());
-    Some(Check::fault("publishing", fault.hint(hint)))
+    Some(Check::fault(NAME, fault.hint(hint)))
 }

@@ -35,6 +35,10 @@ pub(super) async fn check(
     if request.backfill && faults.is_empty() {
         faults.extend(waljet_postgres::unpublished_columns(&relay.source).await?);
     }
+    // A backfill could not publish to such a stream, or would leave a slot that the relay cannot use.
+    if request.backfill && request.is_command && !request.without_stream && faults.is_empty() {
+        faults.extend(waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await?);
+    }
     // A backfill would stop at these events, after everything else has been created.
     if request.backfill && !request.without_stream && faults.is_empty() {
         faults.extend(gap::other_clusters_events(relay).await);

@@ -45,6 +45,13 @@ pub(super) async fn warn_of_unpublished_columns(relay: &RelayOptions, reporter: 
     }
 }
 
+/// Warns if the relay cannot publish to the stream as it is. `init` never changes the settings of an existing stream.
+pub(super) async fn warn_of_stream_conflicts(relay: &RelayOptions, reporter: &dyn Reporter) {
+    for fault in waljet_jetstream::stream_conflicts(&relay.nats, &relay.stream, relay.lane).await.unwrap_or_default() {
+        reporter.warn(&hint!("the relay cannot publish: {}; {}", fault.message, fault.advice.unwrap_or_default()));
+    }
+}
+
 /// Warns of Patroni, of slots without a reader, and of rows that the slot will not show.
 pub(super) async fn warn_of_risks(relay: &RelayOptions, reporter: &dyn Reporter) {
     let checks = match risks::read(&relay.source).await {

@@ -16,13 +16,10 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Statement, Transaction};
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
-use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};
-use waljet_pipeline::dead_letter::{
-    DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome, describe_store,
-};
+use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
-use waljet_pipeline::{IdDigest, StreamMark, store_check};
+use waljet_pipeline::{IdDigest, StreamMark, dead_letter_store_check};
 
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
@@ -101,14 +98,11 @@ impl DeadLetterTable {
     /// Checks that the tables can be used. It asks over the `shared` connection, if that is open.
     pub fn check<'a>(&'a self, shared: &'a SharedControl) -> BoxFuture<'a, Check> {
         Box::pin(async move {
-            let open = self.count_open(shared).await;
-            let advice = matches!(open, Ok((1.., _) | (_, 1..))).then(|| command("dead-letters list"));
-            let found = match open {
-                Ok((dead, parked)) => Ok(describe_store(DEAD_LETTER_TABLE, dead, parked)),
-                Err(fault) => Err(self.explain_unused(fault).await),
+            let open = match self.count_open(shared).await {
+                Ok(open) => Ok(open),
+                Err(fault) => Err(hint_at_lock(self.explain_unused(fault).await, DEAD_LETTER_TABLE)),
             };
-            let check = store_check("dead letters", found.map_err(|fault| hint_at_lock(fault, DEAD_LETTER_TABLE)));
-            Check { advice: advice.or(check.advice), ..check }
+            dead_letter_store_check(DEAD_LETTER_TABLE, open)
         })
     }
 
