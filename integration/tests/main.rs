@@ -15,6 +15,7 @@ mod delivery;
 mod dev;
 mod diagnoses;
 mod documents;
+mod false_success;
 mod formats;
 mod full_disk;
 mod health;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use waljet_integration::{LIMIT, broker, server_time};
+use waljet_integration::{LIMIT, broker, found_warning, server_time};
 use waljet_testbed::{Reply, STREAM, connect};
 
 use super::world::{OK, World};
@@ -63,6 +63,8 @@ async fn a_dead_letter_outlives_its_message_and_can_be_edited() -> Result<()> {
 async fn a_dead_letter_can_be_discarded_while_no_deliverer_runs() -> Result<()> {
     let (mut world, number) = with_dead_letter().await?;
     world.stop()?;
+    found_warning(&world.rig, "target a: 1 dead letter", "waljet dead-letters list --target a").await?;
+    found_warning(&world.rig, "no deliverer runs", "waljet run --with deliver").await?;
     world.waljet(&format!("dead-letters discard {number} --target a --reason obsolete --by operator")).await?;
     world.deliverer.start_again()?;
     assert_eq!(first_ones(&world).await?, [2]);

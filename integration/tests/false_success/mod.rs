@@ -1,0 +1,6 @@
+//! No command reports success in a state in which it has not done its job.
+
+mod check;
+mod dead_letter_hints;
+mod init;
+mod retries;
