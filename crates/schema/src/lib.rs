@@ -9,6 +9,13 @@
 
 #![forbid(unsafe_code)]
 
+/// Includes the migration whose file name consists of these parts. The build script locates the directory.
+macro_rules! migration {
+    ($($name:literal),+) => {
+        include_str!(concat!(env!("MIGRATIONS_DIRECTORY"), "/", $($name),+))
+    };
+}
+
 mod confined;
 pub mod journal;
 mod locks;
@@ -29,10 +36,10 @@ pub use state::{SCHEMA_NEWER, State};
 pub const LOCK: i32 = 1_463_897_418;
 
 /// Marks `public.outbox` as new, unless it has had rows. The first `waljet serve` publishes its rows from then on.
-pub const MARK_OUTBOX: &str = include_str!("../migrations/0049_outbox_mark.up.sql");
+pub const MARK_OUTBOX: &str = migration!("0049_outbox_mark.up.sql");
 
 /// Removes that mark if it is a comment.
-pub const UNMARK_OUTBOX: &str = include_str!("../migrations/0049_outbox_mark.down.sql");
+pub const UNMARK_OUTBOX: &str = migration!("0049_outbox_mark.down.sql");
 
 /// Another process may take over a consumer whose owner was not heard of for this long.
 pub const CONSUMER_LEASE: Duration = Duration::from_secs(10);

@@ -9,10 +9,10 @@ macro_rules! part {
     ($name:literal, $marks:literal, $first:literal, [$($file:literal,)+]) => {
         Part {
             name: $name,
-            sql: concat!($(include_str!(concat!("../migrations/", $file, ".up.sql")), "\n",)+),
+            sql: concat!($(migration!($file, ".up.sql"), "\n",)+),
             marks: $marks,
             first: $first,
-            migrations: &[$(include_str!(concat!("../migrations/", $file, ".up.sql")),)+],
+            migrations: &[$(migration!($file, ".up.sql"),)+],
         }
     };
 }
@@ -63,39 +63,39 @@ pub static CONSUMERS: Part = part! { "consumers", "begin_event", 1, [
 /// All migrations of [`CONSUMERS`], in a form that also works after `waljet init --consumer`.
 pub const CONSUMERS_SCRIPT: &str = concat!(
     "DO $missing$ BEGIN IF to_regclass('waljet.consumer') IS NULL THEN EXECUTE $tables$\n",
-    include_str!("../migrations/0010_consumer_tables.up.sql"),
+    migration!("0010_consumer_tables.up.sql"),
     "$tables$; END IF; END $missing$;\n",
-    include_str!("../migrations/0013_consumer_discarded.up.sql"),
+    migration!("0013_consumer_discarded.up.sql"),
     "\n",
-    include_str!("../migrations/0017_workers.up.sql"),
+    migration!("0017_workers.up.sql"),
     "\n",
-    include_str!("../migrations/0020_first_declaration.up.sql"),
+    migration!("0020_first_declaration.up.sql"),
     "\n",
-    include_str!("../migrations/0021_claim_names.up.sql"),
+    migration!("0021_claim_names.up.sql"),
     "\n",
-    include_str!("../migrations/0022_limits.up.sql"),
+    migration!("0022_limits.up.sql"),
     "\n",
-    include_str!("../migrations/0024_consumer_streams.up.sql"),
+    migration!("0024_consumer_streams.up.sql"),
     "\n",
-    include_str!("../migrations/0025_fence_without_row_lock.up.sql"),
+    migration!("0025_fence_without_row_lock.up.sql"),
     "\n",
-    include_str!("../migrations/0028_declared_values.up.sql"),
+    migration!("0028_declared_values.up.sql"),
     "\n",
-    include_str!("../migrations/0031_fingerprints.up.sql"),
+    migration!("0031_fingerprints.up.sql"),
     "\n",
-    include_str!("../migrations/0034_unusual_declarations.up.sql"),
+    migration!("0034_unusual_declarations.up.sql"),
     "\n",
-    include_str!("../migrations/0037_id_hashes.up.sql"),
+    migration!("0037_id_hashes.up.sql"),
     "\n",
-    include_str!("../migrations/0041_long_jobs.up.sql"),
+    migration!("0041_long_jobs.up.sql"),
     "\n",
-    include_str!("../migrations/0044_backfills.up.sql"),
+    migration!("0044_backfills.up.sql"),
     "\n",
-    include_str!("../migrations/0045_consumer_names.up.sql"),
+    migration!("0045_consumer_names.up.sql"),
     "\n",
-    include_str!("../migrations/0047_wait_log.up.sql"),
+    migration!("0047_wait_log.up.sql"),
     "\n",
-    include_str!("../migrations/0048_short_claim.up.sql"),
+    migration!("0048_short_claim.up.sql"),
 );
 
 /// The targets, and the tables of the deliverer.
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn each_file_belongs_to_one_part() {
-        for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations")).unwrap() {
+        for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../migrations")).unwrap() {
             let (path, name) = file.map(|file| (file.path(), file.file_name().into_string().unwrap())).unwrap();
             // The earlier files include version 1 of the relay. The outbox belongs to no part.
             if name.ends_with(".up.sql") && name.as_str() > "0010" && !name.contains("_outbox_") {

@@ -23,11 +23,11 @@ use crate::notes::Notes;
 
 /// Version 1 of the relay. [`RELAY`] does not list these, because `waljet init` chooses among them.
 const FIRST_OF_RELAY: [&str; 5] = [
-    include_str!("../../migrations/0003_checkpoint.up.sql"),
-    include_str!("../../migrations/0004_dead_letter.up.sql"),
-    include_str!("../../migrations/0005_emit.up.sql"),
-    include_str!("../../migrations/0006_checkpoint_event.up.sql"),
-    include_str!("../../migrations/0009_poll.up.sql"),
+    include_str!("../../../../migrations/0003_checkpoint.up.sql"),
+    include_str!("../../../../migrations/0004_dead_letter.up.sql"),
+    include_str!("../../../../migrations/0005_emit.up.sql"),
+    include_str!("../../../../migrations/0006_checkpoint_event.up.sql"),
+    include_str!("../../../../migrations/0009_poll.up.sql"),
 ];
 
 struct File {
