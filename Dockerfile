@@ -1,7 +1,7 @@
 # waljet and a nats-server: two static programs in an empty image.
 #
 #   docker build -t waljet .
-#   docker run --read-only -v ./waljet.toml:/etc/waljet/waljet.toml:ro -p 127.0.0.1:9464:9464 waljet
+#   docker run --read-only --tmpfs /tmp -v ./waljet.toml:/etc/waljet/waljet.toml:ro -p 127.0.0.1:9464:9464 waljet
 #
 # docs/advanced/deployment.md has more.
 

@@ -11,10 +11,13 @@
 #   docker compose --profile demo up --build
 #
 # The relay's state is at http://127.0.0.1:9464/status. `docker compose --profile demo down -v` removes everything.
+#
+# To run only the relay, next to your own servers, see examples/relay/docker-compose.yml.
 
 services:
   postgres:
     image: postgres:18
+    restart: unless-stopped
     # The slot needs logical WAL; the limit keeps a relay that is switched off from filling the disk.
     command: ["postgres", "-c", "wal_level=logical", "-c", "max_slot_wal_keep_size=4GB"]
     environment:
@@ -34,6 +37,7 @@ services:
   nats:
     # With a shell and wget, which the health check needs.
     image: nats:2-alpine
+    restart: unless-stopped
     command: ["--jetstream", "--store_dir", "/data", "--http_port", "8222"]
     ports:
       - "127.0.0.1:4222:4222"
@@ -56,7 +60,11 @@ services:
       environment:
         WALJET_POSTGRES__URL: postgres://postgres:postgres@postgres:5432/postgres
         WALJET_NATS__URL: nats://nats:4222
+      # As PID 1, a one-off command such as init would ignore Ctrl-C.
+      init: true
       read_only: true
+      # For the temporary files of `waljet verify`.
+      tmpfs: ["/tmp"]
       cap_drop: ["ALL"]
       security_opt: ["no-new-privileges:true"]
     # Only this service builds the image. Two builds that write the same name at once can fail.
@@ -71,7 +79,8 @@ services:
     # The image is the one that init has built. An image of that name in a registry is not ours.
     pull_policy: never
     command: ["run"]
-    restart: on-failure
+    # The relay exits with 0 when the host shuts down, so on-failure would not start it after a reboot.
+    restart: unless-stopped
     ports:
       - "127.0.0.1:9464:9464"
     healthcheck:
@@ -100,6 +109,9 @@ services:
             SELECT 'order', id, 'placed', to_jsonb(placed) FROM placed"
         done
     init: true
+    # The image's stop signal is SIGINT, which bash ignores while it waits for a command.
+    stop_signal: SIGTERM
+    restart: unless-stopped
     depends_on:
       init: { condition: service_completed_successfully }
 
@@ -109,6 +121,7 @@ services:
     image: natsio/nats-box:latest
     command: ["nats", "--server", "nats://nats:4222", "subscribe", "--stream", "OUTBOX", "--all"]
     init: true
+    restart: unless-stopped
     depends_on:
       init: { condition: service_completed_successfully }
 

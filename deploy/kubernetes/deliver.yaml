@@ -83,6 +83,8 @@ spec:
             - name: master-key
               mountPath: /run/secrets/webhooks
               readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
         - name: configuration
           configMap:
@@ -93,3 +95,6 @@ spec:
         - name: master-key
           secret:
             secretName: waljet-webhooks
+        # For the temporary files of waljet verify.
+        - name: tmp
+          emptyDir: {}

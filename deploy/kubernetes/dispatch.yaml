@@ -75,6 +75,11 @@ spec:
             - name: secrets
               mountPath: /run/secrets/waljet
               readOnly: true
+            - name: master-key
+              mountPath: /run/secrets/webhooks
+              readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
         - name: configuration
           configMap:
@@ -82,3 +87,11 @@ spec:
         - name: secrets
           secret:
             secretName: waljet
+        # With deliver.yaml, the shared ConfigMap names this key, and waljet check reads it.
+        - name: master-key
+          secret:
+            secretName: waljet-webhooks
+            optional: true
+        # For the temporary files of waljet verify.
+        - name: tmp
+          emptyDir: {}

@@ -42,9 +42,6 @@ spec:
               image: waljet:0.6.0
               # More than a day, so that the runs overlap.
               args: [verify, --since, 25h, --config, /etc/waljet/waljet.toml]
-              env:
-                - name: TMPDIR
-                  value: /scratch
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
@@ -63,8 +60,11 @@ spec:
                 - name: secrets
                   mountPath: /run/secrets/waljet
                   readOnly: true
-                - name: scratch
-                  mountPath: /scratch
+                - name: master-key
+                  mountPath: /run/secrets/webhooks
+                  readOnly: true
+                - name: tmp
+                  mountPath: /tmp
           volumes:
             - name: configuration
               configMap:
@@ -72,7 +72,13 @@ spec:
             - name: secrets
               secret:
                 secretName: waljet
-            - name: scratch
+            # With deliver.yaml, the shared ConfigMap names this key, and waljet check reads it.
+            - name: master-key
+              secret:
+                secretName: waljet-webhooks
+                optional: true
+            # For the temporary files of waljet verify.
+            - name: tmp
               emptyDir: {}
 ---
 apiVersion: networking.k8s.io/v1

@@ -4,6 +4,7 @@ services:
       context: .
       additional_contexts:
         sources: ${CLONE:?}
+    init: true
     restart: unless-stopped
     stop_grace_period: 45s
     environment:

@@ -2,6 +2,7 @@
 
 x-postgres: &postgres
   image: postgres:18
+  restart: unless-stopped
   command: ["postgres", "-c", "wal_level=logical", "-c", "max_slot_wal_keep_size=4GB"]
   healthcheck:
     # Over TCP: while the image sets the cluster up, it listens on a socket only.
@@ -11,12 +12,15 @@ x-postgres: &postgres
 
 x-waljet: &waljet
   build: ../..
+  init: true
   read_only: true
+  tmpfs: ["/tmp"]
   cap_drop: ["ALL"]
 
 services:
   nats:
     image: nats:2-alpine
+    restart: unless-stopped
     command: ["--config", "/example/nats.conf", "--jetstream", "--store_dir", "/data", "--http_port", "8222"]
     volumes: ["./nats:/example:ro"]
     healthcheck:
@@ -32,6 +36,7 @@ services:
     volumes: ["./receiver:/app:ro"]
     working_dir: /app
     init: true
+    restart: unless-stopped
 
   orders-db:
     <<: *postgres
@@ -55,7 +60,7 @@ services:
     command: ["run", "--with", "dispatch,deliver"]
     volumes: ["./orders:/etc/waljet:ro"]
     ports: ["127.0.0.1:9464:9464"]
-    restart: on-failure
+    restart: unless-stopped
     depends_on:
       orders-init: { condition: service_completed_successfully }
 
@@ -67,7 +72,7 @@ services:
       NATS_URL: nats://nats:4222
       NATS_PASSWORD: orders-worker
     init: true
-    restart: on-failure
+    restart: unless-stopped
     depends_on:
       orders-init: { condition: service_completed_successfully }
 
@@ -93,7 +98,7 @@ services:
     command: ["run", "--with", "dispatch,deliver"]
     volumes: ["./shipping:/etc/waljet:ro"]
     ports: ["127.0.0.1:9474:9464"]
-    restart: on-failure
+    restart: unless-stopped
     depends_on:
       shipping-init: { condition: service_completed_successfully }
 
@@ -105,6 +110,6 @@ services:
       NATS_URL: nats://nats:4222
       NATS_PASSWORD: shipping-worker
     init: true
-    restart: on-failure
+    restart: unless-stopped
     depends_on:
       shipping-init: { condition: service_completed_successfully }
