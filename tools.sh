@@ -13,6 +13,8 @@
 #                         only that tool, such as WALJET_NEXTEST
 #   ./tools.sh --debezium-server
 #                         WALJET_DEBEZIUM_SERVER (a download of 780 MB), and WALJET_JAVA, which can run it
+#   ./tools.sh --containers
+#                         WALJET_PODMAN, WALJET_COMPOSE, and the contents of the stand-in images; this needs root
 #   ./tools.sh --postgres 14
 #                         only WALJET_PG_BIN, in that version, and not from a third party
 #   ./tools.sh --nats 2.10
@@ -52,6 +54,7 @@ die() {
 . "$here/tools/fetch/servers.sh"
 . "$here/tools/fetch/programs.sh"
 . "$here/tools/fetch/browser.sh"
+. "$here/tools/fetch/containers.sh"
 
 # required VARIABLE COMMAND...: prints the variable with the command's output. The command says why it fails.
 required() {
@@ -113,6 +116,13 @@ case $* in
 --debezium-server)
     required WALJET_JAVA get_java
     required WALJET_DEBEZIUM_SERVER get_debezium_server
+    ;;
+--containers)
+    required WALJET_PODMAN get_podman
+    required WALJET_COMPOSE get_compose
+    required WALJET_DEBIAN get_debian
+    required WALJET_PORTABLE_POSTGRES get_portable_postgres
+    required WALJET_NATS_CLI get_nats_cli
     ;;
 --install-browser) required WALJET_CHROMIUM get_browser ;;
 *) sed -n '2,/^set -eu/{/^#/s/^# \{0,1\}//p;}' "$0" >&2 && exit 2 ;;

@@ -10,13 +10,13 @@ years=conformance/test_year.py
 files_that_run_alone='/test_(examples|faults|first_invoice|go|install|providers|readme|two_services_under_load)\.py'
 
 # Each of these is a function.
-forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real hosts debezium mutants'
+forms_with_servers='heavy soak matrix poll recipes workers streaming newest webhooks year real hosts containers debezium mutants'
 
 # long [NAME [ARGUMENT...]]
 long() {
     case ${1:-} in
     '') side_by_side each_form_with_servers simulations_in_idle_time && return ;;
-    heavy | soak | workers | newest | real | hosts | debezium | mutants) ;;
+    heavy | soak | workers | newest | real | hosts | containers | debezium | mutants) ;;
     simulations | matrix | poll | recipes | streaming | webhooks | year) [ $# = 1 ] || die "--long $1 takes no arguments" ;;
     *) die "there is no long form $1; the names are: simulations $forms_with_servers" ;;
     esac
@@ -161,6 +161,18 @@ hosts() {
     [ $# = 0 ] || return 0
     install_libraries
     stage "the workers of each language on such hosts" pytest --only-long -raP conformance/test_vanished_hosts.py
+}
+
+# containers [ARGUMENT...]
+containers() {
+    # Without root, nothing is fetched or built, and the tests report why they are skipped.
+    if [ "$(id -u)" = 0 ]; then
+        use_tools --containers
+        use_tools --nats 2.15
+        use_program release
+        keep_files_in_memory
+    fi
+    stage "the image, the Compose files and the pods" pytest --only-long -raP --durations=0 conformance/containers.py "$@"
 }
 
 # debezium [ARGUMENT...]

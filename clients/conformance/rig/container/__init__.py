@@ -1,0 +1,1 @@
+"""Runs our image, Compose files and pods with Podman, without a registry and without a route to the outside."""
