@@ -22,11 +22,11 @@ jobs:
       matrix:
         part: [lints, tests]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: |
             ~/.cargo/registry
@@ -35,7 +35,7 @@ jobs:
           restore-keys: ci-${{ matrix.part }}-
       - run: .ci/run ${{ matrix.part }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-results-${{ matrix.part }}
           path: target/test-results
@@ -45,7 +45,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: docker build --tag waljet .
@@ -57,3 +57,24 @@ jobs:
           tar -xf image.tar usr/bin/waljet
           .ci/any-linux usr/bin/waljet
           tar -tvf image.tar tmp/ | grep '^drwxrwxrwt'
+
+  # ./test --long containers uses Podman and stand-in images. This job has Docker and the real images.
+  compose:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    env:
+      COMPOSE_PROFILES: demo
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: docker compose up --detach --build --wait
+      - name: An event reaches the consumer
+        run: timeout 120 sh -c 'until docker compose logs consumer | grep outbox.order.placed; do sleep 1; done'
+      - run: docker compose exec -T relay /usr/bin/waljet check
+      - name: No service has to be killed
+        run: |
+          docker compose stop
+          if docker compose ps --all --format '{{.Service}} {{.ExitCode}}' | grep ' 137$'; then exit 1; fi
+      - if: failure()
+        run: docker compose logs

@@ -22,15 +22,15 @@ jobs:
     # The oldest supported nats-server, 2.9, is a package of Debian 12. The init process collects the servers that tests kill.
     container:
       image: rust:1.95.0-bookworm
-      # Hosts are network namespaces, which an ordinary container may not create.
-      options: --init ${{ matrix.form == 'hosts' && '--cap-add=NET_ADMIN --cap-add=SYS_ADMIN --cap-add=SYS_PTRACE' || '' }}
+      # Hosts are network namespaces, which an ordinary container may not create. Docker's AppArmor profile also forbids their mounts.
+      options: --init ${{ matrix.form == 'hosts' && '--cap-add=NET_ADMIN --cap-add=SYS_ADMIN --cap-add=SYS_PTRACE --security-opt apparmor=unconfined' || '' }}
     timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
         form: ${{ fromJSON(inputs.forms || '["heavy", "simulations", "soak", "matrix", "poll", "streaming", "recipes", "workers", "newest", "webhooks", "year", "real", "hosts", "mutants"]') }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           # The test of an upgrade builds an earlier release.
@@ -46,7 +46,7 @@ jobs:
           DEBIAN_FRONTEND: noninteractive
       - run: ./test --long ${{ matrix.form }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-results-${{ matrix.form }}
           path: target/test-results

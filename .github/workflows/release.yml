@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
@@ -31,7 +31,7 @@ jobs:
       - run: deploy/release target/packages
       - name: The tag names this version
         run: test -f "target/packages/waljet-${GITHUB_REF_NAME#v}.tgz"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-linux
           path: target/packages
@@ -41,7 +41,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
@@ -50,7 +50,7 @@ jobs:
       - name: Write the checksums
         working-directory: target/packages
         run: for file in *; do shasum -a 256 "$file" >"$file.sha256"; done
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-macos
           path: target/packages
@@ -66,10 +66,10 @@ jobs:
         system: [ubuntu-24.04, macos-15]
         language: [Python, Node]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: packages-*
           merge-multiple: true
@@ -87,7 +87,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: docker build --tag "waljet:${GITHUB_REF_NAME#v}" .
@@ -97,7 +97,7 @@ jobs:
           file=waljet-image-${GITHUB_REF_NAME#v}.tar.gz
           docker save "waljet:${GITHUB_REF_NAME#v}" | gzip >"$file"
           sha256sum "$file" >"$file.sha256"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: image
           path: waljet-image-*
@@ -107,22 +107,22 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Build the site, and pack it with its checksum
         run: |
           PATH=$(dirname "$MAMBA_EXE"):$PATH deploy/site target/site
           file=waljet-manual-${GITHUB_REF_NAME#v}.tar.gz
           tar -czf "$file" -C target site
           sha256sum "$file" >"$file.sha256"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: manual
           path: waljet-manual-*
           if-no-files-found: error
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/site
 
@@ -142,7 +142,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: "{packages-*,image,manual}"
           merge-multiple: true
@@ -165,4 +165,4 @@ jobs:
       url: ${{ steps.pages.outputs.page_url }}
     steps:
       - id: pages
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5

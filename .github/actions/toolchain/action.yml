@@ -11,10 +11,10 @@ runs:
       shell: bash
       env:
         RUST: 1.95.0
-    - uses: actions/setup-go@v5
+    - uses: actions/setup-go@v7
       with:
         go-version: 1.26.8
         cache: false
-    - uses: actions/setup-node@v4
+    - uses: actions/setup-node@v7
       with:
         node-version: 22
