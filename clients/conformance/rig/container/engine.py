@@ -36,6 +36,7 @@ cgroup_manager = "cgroupfs"
 events_logger = "file"
 lock_type = "file"
 pull_policy = "never"
+helper_binaries_dir = ["{directory}/bin", "/usr/lib/podman", "/usr/libexec/podman"]
 runtime = "crun"
 [engine.runtimes]
 crun = ["{directory}/bin/crun-without-cgroups"]
@@ -52,12 +53,19 @@ unqualified-search-registries = ["docker.io"]
 location = "docker.io"
 blocked = true
 """
+# Unless its MAC address is set explicitly, a bridge takes the lowest one among its ports. A container that starts or
+# stops could then cut the others off from their gateway until their ARP entries expire.
+NETAVARK_WRAPPER = """
+/usr/lib/podman/netavark "$@"
+ip -brief link show type bridge | while read -r name _ address _; do ip link set "$name" address "$address"; done
+"""
 # The unpacked packages appear in /usr, and everything that Podman writes stays in the temporary directory.
 START_SCRIPT = """
 mount -t overlay overlay -o "ro,lowerdir=$WALJET_PODMAN/usr:/usr" /usr
 mount -t overlay overlay -o "ro,lowerdir=$PWD/etc:/etc" /etc
 for path in /run /sys/fs/cgroup; do mount -t tmpfs tmpfs $path; done
 for path in /var/lib /var/tmp; do mkdir -p .$path && mount --bind .$path $path; done
+mkdir cache work && mount -t overlay overlay -o "lowerdir=/var/cache,upperdir=$PWD/cache,workdir=$PWD/work" /var/cache
 podman system service --time 0 "$DOCKER_HOST" &
 wait
 """
@@ -161,6 +169,7 @@ class ContainerEngine:
         scripts = {
             "docker": f'[ "$1" = compose ] || exec podman "$@"\nshift\nexec "{compose}" "$@"',
             "crun-without-cgroups": 'exec /usr/bin/crun --cgroup-manager=disabled "$@"',
+            "netavark": NETAVARK_WRAPPER,
             "iptables": 'exec /usr/sbin/iptables-nft "$@"',
             "ip6tables": 'exec /usr/sbin/ip6tables-nft "$@"',
         }
