@@ -1,0 +1,142 @@
+//! Chooses the source of a replay, and counts its events there.
+
+use waljet_event::{Timestamp, headers, pasted};
+use waljet_fault::hint::command;
+use waljet_fault::{Fault, Hint, hint};
+use waljet_job::{Reporter, halt};
+use waljet_pipeline::Survey;
+use waljet_pipeline::locate::Bound;
+use waljet_postgres::error::REPLAY_WINDOW;
+use waljet_postgres::{ReplayRows, TableSource, server_time};
+
+use super::journal::Kept;
+use super::{Events, Found, From, Removed, ReplayRequest, replay_tables, wal};
+use crate::RelayOptions;
+use crate::error::REPLAY;
+
+/// Chooses the source of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Search<'a> {
+    pub(super) relay: &'a RelayOptions,
+    /// With the replay's own route and stream.
+    pub(super) config: &'a RelayOptions,
+    pub(super) request: &'a ReplayRequest,
+    pub(super) reporter: &'a dyn Reporter,
+}
+
+impl Search<'_> {
+    pub(super) async fn run(self) -> Result<Found, Fault> {
+        let Self { relay, request, .. } = self;
+        match request.from {
+            From::Table => self.in_table().await,
+            From::Wal => wal::find(self).await,
+            From::Journal => match Kept::open(relay).await? {
+                Some(kept) => self.in_journal(kept).await,
+                None => Err(no_journal(relay).await),
+            },
+            From::Auto if request.has_lsns() => match Kept::open(relay).await? {
+                None if relay.polls() => Err(no_journal(relay).await),
+                None => wal::find(self).await,
+                Some(kept) if relay.replay_window.age.is_zero() => self.in_journal(kept).await,
+                Some(kept) => match self.in_wal().await? {
+                    Some(found) => Ok(found),
+                    None => self.in_journal(kept).await,
+                },
+            },
+            // Logical messages exist only in the WAL.
+            From::Auto if request.since.is_none() && !relay.outbox.tables.is_empty() => self.in_table().await,
+            From::Auto => match self.in_wal().await? {
+                Some(found) => Ok(found),
+                None => self.in_table().await,
+            },
+        }
+    }
+
+    /// Returns `None` unless the WAL has the whole range.
+    async fn in_wal(self) -> Result<Option<Found>, Fault> {
+        if self.relay.polls() {
+            return Ok(None);
+        }
+        match wal::find(self).await {
+            Err(fault) if fault.code == REPLAY_WINDOW => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn in_journal(self, kept: Kept) -> Result<Found, Fault> {
+        let Self { relay, config, request, reporter } = self;
+        let range = Box::pin(kept.find(relay, request, reporter)).await?;
+        // Also without a window, the slot has the WAL that a stopped relay has not read.
+        let has_choice = request.from == From::Auto && wal::may_have(relay, request).await?;
+        // The replay itself finds the rows that are gone, so it need not read each row twice.
+        let count = if request.publish && request.aggregates.is_empty() && !has_choice {
+            Box::pin(range.count_entries(config, reporter)).await?
+        } else {
+            Box::pin(range.count_rows(config, reporter)).await?
+        };
+        if has_choice
+            && !count.is_complete()
+            && let Ok(found) = wal::find(self).await
+        {
+            return Ok(found);
+        }
+        let request = ReplayRequest {
+            from: From::Journal,
+            from_lsn: request.from_lsn.or_else(|| request.since.is_none().then_some(Bound::FIRST)),
+            to_lsn: count.end().or(request.to_lsn),
+            ..request.clone()
+        };
+        Ok(Found {
+            has_size: count.gone.is_some(),
+            removed: count.gone.filter(|gone| *gone > 0).map(|gone| Removed { events: Some(gone) }),
+            omitted: count.omitted,
+            precedes_stream: range.precedes_stream,
+            ..Found::new(request, Events::Journal(Box::new(range)), count.survey)
+        })
+    }
+
+    async fn in_table(self) -> Result<Found, Fault> {
+        let (config, mut request) = (self.config, ReplayRequest { from: From::Table, ..self.request.clone() });
+        let text = |time: Option<Timestamp>| time.and_then(headers::commit_time);
+        let rows = ReplayRows {
+            connect: config.source.connect.clone(),
+            tables: replay_tables(config, request.ids.len() == 1)?,
+            since: text(request.since),
+            until: text(request.until),
+            ids: request.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
+            aggregates: request.aggregates.clone(),
+            last: None,
+        };
+        let (source, events) = TableSource::replay(&rows).await?;
+        // What is committed from now on is not included, also if this run is continued later; ids need no such limit.
+        // There is none either if it would leave out a row, such as one with a time in the future.
+        if request.until.is_none() && request.ids.is_empty() {
+            let now = server_time(&config.source.connect).await?;
+            if let Some(time) = headers::commit_time(now)
+                && source.is_before(&rows.tables, &time).await?
+            {
+                request.until = Some(now);
+            }
+        }
+        Ok(Found::new(request, Events::Table(Box::new(source)), Survey { events, ..Survey::default() }))
+    }
+}
+
+async fn no_journal(relay: &RelayOptions) -> Fault {
+    if let Some(journal) = crate::journal::table(relay, None)
+        && let Err(refusal) = waljet_pipeline::journal::Journal::head(&journal).await
+        && refusal.remedy == waljet_fault::Remedy::Grant
+    {
+        return halt(REPLAY, refusal.summary()).with_advice(refusal.advice);
+    }
+    let (why, check) = match relay.against_journal() {
+        Some(why) => (format!(": {why}"), Hint::default()),
+        None => (String::new(), hint!("{} says why; ", command("check"))),
+    };
+    let (slot, stream) = (&relay.source.slot, &relay.stream.stream);
+    halt(REPLAY, format!("there is no journal of slot {slot:?} and stream {stream:?} to replay from{why}")).hint(hint!(
+        "{}select the rows of the table instead: {}",
+        check,
+        command("replay --since TIME")
+    ))
+}
