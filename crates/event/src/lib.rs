@@ -25,7 +25,7 @@ pub use ordering_key::OrderingKey;
 pub use pattern::{InvalidPattern, check_pattern, is_space, matches_pattern, patterns_overlap};
 pub use position::{History, ParsePositionError, Position};
 pub use rate::Rate;
-pub use replayed::{original_id, replayed_id};
+pub use replayed::{kept_copy_key, original_id, replayed_id};
 pub use subject::{InvalidSubject, Subject};
 pub use subject_space::SubjectSpace;
 pub use timestamp::Timestamp;

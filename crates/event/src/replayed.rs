@@ -9,6 +9,13 @@ pub fn replayed_id(id: &str, run: &str) -> String {
     [id, MARK, run].concat()
 }
 
+/// Returns what identifies a copy that is published under its original id. It is never sent, but lets a resumed replay
+/// tell its own copies from those of other runs.
+#[must_use]
+pub fn kept_copy_key(id: &str, run: &str) -> String {
+    [id, MARK, run, ":keep-ids"].concat()
+}
+
 /// Returns the id of the original event; the id itself if it does not belong to a copy.
 #[must_use]
 pub fn original_id(id: &str) -> &str {

@@ -35,7 +35,7 @@ pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{StreamMessage, read_in_bulk};
 pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
 pub use read::existing::{ExistingStream, existing_streams};
-pub use read::expiry::{Expiry, expiry};
+pub use read::expiry::{Expiry, duplicate_window, expiry};
 pub use read::find::{SeekResult, SeekTarget, find_commit, find_event};
 pub use read::recent::{RecentMessage, StreamSampler};
 pub use read::removed::remains;

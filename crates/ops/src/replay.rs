@@ -1,7 +1,7 @@
 //! Publishes events of a range again, as marked copies, while the relay runs.
 
 use std::num::NonZeroU32;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use waljet_event::{Lsn, Timestamp, headers};
@@ -9,13 +9,14 @@ use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint};
 use waljet_jetstream::Copier;
 use waljet_job::error::CONFIRMATION;
+use waljet_job::units::format_duration;
 use waljet_job::{Exit, Failure, Job, Reporter, Shutdown, halt};
 use waljet_pipeline::Survey;
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_relay::RelayOptions;
 use waljet_relay::assemble::Views;
 use waljet_relay::drive::Ended;
-use waljet_relay::replay::{self, From, Omitted, Prepared, Published, ReplayRequest};
+use waljet_relay::replay::{self, CopyIds, From, Omitted, Prepared, Published, ReplayRequest};
 
 use crate::problem::counted;
 use crate::{HOW_TO_ASK, Outcome};
@@ -49,6 +50,12 @@ pub struct Plan {
     pub partial: bool,
     /// What else it does not include.
     omitted: Omitted,
+    /// Whether the range may have events from before the WAL that the slot holds.
+    may_precede_slot: bool,
+    /// Whether the copies keep their original ids.
+    keep_ids: bool,
+    /// The events that are left out for that reason, because the relay is not known to have published them.
+    unpublished: u64,
     /// Why the running relay prevents the replay.
     #[serde(rename = "hindrance")]
     conflict: Option<String>,
@@ -77,6 +84,8 @@ pub struct Commit {
 struct Counts {
     published: u64,
     already_published: u64,
+    /// The part of `already_published` that NATS dropped as duplicates.
+    duplicates: u64,
     seconds: f64,
 }
 
@@ -92,10 +101,20 @@ pub struct Replay {
 
 /// Finds the range, and counts what is in it.
 pub fn prepare<'a>(relay: &'a RelayOptions, request: ReplayRequest, reporter: &'a dyn Reporter) -> Job<'a, Replay> {
+    prepare_with_ids(relay, request, CopyIds::New, reporter)
+}
+
+/// Like [`prepare`], with a choice of the copies' ids.
+pub fn prepare_with_ids<'a>(
+    relay: &'a RelayOptions,
+    request: ReplayRequest,
+    ids: CopyIds,
+    reporter: &'a dyn Reporter,
+) -> Job<'a, Replay> {
     Box::pin(async move {
         let names_events = !request.ids.is_empty() || !request.aggregates.is_empty();
         let is_strict = request.is_strict;
-        let prepared = replay::prepare(relay, request, reporter).await?;
+        let prepared = replay::prepare_with_ids(relay, request, ids, reporter).await?;
         let mut plan = Plan::of(&prepared);
         plan.partial = plan.lacks_events() || plan.omitted.relay_at.is_some();
         // The built-in server loses all other streams at each start, and may be on another machine.
@@ -122,7 +141,12 @@ impl Replay {
             let why =
                 if self.plan.from == From::Table { ": the table has no such rows, or they were removed" } else { "" };
             let how_to_ask = self.names_events.then_some(HOW_TO_ASK);
-            let outcome = Outcome::of(self.plan).remark(format!("there is nothing to publish{why}"));
+            let result = if self.plan.partial {
+                "no event can be published, but the range may have events that are not included".to_owned()
+            } else {
+                format!("there is nothing to publish{why}")
+            };
+            let outcome = Outcome::of(self.plan).remark(result);
             return outcome.remarks(how_to_ask).shows_fault(fails);
         }
         let conflict = self.prepared.conflict.map(|fault| {
@@ -131,7 +155,9 @@ impl Replay {
         let what = format!("{} would be published to stream {stream:?} once more", counted(*events, "event"));
         // Nothing is wrong, but scripts rely on the code and the exit code.
         let result = format!("dry run: {what}; add --yes to do it [{CONFIRMATION}]");
-        Outcome { exit: Exit::Usage, ..Outcome::of(self.plan).remarks(conflict).remark(result) }.shows_fault(fails)
+        let ids = about_ids(self.prepared.duplicate_window);
+        Outcome { exit: Exit::Usage, ..Outcome::of(self.plan).remarks(conflict).remark(ids).remark(result) }
+            .shows_fault(fails)
     }
 
     /// Publishes the copies.
@@ -145,6 +171,7 @@ impl Replay {
                 progress.show(views.settled().min(events), events);
                 progress.waits_for(views.reason());
             };
+            let duplicate_window = prepared.duplicate_window;
             let published = prepared.publish(shutdown, &mut show).await;
             let Published { ended, views, gone } =
                 published.inspect_err(|_: &Failure| reporter.advise(&to_continue))?;
@@ -157,13 +184,24 @@ impl Replay {
             let omissions = omissions.into_iter().map(|what| hint!("not included: {}", what));
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
             let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
+            plan.result = Some(Counts { published, already_published: there, duplicates: counts.duplicate, seconds });
+            // With new ids, a duplicate is a copy of this very run. With the original ids, the event gets no copy.
+            let dropped = if plan.keep_ids { counts.duplicate } else { 0 };
             let done = format!(
-                "run {}: published {} in {seconds:.1} s; {there} {} published already",
+                "run {}: published {} in {seconds:.1} s; {} {} published already",
                 plan.run,
                 counted(published, "event"),
-                if there == 1 { "was" } else { "were" }
+                there - dropped,
+                if there - dropped == 1 { "was" } else { "were" }
             );
-            plan.result = Some(Counts { published, already_published: there, seconds });
+            let about_dropped = duplicate_window.filter(|_| dropped > 0).map(|window| {
+                hint!(
+                    "NATS dropped {dropped} of the copies as duplicates, because the stream stored their ids within \
+                     its duplicate window; wait {}, then publish them: {}",
+                    format_duration(window),
+                    command(format!("replay {} --yes", plan.again))
+                )
+            });
             let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
                 (Ended::Done, 0) => None,
                 (Ended::Done, left) if plan.from == From::Journal => Some(hint!(
@@ -172,14 +210,33 @@ impl Replay {
                 (Ended::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
                 (Ended::Stopped, _) => Some(to_continue),
             };
-            plan.partial |= plan.rows_removed || unfinished.is_some();
+            plan.partial |= plan.rows_removed || unfinished.is_some() || dropped > 0;
             let exit = match unfinished {
                 Some(_) => Exit::Failed,
-                None if plan.fails(is_strict) => Exit::CheckFault,
+                None if plan.fails(is_strict) || dropped > 0 && dropped == views.settled() => Exit::CheckFault,
                 None => Exit::Done,
             };
-            Ok(Outcome { exit, ..Outcome::of(plan).remark(done).remarks(omissions).remarks(unfinished) })
+            Ok(Outcome {
+                exit,
+                ..Outcome::of(plan).remark(done).remarks(omissions).remarks(about_dropped).remarks(unfinished)
+            })
         })
+    }
+}
+
+/// Says what the ids of the copies mean for consumers. There is a duplicate window if the copies keep their ids.
+fn about_ids(duplicate_window: Option<Duration>) -> Hint {
+    match duplicate_window {
+        Some(window) => hint!(
+            "the copies keep their original Nats-Msg-Id, so NATS drops a copy if the stream stored that id within its \
+             duplicate window of {}",
+            format_duration(window)
+        ),
+        None => hint!(
+            "the copies get new ids, so a consumer that deduplicates by Nats-Msg-Id does not recognize them; add \
+             --keep-ids to keep the original ids, or let one consumer read the stream again: {}",
+            command("seek --time TIME --consumer NAME")
+        ),
     }
 }
 
@@ -188,13 +245,24 @@ impl Plan {
     pub fn shortfall(&self) -> Option<String> {
         let counts = self.result.as_ref().filter(|_| self.partial)?;
         let removed = self.removed.map(|gone| format!("; not included: {} without a row", counted(gone, "event")));
-        let rest = removed.unwrap_or_else(|| "; the range may have more".to_owned());
-        Some(format!("published only {}{rest}", counted(counts.published + counts.already_published, "event")))
+        let dropped = if self.keep_ids { counts.duplicates } else { 0 };
+        let rest = match (dropped, removed) {
+            (0, removed) => removed.unwrap_or_else(|| "; the range may have more".to_owned()),
+            (_, removed) => format!("; NATS dropped {}{}", counted(dropped, "duplicate"), removed.unwrap_or_default()),
+        };
+        Some(format!(
+            "published only {}{rest}",
+            counted(counts.published + counts.already_published - dropped, "event")
+        ))
     }
 
     /// The events that a stopped relay has not read do not count: there may be none, and it will publish them.
     fn lacks_events(&self) -> bool {
-        self.rows_removed || self.refused > 0 || Omitted { relay_at: None, ..self.omitted } != Omitted::default()
+        self.rows_removed
+            || self.refused > 0
+            || self.unpublished > 0
+            || self.may_precede_slot
+            || Omitted { relay_at: None, ..self.omitted } != Omitted::default()
     }
 
     fn fails(&self, is_strict: bool) -> bool {
@@ -209,6 +277,19 @@ impl Plan {
         all.extend((ids > 0).then(|| hint!("{ids} of the ids, which the {source} lacks: {}", command("trace ID"))));
         all.extend(unchecked.then(|| {
             "any events without a row in the part of the range that the stream lacks, or that could not be read".into()
+        }));
+        all.extend(self.may_precede_slot.then(|| {
+            hint!(
+                "any events from before the WAL that the slot holds; if they have rows in the table: {}",
+                command("replay --since TIME --from table")
+            )
+        }));
+        all.extend((self.unpublished > 0).then(|| {
+            hint!(
+                "{} that neither the journal nor the stream shows as published; only a replay without --keep-ids \
+                 copies such events",
+                counted(self.unpublished, "event")
+            )
         }));
         all.extend((expired > 0).then(|| {
             let (messages, hint) = (counted(expired, "message"), self.for_expired());
@@ -277,6 +358,9 @@ impl Plan {
             rows_removed: found.removed.is_some(),
             partial: false,
             omitted: found.omitted,
+            may_precede_slot: found.may_precede_slot(),
+            keep_ids: prepared.duplicate_window.is_some(),
+            unpublished: found.unpublished,
             conflict: prepared.conflict.as_ref().map(|fault| fault.message.clone()),
             stream: stream.to_owned(),
             subjects: subjects.to_string(),

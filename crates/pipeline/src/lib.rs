@@ -76,7 +76,7 @@ pub use dead_letter::{
 };
 pub use delivery::history::database_went_back;
 pub use delivery::hold::ReplayWindow;
-pub use delivery::republish::{Places, Republish, Selection, Survey, SurveyedEvent, survey};
+pub use delivery::republish::{Places, PublishedEvents, Republish, Selection, Survey, SurveyedEvent, survey};
 pub use delivery::run::{Pipeline, PipelineParts, Stopped};
 pub use delivery::transaction::{Assembler, Operation, RefusedEvent, Step};
 pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};

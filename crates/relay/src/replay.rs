@@ -9,6 +9,7 @@
 //! See `docs/contributing/decisions/0008`.
 
 mod journal;
+mod published;
 mod relay;
 mod removed;
 mod request;
@@ -18,22 +19,25 @@ mod wal;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use waljet_event::SubjectSpace;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_jetstream::{ModeChoice, SeekResult, SeekTarget};
 use waljet_job::{Job, Reporter, Shutdown, halt};
-use waljet_pipeline::{Columns, NoCheckpoints, OutboxTable, Places, Republish, Selection, Survey};
+use waljet_pipeline::{Columns, NoCheckpoints, OutboxTable, Places, PublishedEvents, Republish, Selection, Survey};
 use waljet_postgres::error::COLUMN_MISSING;
 use waljet_postgres::{HeldReplayLock, ReplaySource, ReplayTable, TableName, TableSource};
 
 pub use self::journal::Omitted;
 use self::journal::Range;
+use self::published::CandidateEvent;
 pub use self::removed::Removed;
-pub use self::request::{From, ReplayRequest};
+pub use self::request::{CopyIds, From, ReplayRequest};
 use self::request::{checked_run, new_run};
 use self::search::Search;
+use self::wal::SlotCoverage;
 use crate::assemble::{Run, Views, assemble_finite};
 use crate::checkpoint::Store;
 use crate::drive::{Ended, OnConfigurationError, drive};
@@ -51,6 +55,10 @@ pub struct Prepared {
     continued: bool,
     /// Keeps the relay in a mode that allows copies.
     lock: Option<HeldReplayLock>,
+    /// Set if the copies keep their original ids.
+    published: Option<PublishedEvents>,
+    /// The duplicate window of the destination, if the copies keep their original ids.
+    pub duplicate_window: Option<Duration>,
     /// What the range holds.
     pub found: Found,
     /// Why the running relay prevents this replay.
@@ -72,6 +80,11 @@ pub struct Found {
     pub omitted: Omitted,
     /// Whether the request begins before the first event that the stream has ever had.
     pub precedes_stream: bool,
+    /// The events that cannot keep their ids, because the relay is not known to have published them.
+    pub unpublished: u64,
+    /// The events of the WAL or the table, if the copies keep their original ids.
+    candidates: Vec<CandidateEvent>,
+    coverage: SlotCoverage,
 }
 
 /// What the events are read from.
@@ -99,12 +112,28 @@ pub struct Published {
 impl Found {
     fn new(request: ReplayRequest, events: Events, survey: Survey) -> Self {
         let (has_size, omitted) = (request.from == From::Wal, Omitted::default());
-        Self { request, events, survey, has_size, removed: None, omitted, precedes_stream: false }
+        Self {
+            request,
+            events,
+            survey,
+            has_size,
+            removed: None,
+            omitted,
+            precedes_stream: false,
+            unpublished: 0,
+            candidates: Vec::new(),
+            coverage: SlotCoverage::Complete,
+        }
     }
 
     /// Returns the source, which is never [`From::Auto`].
     pub fn source(&self) -> From {
         self.request.from
+    }
+
+    /// Returns whether the source is the WAL, and the range may have events from before the slot's position.
+    pub fn may_precede_slot(&self) -> bool {
+        self.coverage != SlotCoverage::Complete
     }
 }
 
@@ -118,6 +147,20 @@ pub fn prepare<'a>(
     request: ReplayRequest,
     reporter: &'a dyn Reporter,
 ) -> Call<'a, Result<Prepared, Fault>> {
+    prepare_with_ids(given, request, CopyIds::New, reporter)
+}
+
+/// Like [`prepare`], with a choice of the copies' ids.
+///
+/// # Errors
+///
+/// The range is not available, or the destination cannot accept the events.
+pub fn prepare_with_ids<'a>(
+    given: &'a RelayOptions,
+    request: ReplayRequest,
+    ids: CopyIds,
+    reporter: &'a dyn Reporter,
+) -> Call<'a, Result<Prepared, Fault>> {
     Box::pin(async move {
         let continued = request.run.is_some();
         let run = request.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
@@ -125,7 +168,7 @@ pub fn prepare<'a>(
         request.check()?;
         let relay = &Box::pin(relay::find(given, request.has_lsns())).await?;
         let mut config = destination(relay, &request).await?;
-        let mut found = Box::pin(Search { relay, config: &config, request: &request, reporter }.run()).await?;
+        let mut found = Box::pin(Search { relay, config: &config, request: &request, ids, reporter }.run()).await?;
         if let Some(named) = request.named_events() {
             let known = found.survey.events + found.removed.and_then(|removed| removed.events).unwrap_or(0);
             found.omitted.ids = named.saturating_sub(known);
@@ -137,6 +180,18 @@ pub fn prepare<'a>(
         if found.source() != From::Table && relay.lane.mode != ModeChoice::Lanes && relay::chains(&config).await? {
             config.lane.mode = ModeChoice::Serial;
         }
+        let (mut published, mut duplicate_window) = (None, None);
+        if ids == CopyIds::Original {
+            published = Some(Box::pin(published::restrict(relay, &mut found, reporter)).await?);
+            let client = waljet_jetstream::connect(&config.nats).await?;
+            duplicate_window =
+                Some(waljet_jetstream::duplicate_window(&client, &config.nats, &config.stream.stream).await?);
+        }
+        // The acknowledgement of a batch does not say which of its messages were duplicates, so they could not be counted.
+        if ids == CopyIds::Original || continued && request.publish && Box::pin(hides_copies(&config)).await? {
+            config.lane.mode =
+                if relay.lane.mode == ModeChoice::Lanes { ModeChoice::Lanes } else { ModeChoice::Serial };
+        }
         let (mut lock, mut conflict) = (None, None);
         if config.stream.stream == relay.stream.stream && found.survey.events > 0 {
             if request.publish {
@@ -145,8 +200,15 @@ pub fn prepare<'a>(
                 conflict = relay::conflict(relay).await?;
             }
         }
-        Ok(Prepared { config, run, continued, lock, found, conflict })
+        Ok(Prepared { config, run, continued, lock, published, duplicate_window, found, conflict })
     })
+}
+
+/// Returns whether the stream can remove a copy within the duplicate window, so that a resumed replay sends it again.
+async fn hides_copies(config: &RelayOptions) -> Result<bool, Fault> {
+    let client = waljet_jetstream::connect(&config.nats).await?;
+    let expiry = waljet_jetstream::expiry(&client, &config.nats, &config.stream.stream).await?;
+    Ok(expiry.is_queue || expiry.per_subject.is_some())
 }
 
 /// Finds a place in the relay's stream.
@@ -227,7 +289,7 @@ impl Prepared {
 
     /// The arguments that continue this run at any time.
     pub fn again(&self) -> String {
-        self.found.request.arguments()
+        self.found.request.arguments() + if self.published.is_some() { " --keep-ids" } else { "" }
     }
 
     /// The stream, and the subjects in it.
@@ -247,7 +309,7 @@ impl Prepared {
     /// A fault that only a person can fix.
     pub fn publish<'a>(self, shutdown: &'a mut Shutdown, on_progress: &'a mut dyn FnMut(&Views)) -> Job<'a, Published> {
         Box::pin(async move {
-            let Self { config, run, continued, lock, found: Found { request, events, .. }, .. } = self;
+            let Self { config, run, continued, lock, published, found: Found { request, events, .. }, .. } = self;
             let gone = Arc::<AtomicU64>::default();
             let (source, selection, places, _kept) = match events {
                 Events::Wal { source, kept, selection } => {
@@ -261,7 +323,11 @@ impl Prepared {
             };
             let republish = Box::new(Republish { run, selection, places, rate: request.rate });
             let run = Run::Copy { republish, continued };
-            let relay = assemble_finite(&config, source, Store::None(NoCheckpoints), run, &ProcessState::default())?;
+            let mut relay =
+                assemble_finite(&config, source, Store::None(NoCheckpoints), run, &ProcessState::default())?;
+            if let Some(published) = published {
+                relay.pipeline = relay.pipeline.keeping_ids(published);
+            }
             let (ended, views) = tokio::select! {
                 biased;
                 driven = Box::pin(drive(relay, OnConfigurationError::Stop, shutdown, on_progress)) => driven?,

@@ -1,7 +1,7 @@
 //! What the relay needs to know of a stored message: its place, and the headers that identify its event.
 
 use memchr::memmem;
-use waljet_event::{Position, Timestamp, headers};
+use waljet_event::{Position, Timestamp, headers, kept_copy_key};
 use waljet_pipeline::IdDigest;
 use waljet_stream::answer::{self, AnswerError, EncodedMessage};
 use waljet_stream::headers::value as header;
@@ -23,8 +23,8 @@ pub(crate) struct StoredHeaders {
     pub(crate) id: Option<IdDigest>,
     /// Whether that id is a number which NATS does not deduplicate by. The tables of other services have the same numbers.
     pub(crate) is_id_local: bool,
-    /// The original id, if the message is a copy that a replay published. Such a copy has neither the id nor the
-    /// position of an event.
+    /// What identifies the message within its run, if it is a copy that a replay published. A copy never counts as
+    /// its event, even if it has the same id.
     pub(crate) copy: Option<IdDigest>,
     /// The position of an event that was a dead letter. It does not show the message's place in the stream.
     pub(crate) late: Option<Position>,
@@ -39,8 +39,10 @@ impl StoredHeaders {
     /// Reads the headers; `header` returns a value by its name.
     pub(crate) fn new<'a>(sequence: u64, header: impl Fn(&str) -> Option<&'a str>) -> Self {
         let own_id = || header(headers::MSG_ID).map(|sent| IdDigest::of(&headers::decoded(sent)));
-        if header(headers::REPLAY).is_some() {
-            return Self { sequence, copy: own_id(), ..Self::default() };
+        if let Some(run) = header(headers::REPLAY) {
+            let kept_id = header(headers::MSG_ID).filter(|id| header(headers::REPLAY_ID) == Some(*id));
+            let copy = kept_id.map(|id| IdDigest::of(&kept_copy_key(&headers::decoded(id), run))).or_else(own_id);
+            return Self { sequence, copy, ..Self::default() };
         }
         let position = header(headers::POSITION);
         let (id, is_id_local) = match position {

@@ -27,6 +27,12 @@ pub struct Expiry {
     pub changes_subjects: bool,
 }
 
+/// Returns for how long a stream drops a message whose id it has already stored.
+pub async fn duplicate_window(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Duration, Fault> {
+    let info = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT).state(stream).await?;
+    Ok(Duration::from_nanos(u64::try_from(info.config.duplicate_window).unwrap_or(0)))
+}
+
 /// Finds out which messages a stream may have removed or changed until now.
 pub async fn expiry(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Expiry, Fault> {
     let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);

@@ -1,8 +1,8 @@
 //! Events that are published again by a replay: which ones, in which form, and how fast.
 //!
-//! A copy is a message of its own. Its id says which event it copies in which run. It has no
-//! [`Position`](waljet_event::Position) in the header where a relay looks for one, so that a read-back does not regard
-//! it as the event itself. See `docs/contributing/decisions/0008`.
+//! A copy is a message of its own. Its headers say which event it copies in which run, and so does its id unless the
+//! replay keeps the original ids. It has no [`Position`](waljet_event::Position) in the header where a relay looks for
+//! one, so that a read-back does not regard it as the event itself. See `docs/contributing/decisions/0008`.
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
-use waljet_event::{Lsn, OrderingKey, Timestamp, headers, pasted, replayed_id};
+use waljet_event::{Lsn, OrderingKey, Timestamp, headers, kept_copy_key, pasted, replayed_id};
 use waljet_fault::Fault;
 
 use crate::delivery::transaction::{Assembler, Step};
-use crate::{Frame, MessageOptions, OutboundMessage, RefusedEvent, Source};
+use crate::{Frame, IdDigest, MessageOptions, OutboundMessage, RefusedEvent, Source};
 
 /// Which events to publish. The default selects all.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,11 +103,22 @@ pub struct Republish {
     pub rate: Option<NonZeroU32>,
 }
 
+/// Which events may be copied under their original ids. A copy of an event that the relay has not published would take
+/// its id, and the broker would then drop the event as a duplicate.
+#[derive(Debug)]
+pub enum PublishedEvents {
+    /// All events of the source.
+    All,
+    /// Only the events with these ids.
+    Only(HashSet<IdDigest>),
+}
+
 impl Republish {
     /// Changes an event into the copy that this run publishes.
-    fn copy(&self, message: &mut OutboundMessage) {
-        let id = replayed_id(&message.id, &self.run);
-        let first = [(headers::MSG_ID, &*id), (headers::REPLAY, &self.run), (headers::REPLAY_ID, &message.id)];
+    fn copy(&self, message: &mut OutboundMessage, keeps_id: bool) {
+        let id = if keeps_id { kept_copy_key(&message.id, &self.run) } else { replayed_id(&message.id, &self.run) };
+        let sent_id: &str = if keeps_id { &message.id } else { &id };
+        let first = [(headers::MSG_ID, sent_id), (headers::REPLAY, &self.run), (headers::REPLAY_ID, &message.id)];
         message.headers = message.headers.rewritten(&first, |name| match (name, self.places) {
             (headers::MSG_ID | headers::DEAD_LETTER, _) => None,
             (headers::POSITION | headers::COMMIT_TIME, Places::Unknown) => None,
@@ -125,13 +136,15 @@ const CREDIT: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Republisher {
     republish: Republish,
+    /// Set if the copies keep their original ids.
+    pub(crate) published: Option<PublishedEvents>,
     /// When the next one may be sent.
     next: Instant,
 }
 
 impl Republisher {
     pub(crate) fn new(republish: Republish) -> Self {
-        Self { republish, next: Instant::now() }
+        Self { republish, published: None, next: Instant::now() }
     }
 
     /// Reports an event of the range that can never be published, and so has no copy.
@@ -152,6 +165,9 @@ impl Republisher {
         if !self.republish.selection.takes(&message) {
             return None;
         }
+        if matches!(&self.published, Some(PublishedEvents::Only(ids)) if !ids.contains(&IdDigest::of(&message.id))) {
+            return None;
+        }
         if let Some(rate) = self.republish.rate {
             tokio::time::sleep_until(self.next).await;
             // A timer is late by about a millisecond, and the replay catches up with that; after a longer pause it does
@@ -159,7 +175,7 @@ impl Republisher {
             let earliest = Instant::now().checked_sub(CREDIT).unwrap_or_else(Instant::now);
             self.next = self.next.max(earliest) + Duration::from_secs(1) / rate.get();
         }
-        self.republish.copy(Arc::make_mut(&mut message));
+        self.republish.copy(Arc::make_mut(&mut message), self.published.is_some());
         Some(message)
     }
 }
@@ -303,7 +319,7 @@ mod tests {
     #[test]
     fn a_copy_names_its_original_and_has_no_position_itself() {
         let mut copy = message("a", 10, 0);
-        run(Selection::default(), Places::Known).copy(&mut copy);
+        run(Selection::default(), Places::Known).copy(&mut copy, false);
         let position = copy.position.to_string();
         let expected = [
             ("Nats-Msg-Id", "a:replay:r1"),
@@ -317,7 +333,7 @@ mod tests {
         assert_eq!(own, expected);
         assert_eq!(copy.id, "a:replay:r1");
         let mut copy = message("a", 10, 0);
-        run(Selection::default(), Places::Unknown).copy(&mut copy);
+        run(Selection::default(), Places::Unknown).copy(&mut copy, false);
         let names: Vec<&str> = copy.headers.iter().map(|(name, _)| name).collect();
         assert_eq!(names, ["Nats-Msg-Id", "Waljet-Replay", "Waljet-Replay-Id", "Aggregate-Id"]);
     }

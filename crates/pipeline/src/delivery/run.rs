@@ -14,7 +14,7 @@ use crate::delivery::intake::Intake;
 use crate::delivery::keeper::{Keeper, Progress};
 use crate::delivery::lane::Lane;
 use crate::delivery::queue::{Item, Links, Queue};
-use crate::delivery::republish::Republisher;
+use crate::delivery::republish::{PublishedEvents, Republisher};
 use crate::delivery::transaction::Assembler;
 use crate::delivery::window::Budget;
 use crate::journal::{Recorder, ReplayRoom, Room};
@@ -124,6 +124,15 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     #[must_use]
     pub fn waiting_for_room(mut self, room: ReplayRoom) -> Self {
         self.lane.queue.room = Some(Arc::new(room));
+        self
+    }
+
+    /// For a replay: publishes the copies under their original ids.
+    #[must_use]
+    pub fn keeping_ids(mut self, published: PublishedEvents) -> Self {
+        if let Some(republisher) = &mut self.intake.republisher {
+            republisher.published = Some(published);
+        }
         self
     }
 

@@ -1,5 +1,6 @@
 //! A replay from the journal: which sequences a range of LSNs has, and what the journal and the outbox lack of it.
 
+use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,7 @@ use waljet_job::Reporter;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_pipeline::journal::{Entry, Head, Journal, JournaledStream, Origin, Reader, StreamState};
 use waljet_pipeline::locate::{Bound, Locator, Rank, Sample};
-use waljet_pipeline::{Selection, Survey};
+use waljet_pipeline::{IdDigest, Selection, Survey};
 use waljet_postgres::JournalTable;
 
 use super::ReplayRequest;
@@ -107,6 +108,11 @@ impl Kept {
         // Such a stream cannot say which events it had where the journal has no page.
         let stream = stream.filter(|(_, state)| state.unsuitable.is_none());
         Ok((!is_abandoned).then_some(Self { journal, head, stream }))
+    }
+
+    /// Returns whether a search also finds the events that only the stream has.
+    pub(super) fn includes_stream(&self) -> bool {
+        self.stream.is_some() && !self.head.is_record_only
     }
 
     /// Finds the range of a request. That reads the whole journal, since any part of it may have the same LSNs.
@@ -247,6 +253,17 @@ impl Range {
             show(entry.sequence);
         }
         Ok(Count { gone: Some(gone), omitted: self.omitted(config, &reader).await?, ..count })
+    }
+
+    /// Removes the ids of its events from a set.
+    pub(super) async fn remove_ids(&self, ids: &mut HashSet<IdDigest>) -> Result<(), Fault> {
+        let mut reader = self.kept.reader(&self.sequences);
+        while let Some(entries) = reader.next_entries().await? {
+            for entry in entries {
+                ids.remove(&IdDigest::of(&entry.id));
+            }
+        }
+        Ok(())
     }
 
     /// Begins to read the messages, and counts in `gone` the events whose rows are gone.

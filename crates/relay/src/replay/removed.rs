@@ -109,7 +109,7 @@ impl Tally {
 }
 
 /// Describes a message, if it is an event. The copies of a replay have no position.
-fn entry(message: &Message) -> Option<Entry> {
+pub(super) fn entry(message: &Message) -> Option<Entry> {
     Some(Entry {
         sequence: message.position.sequence,
         id: headers::decoded(message.headers.get(headers::MSG_ID)?).as_ref().into(),

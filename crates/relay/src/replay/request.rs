@@ -43,6 +43,15 @@ impl From {
     }
 }
 
+/// Which `Nats-Msg-Id` the copies get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopyIds {
+    /// `ID:replay:RUN`.
+    New,
+    /// The id of the event, so that a consumer's inbox recognizes the copy.
+    Original,
+}
+
 /// What the user requested.
 #[derive(Clone, Debug)]
 pub struct ReplayRequest {

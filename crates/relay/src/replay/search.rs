@@ -4,13 +4,15 @@ use waljet_event::{Timestamp, headers, pasted};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt};
-use waljet_pipeline::Survey;
 use waljet_pipeline::locate::Bound;
+use waljet_pipeline::{Selection, Survey, SurveyedEvent, survey};
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_postgres::{ReplayRows, TableSource, server_time};
 
 use super::journal::Kept;
-use super::{Events, Found, From, Removed, ReplayRequest, replay_tables, wal};
+use super::published::CandidateEvent;
+use super::wal::SlotCoverage;
+use super::{CopyIds, Events, Found, From, Removed, ReplayRequest, replay_tables, wal};
 use crate::RelayOptions;
 use crate::error::REPLAY;
 
@@ -21,6 +23,7 @@ pub(super) struct Search<'a> {
     /// With the replay's own route and stream.
     pub(super) config: &'a RelayOptions,
     pub(super) request: &'a ReplayRequest,
+    pub(super) ids: CopyIds,
     pub(super) reporter: &'a dyn Reporter,
 }
 
@@ -52,19 +55,19 @@ impl Search<'_> {
         }
     }
 
-    /// Returns `None` unless the WAL has the whole range.
+    /// Returns `None` if the WAL lacks a part of the range.
     async fn in_wal(self) -> Result<Option<Found>, Fault> {
         if self.relay.polls() {
             return Ok(None);
         }
         match wal::find(self).await {
             Err(fault) if fault.code == REPLAY_WINDOW => Ok(None),
-            found => found.map(Some),
+            found => Ok(Some(found?).filter(|found| found.coverage != SlotCoverage::LacksRows)),
         }
     }
 
     async fn in_journal(self, kept: Kept) -> Result<Found, Fault> {
-        let Self { relay, config, request, reporter } = self;
+        let Self { relay, config, request, reporter, .. } = self;
         let range = Box::pin(kept.find(relay, request, reporter)).await?;
         // Also without a window, the slot has the WAL that a stopped relay has not read.
         let has_choice = request.from == From::Auto && wal::may_have(relay, request).await?;
@@ -76,7 +79,7 @@ impl Search<'_> {
         };
         if has_choice
             && !count.is_complete()
-            && let Ok(found) = wal::find(self).await
+            && let Ok(Some(found)) = self.in_wal().await
         {
             return Ok(found);
         }
@@ -95,10 +98,11 @@ impl Search<'_> {
         })
     }
 
-    async fn in_table(self) -> Result<Found, Fault> {
-        let (config, mut request) = (self.config, ReplayRequest { from: From::Table, ..self.request.clone() });
+    /// Returns the rows that the request selects.
+    fn rows(self) -> Result<ReplayRows, Fault> {
+        let Self { config, request, .. } = self;
         let text = |time: Option<Timestamp>| time.and_then(headers::commit_time);
-        let rows = ReplayRows {
+        Ok(ReplayRows {
             connect: config.source.connect.clone(),
             tables: replay_tables(config, request.ids.len() == 1)?,
             since: text(request.since),
@@ -106,7 +110,27 @@ impl Search<'_> {
             ids: request.ids.iter().flat_map(|id| pasted::spellings(id)).collect(),
             aggregates: request.aggregates.clone(),
             last: None,
+        })
+    }
+
+    /// Reads the selected rows. Returns their events, and the number of rows that can never be published.
+    pub(super) async fn read_table(self) -> Result<(Vec<CandidateEvent>, u64), Fault> {
+        let (mut source, _) = TableSource::replay(&self.rows()?).await?;
+        let (selection, mut events) = (Selection { to: source.end(), ..Selection::default() }, Vec::new());
+        let each = |found: SurveyedEvent<'_>| {
+            if let SurveyedEvent::Event(message) = found {
+                events.push(CandidateEvent::of(message));
+            }
         };
+        let counts = Box::pin(survey(&mut source, self.config.message_options(), &selection, each, |_| {})).await?;
+        Ok((events, counts.refused))
+    }
+
+    async fn in_table(self) -> Result<Found, Fault> {
+        let (config, mut request) = (self.config, ReplayRequest { from: From::Table, ..self.request.clone() });
+        let (candidates, refused) =
+            if self.ids == CopyIds::Original { self.read_table().await? } else { (Vec::new(), 0) };
+        let rows = self.rows()?;
         let (source, events) = TableSource::replay(&rows).await?;
         // What is committed from now on is not included, also if this run is continued later; ids need no such limit.
         // There is none either if it would leave out a row, such as one with a time in the future.
@@ -118,7 +142,8 @@ impl Search<'_> {
                 request.until = Some(now);
             }
         }
-        Ok(Found::new(request, Events::Table(Box::new(source)), Survey { events, ..Survey::default() }))
+        let counts = Survey { events, refused, ..Survey::default() };
+        Ok(Found { candidates, ..Found::new(request, Events::Table(Box::new(source)), counts) })
     }
 }
 

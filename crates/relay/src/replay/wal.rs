@@ -1,5 +1,7 @@
 //! A replay from the WAL: whether the slot still has a range, and which events are in it.
 
+use std::collections::HashSet;
+
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
@@ -7,18 +9,31 @@ use waljet_jetstream::SeekTarget;
 use waljet_job::halt;
 use waljet_pipeline::error::POSITION_UNCLEAR;
 use waljet_pipeline::locate::Bound;
-use waljet_pipeline::{Selection, survey};
-use waljet_postgres::error::REPLAY_WINDOW;
+use waljet_pipeline::{IdDigest, Selection, SurveyedEvent, survey};
+use waljet_postgres::error::{COLUMN_MISSING, PRIVILEGE, REPLAY_WINDOW};
 use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
 
-use super::{Events, Found, From, ReplayRequest, Search, seek};
+use super::published::CandidateEvent;
+use super::{CopyIds, Events, Found, From, ReplayRequest, Search, seek};
 use crate::error::REPLAY;
 use crate::{Call, RelayOptions};
 
-/// Counts the events of a request. Fails with [`REPLAY_WINDOW`] unless the slot has all of them.
+/// Whether the slot's WAL reaches back to the beginning of a range. PostgreSQL does not record when a slot was created,
+/// and the stream cannot show events that were never published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SlotCoverage {
+    /// The WAL begins before the range, or has every row that the table has in the range.
+    Complete,
+    /// The table has rows in the range that the WAL lacks.
+    LacksRows,
+    /// There is no table to compare the WAL with.
+    Unknown,
+}
+
+/// Counts the events of a request. Fails with [`REPLAY_WINDOW`] if the slot has moved past some of them.
 pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
     Box::pin(async move {
-        let Search { relay, config, request, reporter } = search;
+        let Search { relay, config, request, ids, reporter } = search;
         if relay.polls() {
             let what = "postgres.source is \"poll\", so there is no WAL to replay from";
             return Err(halt(REPLAY, what).hint("omit --from"));
@@ -27,8 +42,19 @@ pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
         for bound in request.from_lsn.into_iter().chain(request.to_lsn) {
             check_history(relay, bound, request.from).await?;
         }
+        let (mut coverage, mut unseen_rows) = (SlotCoverage::Complete, HashSet::new());
         if let (None, Some(since)) = (request.from_lsn, request.since) {
-            request.from_lsn = Some(Bound::Lsn(covers(relay, since).await?.ok_or_else(|| too_old(relay))?));
+            let begins = may_cover(relay, since).await?.ok_or_else(|| too_old(relay))?;
+            request.from_lsn = Some(Bound::Lsn(begins));
+            if !has_earlier_event(relay, begins, since).await? {
+                // The table is read first, so that all its rows are committed before the end of the WAL.
+                match ids_in_table(search).await? {
+                    Some(rows) => unseen_rows = rows,
+                    None => coverage = SlotCoverage::Unknown,
+                }
+            }
+        } else if request.from_lsn.is_none() && request.from == From::Auto && request.named_events().is_none() {
+            coverage = SlotCoverage::Unknown;
         }
         let selection = selection(&request, end_of_wal(&config.source.connect).await?);
         let (from, to) = (request.from_lsn.map(Bound::lsn), selection.to);
@@ -38,7 +64,18 @@ pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
             progress.show(at.min(to).bytes_since(first), to.bytes_since(first));
         };
         let mut kept = Box::new(ReplaySource::new(config.source.clone(), from, to));
-        let survey = survey(&mut *kept, config.message_options(), &selection, |_| {}, show).await?;
+        let mut candidates = Vec::new();
+        let each = |found: SurveyedEvent<'_>| {
+            let SurveyedEvent::Event(message) = found else { return };
+            if !unseen_rows.is_empty() {
+                unseen_rows.remove(&IdDigest::of(&message.id));
+            }
+            candidates.extend((ids == CopyIds::Original).then(|| CandidateEvent::of(message)));
+        };
+        let survey = survey(&mut *kept, config.message_options(), &selection, each, show).await?;
+        if !unseen_rows.is_empty() {
+            coverage = SlotCoverage::LacksRows;
+        }
         let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
         let source = Box::new(ReplaySource::new(SourceOptions { slot, ..config.source.clone() }, from, to));
         // The slot moves on, so a run is continued with the narrowest bounds that have its events.
@@ -46,7 +83,7 @@ pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
         let from_lsn = request.from_lsn.into_iter().chain(first).max_by_key(|bound| bound.place());
         let to_lsn = request.to_lsn.into_iter().chain([Bound::Lsn(to)]).min_by_key(|bound| bound.place());
         let request = ReplayRequest { from: From::Wal, from_lsn, to_lsn, ..request };
-        Ok(Found::new(request, Events::Wal { source, kept, selection }, survey))
+        Ok(Found { coverage, candidates, ..Found::new(request, Events::Wal { source, kept, selection }, survey) })
     })
 }
 
@@ -55,7 +92,7 @@ pub(super) async fn may_have(relay: &RelayOptions, request: &ReplayRequest) -> R
     Ok(match (request.from_lsn, request.since) {
         _ if relay.polls() => false,
         (Some(from), _) => beginning(relay).await?.is_some_and(|begins| begins <= from.lsn()),
-        (None, Some(since)) => covers(relay, since).await?.is_some(),
+        (None, Some(since)) => may_cover(relay, since).await?.is_some(),
         (None, None) => false,
     })
 }
@@ -90,9 +127,35 @@ async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result
         .hint(hint!("replay by time instead, which reads the table: {}", command("replay --since TIME"))))
 }
 
-/// Returns where the slot's WAL begins, if it has everything that was committed since a time; `None` if it does not, or
-/// if that is not known.
-async fn covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
+/// Returns whether the WAL from `begins` on has an event from before a time, and so everything that was committed later.
+async fn has_earlier_event(relay: &RelayOptions, begins: Lsn, since: Timestamp) -> Result<bool, Fault> {
+    let first = match seek(relay, SeekTarget::Lsn(Bound::Lsn(begins))).await {
+        Err(fault) if fault.code == POSITION_UNCLEAR => return Ok(false),
+        first => first?,
+    };
+    match first.position.zip(first.commit_time) {
+        Some((position, committed)) if committed < since => {
+            Ok(position.history == identify(&relay.source.connect).await?)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Returns the ids of the rows that a request selects; `None` if no table can tell them.
+async fn ids_in_table(search: Search<'_>) -> Result<Option<HashSet<IdDigest>>, Fault> {
+    if search.relay.outbox.tables.is_empty() {
+        return Ok(None);
+    }
+    match search.read_table().await {
+        Ok((events, _)) => Ok(Some(events.iter().map(|event| event.id).collect())),
+        Err(fault) if fault.code == COLUMN_MISSING || fault.code == PRIVILEGE => Ok(None),
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Returns where the slot's WAL begins, if it has all events that the relay has published since a time; `None` if it does
+/// not, or if that is not known.
+async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
     let Some(begins) = beginning(relay).await? else { return Ok(None) };
     let found = seek(relay, SeekTarget::Time(since)).await?;
     // If this is the first message of the stream, earlier events may be gone. If messages were deleted, any event may
@@ -104,7 +167,6 @@ async fn covers(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, F
             return Ok(None);
         }
     }
-    // What the stream does not hold yet is still in the slot.
     Ok(Some(begins).filter(|begins| found.first_commit.is_none_or(|first| first >= *begins)))
 }
 

@@ -8,7 +8,7 @@ use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::replay::{self, Commit, Plan};
 use waljet_pipeline::locate::Bound;
-use waljet_relay::replay::{From, ReplayRequest};
+use waljet_relay::replay::{CopyIds, From, ReplayRequest};
 
 use super::{Global, time, until_stopped};
 use crate::render::{data, lines, printed, word};
@@ -49,6 +49,11 @@ pub(crate) struct Replay {
     /// Fail unless the subjects of `--subject` belong to this stream
     #[arg(long, value_name = "NAME", requires = "subject")]
     stream: Option<String>,
+    /// Publish the copies under their original `Nats-Msg-Id`, so that a consumer that deduplicates by id recognizes
+    /// them. Only events that the relay has already published are copied. NATS drops a copy within the stream's
+    /// duplicate window
+    #[arg(long)]
+    keep_ids: bool,
     /// Publish at most this many events a second
     #[arg(long, value_name = "EVENTS")]
     rate: Option<NonZeroU32>,
@@ -84,7 +89,10 @@ enum Origin {
 impl Replay {
     /// A dry run that reads only the table or the WAL does not.
     pub(super) fn needs_nats(&self) -> bool {
-        self.yes || self.subject.is_some() || self.from_lsn.is_some() && !matches!(self.from, Origin::Wal)
+        self.yes
+            || self.keep_ids
+            || self.subject.is_some()
+            || self.from_lsn.is_some() && !matches!(self.from, Origin::Wal)
     }
 }
 
@@ -111,12 +119,13 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         publish: args.yes,
         is_strict: args.strict,
     };
+    let ids = if args.keep_ids { CopyIds::Original } else { CopyIds::New };
     let terminal = global.terminal();
     until_stopped(async |mut shutdown| {
         let replay = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Exit::Failed),
-            replay = replay::prepare(&config.relay, asked, &terminal) => replay?,
+            replay = replay::prepare_with_ids(&config.relay, asked, ids, &terminal) => replay?,
         };
         if !args.yes || replay.plan.events == 0 {
             // Without --run, the real replay gets another name.
