@@ -25,6 +25,8 @@ pub(super) struct Collector {
     /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own
     /// way.
     pub(super) other_relay: bool,
+    /// Whether the relay's own stream begins with the messages of a previous relay, which formatted JSON in its own way.
+    pub(super) follows_other_relay: bool,
     /// Whether the subjects and headers of another relay's messages are compared with those that waljet would send.
     pub(super) compares_metadata: bool,
     /// Whether the messages have the subjects to which they were published.
@@ -189,7 +191,8 @@ impl Collector {
     }
 
     fn content(&self, data: &[u8], subject_and_headers: Option<(Option<&[u8]>, HeaderDigest)>) -> Content {
-        let payload = if self.compares_json() { digest::of_json(data) } else { digest::of(data) };
+        let payload =
+            if self.compares_json() || self.follows_other_relay { digest::of_json(data) } else { digest::of(data) };
         match subject_and_headers.filter(|_| !self.other_relay) {
             Some((subject, headers)) => Content {
                 payload,

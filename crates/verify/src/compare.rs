@@ -27,6 +27,8 @@ pub(super) struct Limits {
     pub(super) overdue: i64,
     /// Messages up to this sequence must have a row.
     pub(super) rows_up_to: Option<i64>,
+    /// Messages from this sequence on were stored during the comparison. Their rows may be too new to have been read.
+    pub(super) first_new_sequence: Option<i64>,
     /// The cleanup may have removed the rows of messages that were stored before this time.
     pub(super) cleaned: Option<i64>,
     /// Whether some subjects of another relay's stream were not read. A row that waljet refuses may have one of them.
@@ -209,7 +211,9 @@ impl Comparison<'_> {
                 .add(Difference::Unexpected, &message.id, message.sequence, || "has no committed row".to_owned());
             return;
         }
-        self.report.messages_without_row += self.messages.len() as u64;
+        let is_new = self.limits.first_new_sequence.is_some_and(|first| message.sequence >= Some(first));
+        let count = if is_new { &mut self.report.new_messages } else { &mut self.report.messages_without_row };
+        *count += self.messages.len() as u64;
         let is_lost = |(history, from): &(u32, Lsn)| {
             message.position.is_some_and(|position| position.history == *history && position.commit_lsn >= from.0)
         };
@@ -237,6 +241,7 @@ mod tests {
         expired: None,
         overdue: 0,
         rows_up_to: None,
+        first_new_sequence: None,
         cleaned: None,
         zone_margin: 0,
         lost_from: Vec::new(),

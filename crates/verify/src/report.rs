@@ -60,6 +60,9 @@ pub struct Report {
     pub(super) rows: RowCounts,
     pub(super) messages_without_row: u64,
     pub(super) messages_without_id: u64,
+    /// The messages without a row that were stored during the comparison.
+    #[serde(skip)]
+    pub(super) new_messages: u64,
     /// The events of the journal that have neither a message in the built-in store nor a row.
     pub(super) events_not_compared: u64,
     pub(super) schemas: Option<SchemaCounts>,
@@ -195,7 +198,7 @@ impl Report {
         let (missing, unexpected) = (self.count(Difference::Missing), self.count(Difference::Unexpected));
         let without_id = self.messages_without_id;
         // With waljet's own cleanup, it is normal that all rows are gone.
-        let is_cleaned = missing + unexpected == 0 && self.messages_without_row > 0;
+        let is_cleaned = missing + unexpected == 0 && self.messages_without_row + self.new_messages > 0;
         if !self.has_common_id && (self.has_ids && !is_cleaned || without_id > 0) {
             let why = if self.has_ids {
                 "no message has the id of a row. Either that relay sends other ids than outbox.columns.id, or it \
@@ -219,6 +222,7 @@ impl Report {
     pub fn json(&self) -> Value {
         let mut report = json!(self);
         report["ok"] = json!(self.is_ok());
+        report["complete"] = json!(self.is_ok() && self.limitation().is_none());
         report["differences"] = json!(self.listed());
         for kind in Difference::ALL {
             report[kind.name()] = json!(self.count(kind));
@@ -269,9 +273,25 @@ impl Report {
         lines.extend(self.notes.iter().map(|note| ("note", note.clone())));
         let found = counts(Difference::ALL.map(|kind| (self.count(kind), kind.name())));
         lines.extend(self.doubts.iter().map(|doubt| ("doubt", doubt.printed().to_string())));
-        let otherwise = if self.doubts.is_empty() { "no differences" } else { "not everything could be compared" };
-        lines.push(("result", if found.is_empty() { otherwise.to_owned() } else { found }));
+        let result = match (found.is_empty(), self.doubts.is_empty()) {
+            (false, _) => found,
+            (true, false) => "not everything could be compared".to_owned(),
+            (true, true) => self.limitation().unwrap_or_else(|| "no differences".to_owned()),
+        };
+        lines.push(("result", result));
         lines
+    }
+
+    /// Says why a comparison without differences does not show that the stream has every event, if that is so.
+    fn limitation(&self) -> Option<String> {
+        let RowCounts { total, stored, replayed, in_flight, dead_letters, dropped, expired, .. } = self.rows;
+        if total == dropped {
+            return Some("nothing was compared: no row in this time span needs a message".to_owned());
+        }
+        let absent = counts([(in_flight, "in flight"), (dead_letters, "dead letters or parked"), (expired, "expired")]);
+        let (matching, expected) = (stored + replayed, total - dropped);
+        (!absent.is_empty())
+            .then(|| format!("{matching} of {expected} events match their rows; not in the stream: {absent}"))
     }
 
     /// Returns what to do about the differences.
@@ -279,6 +299,14 @@ impl Report {
         let (lost, own) = (self.count(Difference::Missing) > self.overdue, !self.other_relay);
         let hints = [
             (self.overdue > 0, hint!("the relay is stopped or far behind; to see why: {}", command("status"))),
+            (
+                self.overdue == 0 && self.rows.in_flight > 0,
+                hint!("if events stay in flight, the relay is stopped, paused or behind: {}", command("status")),
+            ),
+            (
+                self.rows.dead_letters > 0 && own,
+                hint!("to see the open dead letters: {}", command("dead-letters list")),
+            ),
             (
                 lost && own,
                 hint!(

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use waljet_event::{Lsn, SubjectSpace, Timestamp};
+use waljet_event::{Lsn, SubjectSpace, Timestamp, headers};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -169,6 +169,10 @@ impl Run<'_> {
     async fn own_stream(&mut self) -> Result<(), Fault> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
+        // The rows are read first, and parsing all their payloads is only worth it after a takeover.
+        let oldest = reader.stream.next_id(reader.next.max(1)).await.ok().flatten();
+        self.collector.follows_other_relay =
+            oldest.is_some_and(|message| message.headers.get(headers::POSITION).is_none());
         if let Some(start) = self.read_tables().await? {
             reader.next = reader.stream.last_before(start).await? + 1;
         }
@@ -266,6 +270,7 @@ impl Run<'_> {
                 format!("stream {stream:?} removes consumed messages, so it cannot show which events it received");
             return Err(halt(VERIFY, what).hint("use a stream with the retention policy \"limits\""));
         }
+        self.limits.first_new_sequence = i64::try_from(found.bounds.last + 1).ok();
         self.collector.has_subjects = !changes_subjects;
         self.collector.subjects = per_subject.filter(|_| !self.collector.other_relay).map(Subjects::new);
         // The server is faster without a filter.

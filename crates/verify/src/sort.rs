@@ -102,7 +102,7 @@ impl Sorter {
     fn write_run(&mut self) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(temporary_file()?),
+            none => none.insert(temporary_file(&directories())?.0),
         };
         self.index.sort_unstable_by_key(|(key, _)| *key);
         let start = file.stream_position()?;
@@ -151,30 +151,51 @@ fn read_record(run: &mut impl Read, record: &mut Vec<u8>) -> io::Result<()> {
     run.read_exact(record)
 }
 
-/// Returns the folder for the file. `/tmp` comes last, because many systems keep it in memory.
-fn folder() -> PathBuf {
-    let on_disk = Path::new("/var/tmp");
-    if std::env::var_os("TMPDIR").is_none() && on_disk.is_dir() { on_disk.to_owned() } else { std::env::temp_dir() }
+/// Returns the directories in which to try to create the file. `/var/tmp` comes first, because many systems keep `/tmp` in
+/// memory. In a read-only container, only `/dev/shm` may be writable.
+fn directories() -> Vec<PathBuf> {
+    match std::env::var_os("TMPDIR").filter(|directory| !directory.is_empty()) {
+        Some(directory) => vec![directory.into()],
+        None => ["/var/tmp", "/tmp", "/dev/shm"].map(PathBuf::from).into(),
+    }
 }
 
-/// Creates a file and removes its name, so that it disappears however the process ends.
-fn temporary_file() -> io::Result<File> {
-    let path = folder().join(format!("waljet-verify-{:016x}", fastrand::u64(..)));
-    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-    std::fs::remove_file(path)?;
-    Ok(file)
+/// Creates a file in the first writable directory, and removes its name, so that it disappears however the process ends.
+fn temporary_file(directories: &[PathBuf]) -> io::Result<(File, &Path)> {
+    let mut last_error = io::ErrorKind::NotFound.into();
+    for directory in directories {
+        let path = directory.join(format!("waljet-verify-{:016x}", fastrand::u64(..)));
+        match File::options().read(true).write(true).create_new(true).mode(0o600).open(&path) {
+            Ok(file) => return std::fs::remove_file(path).map(|()| (file, directory.as_path())),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 fn failed(error: impl Into<io::Error>) -> Fault {
-    halt(VERIFY, format!("could not use a temporary file in {:?}", folder())).cause(error.into()).hint(
-        "set the variable TMPDIR to a writable folder with 400 bytes of space for each event, or compare fewer \
-               with --since",
+    let directories = directories();
+    let what = match temporary_file(&directories) {
+        Ok((_, directory)) => format!("could not use a temporary file in {directory:?}"),
+        Err(_) => format!("could not create a temporary file in any of the directories {directories:?}"),
+    };
+    halt(VERIFY, what).cause(error.into()).hint(
+        "set TMPDIR to a writable directory with 400 bytes of space for each event, or compare fewer events with \
+         --since; in a read-only container, mount an empty volume at /tmp",
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_is_not_writable_is_skipped() {
+        // Not even root can create a file in these two.
+        let directories = ["/proc".into(), "/dev/null".into(), std::env::temp_dir()];
+        assert_eq!(temporary_file(&directories).unwrap().1, directories[2]);
+        assert!(temporary_file(&directories[..2]).is_err());
+    }
 
     #[test]
     fn all_records_come_back_in_order_with_and_without_a_file() {
