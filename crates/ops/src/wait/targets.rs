@@ -58,7 +58,10 @@ impl<'a> Targets<'a> {
         let saved = self.read(end).await?;
         let has_unread = saved.head < end && {
             let stream = self.streams.open_after(&relay.stream.stream, saved.head).await?;
-            stream.next(&relay.stream.subject_space, saved.head + 1).await?.is_some_and(|(next, _)| next <= end)
+            // Events that the stream removed while no deliverer ran were never sent.
+            let has_missed = !saved.runs && saved.head > 0 && stream.bounds.first > saved.head + 1;
+            has_missed
+                || stream.next(&relay.stream.subject_space, saved.head + 1).await?.is_some_and(|(next, _)| next <= end)
         };
         let mut unfinished = Vec::new();
         let is_behind = (saved.has_targets || is_configured) && end > 0 && (has_unread || saved.has_changes);

@@ -32,7 +32,8 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
 
 fn text(waited: &Waited) -> String {
     if waited.done {
-        return "all events are processed and delivered\n".to_owned();
+        return "all events are processed by the relay, and by any workers and webhooks; other NATS consumers were not \
+                checked\n".to_owned();
     }
     let mut lines = Vec::new();
     for unfinished in &waited.unfinished {
