@@ -4,3 +4,6 @@ mod check;
 mod dead_letter_hints;
 mod init;
 mod retries;
+mod replay;
+mod verify;
+mod wait;
