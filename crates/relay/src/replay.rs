@@ -186,9 +186,7 @@ pub fn prepare_with_ids<'a>(
             let client = waljet_jetstream::connect(&config.nats).await?;
             duplicate_window =
                 Some(waljet_jetstream::duplicate_window(&client, &config.nats, &config.stream.stream).await?);
-        }
-        // The acknowledgement of a batch does not say which of its messages were duplicates, so they could not be counted.
-        if ids == CopyIds::Original || continued && request.publish && Box::pin(hides_copies(&config)).await? {
+            // The acknowledgement of a batch does not say which of its messages were duplicates.
             config.lane.mode =
                 if relay.lane.mode == ModeChoice::Lanes { ModeChoice::Lanes } else { ModeChoice::Serial };
         }
@@ -202,13 +200,6 @@ pub fn prepare_with_ids<'a>(
         }
         Ok(Prepared { config, run, continued, lock, published, duplicate_window, found, conflict })
     })
-}
-
-/// Returns whether the stream can remove a copy within the duplicate window, so that a resumed replay sends it again.
-async fn hides_copies(config: &RelayOptions) -> Result<bool, Fault> {
-    let client = waljet_jetstream::connect(&config.nats).await?;
-    let expiry = waljet_jetstream::expiry(&client, &config.nats, &config.stream.stream).await?;
-    Ok(expiry.is_queue || expiry.per_subject.is_some())
 }
 
 /// Finds a place in the relay's stream.

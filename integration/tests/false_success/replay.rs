@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::{
-    CliOutput, LIMIT, Readers, broker, edit_stream, insert, messages, newest, oldest, run_cli, server_time, slot_free,
-    sql_on, stored, until_true,
+    CliOutput, LIMIT, Readers, edit_stream, insert, messages, newest, oldest, run_cli, server_time, slot_free, sql_on,
+    stored, until_true,
 };
-use waljet_testbed::{Rig, STREAM, connect, wait_for};
+use waljet_testbed::{Rig, connect, wait_for};
 
 use crate::common::replay::ids;
 
@@ -181,25 +181,4 @@ async fn workers_and_webhooks_ignore_copies_with_the_original_ids() -> Result<()
         Ok(())
     })
     .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_run_counts_the_duplicates_of_consumed_copies() -> Result<()> {
-    let mut rig = newest().await?;
-    rig.set("nats.duplicate_window", "1h")?;
-    rig.up().await?;
-    insert(&rig, 1..=20).await?;
-    stored(&rig, 20).await?;
-    // The queue allows batches if the relay's stream does.
-    let context = broker(&rig).await?;
-    let mut info: Value = context.request(format!("STREAM.INFO.{STREAM}"), &json!({})).await?;
-    for (name, value) in [("name", json!("QUEUE")), ("subjects", json!(["queue.>"])), ("retention", json!("workqueue"))]
-    {
-        info["config"][name] = value;
-    }
-    let _: Value = context.request("STREAM.CREATE.QUEUE", &info["config"]).await?;
-    let arguments = "--since 1h --subject queue.{event_type} --run again --yes";
-    reports(&rig, arguments, 0, json!({ "published": 20 })).await?;
-    context.get_stream("QUEUE").await?.purge().await?;
-    reports(&rig, arguments, 0, json!({ "published": 0, "already_published": 20 })).await.map(drop)
 }
