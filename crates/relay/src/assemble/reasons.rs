@@ -1,0 +1,162 @@
+//! The reasons why a relay is not ready that its pipeline does not know.
+
+use std::time::{Duration, Instant};
+
+use waljet_event::{Timestamp, headers};
+use waljet_fault::{Code, Fault, Hint};
+use waljet_job::units::human_bytes;
+use waljet_pipeline::error::REFILL;
+use waljet_pipeline::journal::Progress;
+use waljet_pipeline::{Paused, Status};
+use waljet_postgres::error::{CATCH_UP, SILENT};
+use waljet_postgres::{InvisibleTransaction, PublicationState, SlotState, SourceState};
+
+/// Events that are missing in the stream and come from the table. Only the commit time of the first one is known.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CatchingUp {
+    /// What is done before any of them is published.
+    pub first: Option<&'static str>,
+    /// The WAL between what is stored and the end of what is missing.
+    pub bytes: Option<u64>,
+    /// The last time at which all events were stored.
+    pub since: Option<Timestamp>,
+}
+
+impl CatchingUp {
+    /// Shows it in a snapshot.
+    pub(super) fn show(self, status: &mut Status, now: Timestamp) {
+        status.lag_bytes = self.bytes;
+        status.lag_seconds = self.since.map(|since| now.0.saturating_sub(since.0).max(0) as f64 / 1e6);
+        if let Some(first) = self.first {
+            (status.ready, status.code, status.hint) = (false, Some(CATCH_UP.to_string()), None);
+            status.reason = Some(format!("source: {first}"));
+        }
+    }
+}
+
+/// The state of a refill.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Refilling {
+    pub(crate) progress: Progress,
+    /// The fault after which it is tried again.
+    pub(crate) waits_for: Option<(Code, String)>,
+    /// What fixes that fault.
+    pub(crate) hint: Option<Hint>,
+}
+
+impl Refilling {
+    /// Shows it in a snapshot.
+    pub(super) fn show(self, status: &mut Status) {
+        let state = match (self.waits_for, self.progress) {
+            (Some((_, fault)), _) => format!("the refill waits: {fault}"),
+            (None, Progress { total: 0, .. }) => "comparing the stream with the journal".to_owned(),
+            (None, Progress { done, total }) => {
+                format!("refilling the stream: {done} of {total} lost messages are done")
+            }
+        };
+        (status.ready, status.code, status.hint) = (false, Some(REFILL.to_string()), self.hint);
+        status.reason = Some(format!("sink: {state} [{REFILL}]"));
+    }
+}
+
+/// Why a relay does not run, while its process stays.
+#[derive(Clone, Debug)]
+pub enum Idle {
+    /// It fills a spare stream, so that it can take over.
+    Filling(Progress),
+    /// It can take over at any time, and counts as ready: a platform stops the other process only then.
+    StandingBy,
+    /// It cannot start.
+    Stopped {
+        /// The code of the fault.
+        code: Code,
+        /// What is wrong.
+        reason: String,
+        /// What fixes it.
+        hint: Option<Hint>,
+    },
+}
+
+impl From<&Fault> for Idle {
+    fn from(fault: &Fault) -> Self {
+        Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.advice.clone() }
+    }
+}
+
+impl Idle {
+    /// Shows it in a snapshot.
+    pub(super) fn show(self, status: &mut Status) {
+        match self {
+            Self::Filling(progress) => Refilling { progress, ..Refilling::default() }.show(status),
+            Self::StandingBy => (status.ready, status.code, status.reason, status.hint) = (true, None, None, None),
+            Self::Stopped { code, reason, hint } => {
+                (status.ready, status.code, status.hint) = (false, Some(code.to_string()), hint);
+                status.reason = Some(format!("relay: {reason} [{code}]"));
+            }
+        }
+    }
+}
+
+/// Says who has paused the relay, how much WAL waits, and how to resume it.
+pub(super) fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<Hint>) {
+    let since = headers::commit_time(paused.at).map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)));
+    let why = paused.reason.as_ref().map(|why| format!(": {why}"));
+    let (by, since, why, waits) = (&paused.by, since.unwrap_or_default(), why.unwrap_or_default(), human_bytes(waits));
+    let hint = "resume it on the status page (admin.listen), or restart the relay";
+    let reason = format!("relay: paused by {by}{since}{why}; {waits} of WAL wait meanwhile");
+    (Some(reason), Some(hint.into()))
+}
+
+/// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must
+/// show that within 10 s.
+const SILENT_AFTER: Duration = Duration::from_secs(8);
+
+/// Why nothing comes from a source that is connected.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Stall {
+    pub(super) code: String,
+    pub(super) message: String,
+    pub(super) hint: Option<Hint>,
+}
+
+/// Says why nothing comes from the source although it is connected, and what fixes it.
+pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<Stall> {
+    // Rows are being skipped, and the position does not move.
+    if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
+        return Some(Stall { code, message, hint });
+    }
+    let invisible = || source.invisible_transaction.map(InvisibleTransaction::fault);
+    if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up).or_else(invisible) {
+        return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
+    }
+    let silent = now.saturating_duration_since(source.refreshed?);
+    (silent >= SILENT_AFTER).then(|| {
+        let why = source.control_fault.as_ref().map(|fault| format!(": {fault}")).unwrap_or_default();
+        let message = format!("the database at {database} has not answered for {} s{why}", silent.as_secs());
+        Stall { code: SILENT.to_string(), message, hint: None }
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_database_that_does_not_answer_or_skips_rows_is_a_reason() {
+        let read = Instant::now();
+        let watch = SourceState { refreshed: Some(read), ..SourceState::default() };
+        let why = |source: &SourceState, seconds| {
+            let stall = source_stall(source, read + Duration::from_secs(seconds), "b:5432")?;
+            Some((stall.code, stall.message, stall.hint))
+        };
+        assert_eq!(why(&watch, 7), None);
+        let silent = SourceState { control_fault: Some("connection closed".to_owned()), ..watch.clone() };
+        let what = "the database at b:5432 has not answered for 8 s: connection closed".to_owned();
+        assert_eq!(why(&silent, 8), Some(("postgres-silent".to_owned(), what, None)));
+        let publication =
+            PublicationState::Fault { code: "c".to_owned(), message: "m".to_owned(), hint: Some("h".into()) };
+        let skips = SourceState { publication, ..watch };
+        assert_eq!(why(&skips, 0), Some(("c".to_owned(), "m".to_owned(), Some("h".into()))));
+    }
+}

@@ -1,0 +1,306 @@
+//! The state of a relay, as the admin endpoint, the metrics and progress reports see it.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Instant;
+
+use prometheus::Registry;
+use serde::Serialize;
+use tokio::sync::watch;
+use waljet_fault::{Code, Fault, Hint, hint};
+use waljet_jetstream::SinkWatch;
+use waljet_job::now;
+use waljet_pipeline::journal::{Holder, Holes, JournalMode, LateReader, ModeView, Progress, Shortfall};
+use waljet_pipeline::status::CheckpointStatus;
+use waljet_pipeline::{ConnectionState, EventCounts, Monitor, Part, Status};
+use waljet_postgres::SourceState;
+use waljet_postgres::error::SLOT_ACTIVE;
+
+use super::reasons::{CatchingUp, Idle, Refilling, Stall, pause_reason, source_stall};
+use crate::error::RETENTION;
+use crate::metrics::RelayMetrics;
+use crate::process_state::{ProcessState, Sample};
+use crate::readers::Hold;
+
+/// The state of a relay, for the admin endpoint, metrics and progress reports.
+pub struct Views {
+    pub(super) monitor: Arc<Monitor>,
+    pub(super) source: watch::Receiver<SourceState>,
+    pub(crate) sink: watch::Receiver<SinkWatch>,
+    /// Where the database is.
+    pub(super) database: String,
+    pub(super) polling: bool,
+    /// What is known about the missing events, during a catch-up.
+    pub(super) catch_up: OnceLock<CatchingUp>,
+    /// How far it has come, during a refill.
+    pub(super) refill: Mutex<Option<Refilling>>,
+    /// Why it does not run, while its process stays.
+    pub(super) idle: Mutex<Option<Idle>>,
+    /// Who holds the cleanup back.
+    pub(super) hold: Mutex<Option<Hold>>,
+    /// `None` if the configuration allows no journal.
+    pub(super) journal: Option<ModeView>,
+    pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
+    /// Who keeps the built-in store above its limit.
+    pub(super) holder: Option<watch::Receiver<Option<Holder>>>,
+    pub(super) late_reader: Option<watch::Receiver<Option<LateReader>>>,
+    pub(super) shortfall: Option<watch::Receiver<Option<Shortfall>>>,
+    pub(super) metrics: RelayMetrics,
+    /// Holds all metrics.
+    pub registry: Registry,
+    /// What it shares with the relays before and after it.
+    pub process: ProcessState,
+    /// Whether nothing came from the source at the last sample although it was connected.
+    pub(super) stalled: AtomicBool,
+    pub(super) has_timers: AtomicBool,
+}
+
+/// The whole state, for `/status` and `waljet status --json`. Scripts rely on the member names.
+#[derive(Debug, Serialize)]
+pub struct RelayStatus {
+    version: &'static str,
+    /// What the pipeline knows.
+    #[serde(flatten)]
+    pub pipeline: Status,
+    polling: bool,
+    postgres: SourceState,
+    nats: SinkWatch,
+    dead_letters: usize,
+    /// Which jobs the journal is doing, once the relay has opened the stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    journal: Option<JournalMode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refill: Option<Progress>,
+    /// The code of the fault after which that refill is tried again.
+    #[serde(skip)]
+    pub refill_fault: Option<Code>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    stands_by: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clean_up_waits_for: Option<Hold>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store_is_held_by: Option<Holder>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    late_reader: Option<LateReader>,
+    /// The events that the stream lacks without a known reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holes: Option<Holes>,
+}
+
+impl RelayStatus {
+    /// Says why the process should be restarted, if it should.
+    pub fn dead(&self) -> Option<&'static str> {
+        (!self.pipeline.live).then_some("the relay does not respond")
+    }
+
+    /// Says why the relay is not ready, and how to fix it.
+    pub fn not_ready(&self) -> Option<Hint> {
+        not_ready(&self.pipeline)
+    }
+
+    /// Returns whether it waits because another relay has the slot.
+    pub fn is_standby(&self) -> bool {
+        self.stands_by || self.pipeline.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE.name())
+    }
+}
+
+fn not_ready(status: &Status) -> Option<Hint> {
+    let hint = status.hint.as_ref().map(|hint| hint!("; hint: {}", hint)).unwrap_or_default();
+    status.reason.as_ref().map(|reason| hint!("{reason}{}", hint))
+}
+
+impl Views {
+    /// Says why the relay does not run.
+    pub fn show_idle(&self, idle: Idle) {
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(idle);
+    }
+
+    /// Says that the relay cannot start. A fault of the database is also that of the source, as in a running relay.
+    pub fn show_obstacle(&self, fault: &Fault) {
+        if waljet_postgres::error::CODES.iter().any(|(code, _)| *code == fault.code) {
+            self.monitor.source_fault(fault);
+        }
+        self.show_idle(fault.into());
+    }
+
+    fn idle(&self) -> Option<Idle> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Says who holds the cleanup back, and warns if that is news.
+    pub(crate) fn show_hold(&self, hold: Option<Hold>) {
+        let mut shown = self.hold.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(hold) = hold.as_ref().filter(|_| shown.is_none()) {
+            tracing::warn!(code = %RETENTION, hint = %hold.hint().printed(), "{}", hold.describe());
+            self.process.changes.note(Part::Relay, Some(RETENTION.name()), hold.describe());
+        }
+        self.metrics.set_hold(hold.as_ref());
+        *shown = hold;
+    }
+
+    /// Returns the events that the stream lacks without a known reason.
+    pub(crate) fn holes(&self) -> Option<Holes> {
+        self.holes.as_ref()?.borrow().clone()
+    }
+
+    /// Returns the events that the built-in store has evicted, and that a consumer can only get from there.
+    pub fn shortfall(&self) -> Option<Shortfall> {
+        self.shortfall.as_ref()?.borrow().clone()
+    }
+
+    /// Marks the relay as refilling the stream.
+    pub(crate) fn refills(&self, state: Refilling) {
+        *self.refill.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
+    }
+
+    fn refilling(&self) -> Option<Refilling> {
+        self.refill.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Marks the relay as catching up.
+    pub fn catches_up(&self, what: CatchingUp) {
+        // It is set only once, before anything reads it.
+        let _ = self.catch_up.set(what);
+    }
+
+    /// How many events this run has stored or found stored.
+    pub fn settled(&self) -> u64 {
+        self.events().settled()
+    }
+
+    /// The events of this run, counted by outcome.
+    pub fn events(&self) -> EventCounts {
+        self.monitor.status().events
+    }
+
+    /// Why the relay is not ready, and how to fix it.
+    pub fn reason(&self) -> Option<Hint> {
+        not_ready(&self.monitor.status())
+    }
+
+    /// Whether this relay reads the source now.
+    pub fn is_reading(&self) -> bool {
+        self.monitor.status().source.state == ConnectionState::Open
+    }
+
+    /// Returns what the relay knows about its stored checkpoint.
+    pub(crate) fn checkpoint(&self) -> CheckpointStatus {
+        self.monitor.status().checkpoint
+    }
+
+    /// Whether this relay has seen that its database uses timers.
+    pub fn has_timers(&self) -> bool {
+        self.has_timers.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the database uses timers.
+    pub(crate) fn note_timers(&self) {
+        self.has_timers.store(true, Ordering::Relaxed);
+    }
+
+    /// Says that the process is alive.
+    pub fn mark_alive(&self) {
+        self.monitor.mark_alive();
+    }
+
+    /// Counts the connections to NATS that were lost, until it is dropped.
+    pub(crate) async fn count_lost_sinks(&self) -> Infallible {
+        let mut sink = self.sink.clone();
+        let mut connected = false;
+        while sink.changed().await.is_ok() {
+            let now = sink.borrow_and_update().connected;
+            if connected && !now {
+                self.monitor.metrics.reconnects.with_label_values(&["nats"]).inc();
+            }
+            connected = now;
+        }
+        std::future::pending().await
+    }
+
+    /// Counts rows that the cleanup has deleted.
+    pub fn count_deleted(&self, rows: u64) {
+        self.metrics.deleted.inc_by(rows);
+    }
+
+    /// Records a sample of the current state.
+    pub fn sample(&self) {
+        let (status, postgres) = self.read_state();
+        let stalled = source_stall(&postgres, Instant::now(), &self.database);
+        let was_stalled = self.stalled.swap(stalled.is_some(), Ordering::Relaxed);
+        if let Some(fault) = stalled {
+            if !was_stalled {
+                self.process.changes.note(Part::Source, Some(&fault.code), fault.message);
+            }
+        } else if was_stalled {
+            self.process.changes.note(Part::Source, None, "the database answers and sends again");
+        }
+        self.process.sample(Sample {
+            at: now(),
+            events: status.events.settled(),
+            in_flight: status.window.events,
+            lag_bytes: status.lag_bytes,
+            lag_seconds: status.lag_seconds,
+        });
+    }
+
+    /// Reads the part of the state that all views share.
+    fn read_state(&self) -> (Status, SourceState) {
+        let mut status = self.monitor.status();
+        let postgres = self.source.borrow().clone();
+        // With a full window nothing is received, and the lag grows nevertheless.
+        if let (Some(end), Some(confirmed)) = (postgres.wal_end, status.source.confirmed_lsn) {
+            status.lag_bytes = status.lag_bytes.max(Some(end.bytes_since(confirmed)));
+        }
+        if let Some(catch_up) = self.catch_up.get() {
+            catch_up.show(&mut status, now());
+        }
+        if let Some(refill) = self.refilling() {
+            refill.show(&mut status);
+        }
+        if let Some(idle) = self.idle() {
+            idle.show(&mut status);
+        }
+        // Events that are committed during a pause are not received, so the lag counts from the start of the pause.
+        if let Some(paused) = self.process.pause.current() {
+            let waits = now().0.saturating_sub(paused.at.0).max(0) as f64 / 1e6;
+            status.lag_seconds = Some(status.lag_seconds.map_or(waits, |lag| lag.max(waits)));
+        }
+        (status, postgres)
+    }
+
+    /// Takes a snapshot and sets the gauges from it.
+    pub fn snapshot(&self) -> RelayStatus {
+        let (mut status, postgres) = self.read_state();
+        let stall = source_stall(&postgres, Instant::now(), &self.database).filter(|_| status.ready);
+        if let Some(Stall { code, message, hint }) = stall {
+            (status.ready, status.reason, status.hint) = (false, Some(format!("source: {message} [{code}]")), hint);
+            status.code = Some(code);
+        }
+        if let Some(paused) = self.process.pause.current() {
+            (status.ready, status.code) = (false, None);
+            (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
+        }
+        self.monitor.metrics.set(&status);
+        self.metrics.set(postgres.slot.as_ref());
+        let holes = self.holes();
+        self.metrics.missing.set(holes.as_ref().map_or(0, |holes| holes.events.cast_signed()));
+        let dead_letters = status.dead_letters.dead;
+        RelayStatus {
+            version: env!("CARGO_PKG_VERSION"),
+            pipeline: status,
+            polling: self.polling,
+            postgres,
+            nats: self.sink.borrow().clone(),
+            dead_letters,
+            refill: self.refilling().map(|refill| refill.progress),
+            refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
+            stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
+            holes,
+            journal: self.journal.as_ref().map_or(Some(JournalMode::Off), ModeView::get),
+            late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),
+            store_is_held_by: self.holder.as_ref().and_then(|holder| holder.borrow().clone()),
+            clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
+    }
+}
