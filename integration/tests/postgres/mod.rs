@@ -6,6 +6,7 @@ mod login_counts;
 mod pooler;
 mod publication;
 mod renames;
+mod scram;
 mod sessions;
 mod slot;
 mod slot_changes;

@@ -166,6 +166,11 @@ impl ServerError {
                 "set sslcert and sslkey to a certificate whose common name is the role, or map the common name to the \
                  role in pg_ident.conf"
             }
+            // These routines compare the client's channel binding with the server's TLS session.
+            (AUTHENTICATION, Some("read_client_first_message" | "read_client_final_message")) => {
+                "a proxy ends the TLS session before it reaches PostgreSQL, so channel binding fails: connect \
+                 directly, or if you trust that proxy, set postgres.channel_binding = \"disable\""
+            }
             (AUTHENTICATION, Some("ClientAuthentication")) => {
                 "let this client in with a line in pg_hba.conf; if that line requires a certificate, set sslcert and \
                  sslkey"
@@ -239,11 +244,20 @@ pub(crate) fn from_client(context: &str, error: tokio_postgres::Error) -> Fault 
     let could_not = format!("could not {context}");
     let text = error.to_string();
     if text.starts_with("authentication error") || text.starts_with("invalid configuration") {
-        return Fault::new(AUTHENTICATION, could_not)
-            .cause(error)
-            .hint("check user, password and channel_binding in [postgres]");
+        let hint = error.source().and_then(|cause| scram_hint(&cause.to_string()));
+        let hint = hint.unwrap_or("check user, password and channel_binding in [postgres]");
+        return Fault::new(AUTHENTICATION, could_not).cause(error).hint(hint);
     }
     Fault::new(CONNECTION_LOST, could_not).cause(error)
+}
+
+/// Returns the hint for an error of the SCRAM client that has nothing to do with a wrong password. The client reports
+/// its errors only as texts.
+pub(crate) fn scram_hint(error: &str) -> Option<&'static str> {
+    error.contains("iteration count exceeds").then_some(
+        "waljet accepts at most 100,000 SCRAM iterations: lower scram_iterations, then store the role's password again, \
+         because it keeps the count with which it was stored",
+    )
 }
 
 /// Returns the fault for a failed login. If an error comes from the file that handles settings, one of the session's

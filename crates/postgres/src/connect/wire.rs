@@ -27,7 +27,7 @@ use crate::connect::frames::{Frame, Frames, send, unwritten};
 use crate::connect::keepalives::{self, Reading};
 use crate::connect::login::Login;
 use crate::connect::options::{ConnectOptions, Endpoint};
-use crate::connect::server_error::{ServerError, at_login};
+use crate::connect::server_error::{ServerError, at_login, scram_hint};
 use crate::connect::settings;
 use crate::connect::settings::{OF_STREAM, PINNED};
 use crate::error;
@@ -354,7 +354,8 @@ fn data_row(payload: &[u8]) -> Option<TextRow> {
 }
 
 fn refused(error: std::io::Error) -> Fault {
-    Fault::new(AUTHENTICATION, "could not authenticate with SCRAM").cause(error)
+    let hint = scram_hint(&error.to_string()).map(Into::into);
+    Fault::new(AUTHENTICATION, "could not authenticate with SCRAM").cause(error).with_advice(hint)
 }
 
 fn unexpected(tag: u8) -> Fault {
