@@ -74,6 +74,8 @@ pub const SLOT_WAITS: Code = Code::retry("slot-waits-for-standby");
 pub const TRANSACTION_NOT_VISIBLE: Code = Code::retry("transaction-not-visible");
 /// An old transaction delays the creation of the slot.
 pub const SLOT_BLOCKED: Code = Code::retry("slot-blocked");
+/// A step waits for an open transaction that has written to the outbox.
+pub const OPEN_TRANSACTION: Code = Code::retry("outbox-transaction-open");
 /// A slot cannot be moved back.
 pub const SLOT_ADVANCE: Code = Code::halt("slot-advance");
 /// A replay should start before the WAL that the slot keeps.
@@ -296,6 +298,11 @@ pub const CODES: &[(Code, &str)] = &[
         "PostgreSQL creates a slot only after all older transactions have ended, also those of other databases. Wait \
          for the one that is named, or end it. `waljet init` and `waljet slot create` give up after two minutes, and \
          all others after an hour. Then run the command again.",
+    ),
+    (
+        OPEN_TRANSACTION,
+        "A transaction has written to an outbox table and is still open. waljet needs all of its rows before it can \
+         read that table for a backfill or a repair. Wait for the session that the message names, or end it.",
     ),
     (
         SLOT_ADVANCE,

@@ -7,7 +7,7 @@ use waljet_pipeline::journal::{Limit, Limits, Survey};
 use waljet_pipeline::recovery::RowAge;
 use waljet_pipeline::{OutboxTable, Visible};
 
-use super::row::{NEXT_ROW, RowOptions, micros, until_writers_end};
+use super::row::{NEXT_ROW, RowOptions, micros, until_writers_end_quietly};
 use super::writer::{Snapshot, shows_unfinished};
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
@@ -165,10 +165,10 @@ pub fn survey_tables<'a>(
                 continue;
             }
             // A slot sends a transaction before it is visible, for example while it waits for a standby.
-            until_writers_end(&control, &columns.table, NEXT_ROW).await?;
+            until_writers_end_quietly(&control, &columns.table).await?;
             limits.extend(columns.limit(&control).await?.map(|limit| (columns.key(), limit)));
             // An open transaction may have drawn a lower number.
-            until_writers_end(&control, &columns.table, NEXT_ROW).await?;
+            until_writers_end_quietly(&control, &columns.table).await?;
         }
         if limits.values().filter(|limit| **limit == Limit::Empty).count() == tables.len() {
             return Ok(Survey { limits, witness: None });

@@ -10,13 +10,13 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 use waljet_event::Timestamp;
-use waljet_fault::Fault;
+use waljet_fault::{Code, Fault};
 use waljet_pipeline::{EventIds, IdDigest, Visible};
 
 use crate::connect::control::Control;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
-use crate::error::{CATCH_UP, hint_grant, timed_out};
+use crate::error::{CATCH_UP, OPEN_TRANSACTION, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
 use crate::setup::slot::waits::{NOTICEABLE, Wait, session_name};
@@ -130,6 +130,33 @@ pub fn wait_for_writers<'a>(
 
 /// Like [`wait_for_writers`], in a session that exists.
 pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limit: Duration) -> Result<(), Fault> {
+    let mut wait = Wait::default();
+    let report = |who: &str| {
+        let what = format!("waiting for {who}, which has written to {table}");
+        wait.report(Fault::new(OPEN_TRANSACTION, what).hint("wait for that transaction, or end it"));
+    };
+    let Some(who) = remaining_writer(control, table, limit, report).await? else { return Ok(()) };
+    Err(unfinished_writer(CATCH_UP, &who, table, limit))
+}
+
+/// Like [`until_writers_end`], for routine work in the background. No event waits for it, so the wait is not logged.
+pub(crate) async fn until_writers_end_quietly(control: &Control, table: &TableName) -> Result<(), Fault> {
+    let Some(who) = remaining_writer(control, table, NEXT_ROW, |_| {}).await? else { return Ok(()) };
+    Err(unfinished_writer(OPEN_TRANSACTION, &who, table, NEXT_ROW))
+}
+
+fn unfinished_writer(code: Code, who: &str, table: &TableName, limit: Duration) -> Fault {
+    let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
+    Fault::new(code, what).hint("end that transaction")
+}
+
+/// Waits for the present writers of a table, and names one that is left after `limit`.
+async fn remaining_writer(
+    control: &Control,
+    table: &TableName,
+    limit: Duration,
+    mut report: impl FnMut(&str),
+) -> Result<Option<String>, Fault> {
     let name = quote_literal(&table.quoted());
     let who = session_name("held.pid");
     // An insert holds this lock until the end of its transaction, even if that is prepared and has no session.
@@ -140,7 +167,7 @@ pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limi
              AND relation IN (SELECT {name}::regclass::oid \
                UNION SELECT relid::oid FROM pg_partition_tree({name}::regclass))"
     );
-    let (began, mut wait) = (Instant::now(), Wait::default());
+    let began = Instant::now();
     let mut left: Option<HashMap<String, String>> = None;
     loop {
         let mut now = HashMap::new();
@@ -150,14 +177,12 @@ pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limi
         if let Some(before) = &left {
             now.retain(|id, _| before.contains_key(id));
         }
-        let Some(who) = now.values().min().cloned() else { return Ok(()) };
+        let Some(who) = now.values().min().cloned() else { return Ok(None) };
         if began.elapsed() >= limit {
-            let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
-            return Err(Fault::new(CATCH_UP, what).hint("end that transaction"));
+            return Ok(Some(who));
         }
         if began.elapsed() >= NOTICEABLE {
-            let what = format!("waiting for {who}, which has written to {table}");
-            wait.report(Fault::new(CATCH_UP, what).hint("wait for that transaction, or end it"));
+            report(&who);
         }
         left = Some(now);
         sleep(WRITERS_AGAIN).await;
