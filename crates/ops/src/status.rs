@@ -1,5 +1,7 @@
 //! What the relay is doing. If no relay runs, the state of the slot and the stream.
 
+mod outbox;
+
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,6 +15,7 @@ use waljet_jetstream::ModeChoice;
 use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::Exit;
 use waljet_pipeline::poll::Lease;
+use waljet_postgres::error::SLOT_MISSING;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SlotState, risks, slot};
 use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
@@ -158,6 +161,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.problems.extend(problems.into_iter().filter(is_news));
         if relay.faults.is_empty() {
             relay.report.problems.extend(problems_of_slot(&config.relay).await);
+            relay.report.problems.extend(outbox::missing_columns(&config.relay).await);
             let unpublished = timeout(HOSTS_WITHIN, Box::pin(first_start::remark(&config.relay))).await;
             let late = |_| Some("the unpublished rows of the outbox were not counted in time".into());
             if matches!(unpublished, Ok(Some(_)))
@@ -273,6 +277,7 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
                 let has_gap = !problems.is_empty();
                 problems
                     .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions));
+                problems.extend(relay.clean_up_fault().map(outbox::failed_clean_up));
                 let answer = Answer::Relay(Box::new(relay));
                 let outcome = Outcome::of(Status::of_relay(from, answer, problems));
                 return Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome });
@@ -288,6 +293,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
             checkpoint::load(&config.relay),
             journal::holes(&config.relay)
         );
+        // Only the checkpoint shows that a slot has ever existed. The relay may poll, or the stream may be another one's.
+        let is_checkpoint_hidden = stored.as_ref().is_err_and(|fault| fault.remedy == Remedy::Grant);
+        let gap = gap.filter(|gap| !(is_checkpoint_hidden && gap.code == SLOT_MISSING));
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
@@ -296,6 +304,9 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let first = obstacle.or(without_relay.filter(|_| !has_gap));
         // While a repair waits, the gap's advice to begin one cannot be followed.
         problems.splice(0..0, first);
+        if faults.is_empty() {
+            problems.extend(outbox::open_dead_letters(&config.relay).await);
+        }
         let is_new = matches!(stored, Ok(None)) && faults.iter().any(|fault| fault.code == UNREACHABLE);
         let new = is_new.then_some("no relay has a checkpoint here yet; waljet serve starts a NATS server of its own");
         let unread = stored.err().into_iter().chain(holes.err());
@@ -318,6 +329,9 @@ async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
         ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
     }];
     problems.extend(obstacle(&config.relay).await);
+    if faults.is_empty() {
+        problems.extend(outbox::open_dead_letters(&config.relay).await);
+    }
     faults.push(stopped);
     let status = Status { ready: Some(false), ..Status::of_relay("the database".to_owned(), answer, problems) };
     Outcome::of(status).missing(faults)

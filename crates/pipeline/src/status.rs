@@ -12,7 +12,7 @@ use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::{Fault, Hint};
 
 use self::lag::Lag;
-use crate::error::{CONNECTING, STALLED};
+use crate::error::{CONNECTING, SLOT_ACTIVE, STALLED};
 use crate::{
     Changes, Checkpoint, Metrics, Opened, Part, PublisherMode, ReadBack, ReadBacks, Waiting, WindowOptions, as_text,
 };
@@ -237,6 +237,7 @@ pub struct Monitor {
 #[derive(Debug)]
 struct State {
     source: SourceStatus,
+    has_other_reader: bool,
     sink: SinkStatus,
     checkpoint: CheckpointStatus,
     dead_letters: DeadLetterStatus,
@@ -257,6 +258,7 @@ impl Monitor {
             WindowStatus { max_events: window.max_events, max_bytes: window.max_bytes, ..WindowStatus::default() };
         let state = State {
             source: SourceStatus::default(),
+            has_other_reader: false,
             sink: SinkStatus::default(),
             checkpoint: CheckpointStatus::default(),
             dead_letters: DeadLetterStatus::default(),
@@ -315,11 +317,18 @@ impl Monitor {
         self.lock().alive_at = Instant::now();
     }
 
+    /// Returns whether the source had another reader, and this relay has not read it since. Unlike the source's fault,
+    /// this outlasts an outage of the database.
+    #[must_use]
+    pub fn has_other_reader(&self) -> bool {
+        self.lock().has_other_reader
+    }
+
     pub(crate) fn source_state(&self, end: ConnectionState) {
         let mut state = self.lock();
         state.source.state = end;
         if end == ConnectionState::Open {
-            state.source.fault = None;
+            (state.source.fault, state.has_other_reader) = (None, false);
             self.changes.note(Part::Source, None, "reading the outbox");
         }
     }
@@ -336,6 +345,7 @@ impl Monitor {
     pub fn source_fault(&self, fault: &Fault) -> ConnectionState {
         let mut state = self.lock();
         self.report(Part::Source, &mut state.source.fault, fault);
+        state.has_other_reader |= fault.code == SLOT_ACTIVE;
         state.lag.lost();
         std::mem::replace(&mut state.source.state, ConnectionState::Waiting)
     }

@@ -57,6 +57,7 @@ pub use outbox::scan::{RowTime, ScanOptions, ScannedRow, TableScan};
 pub use outbox::search::{EventRow, RowNames, RowSearch, SearchedTable};
 pub use setup::check::access::check_access;
 pub use setup::check::before_init::{ExistingRows, Grantee, MANY_ROWS, check_init};
+pub use setup::check::table::missing_columns;
 pub use setup::check::unpublished::unpublished_columns;
 pub use setup::check::{check, check_with};
 pub use setup::consumer::{check_dispatcher, init_consumer};

@@ -20,7 +20,7 @@ use waljet_pipeline::{
 use waljet_postgres::{SharedConnection, SourceState};
 
 pub(crate) use self::reasons::Refilling;
-pub use self::reasons::{CatchingUp, Idle};
+pub use self::reasons::{CatchingUp, FaultSummary, Idle};
 pub use self::views::{RelayStatus, Views};
 use crate::checkpoint::Store;
 use crate::dead_letters::RelayDeadLetters;
@@ -149,6 +149,7 @@ fn assemble_with<S: Source>(
         refill: Mutex::new(None),
         idle: Mutex::new(None),
         hold: Mutex::new(None),
+        clean_up_fault: Mutex::new(None),
         journal: recorder.as_ref().map(Recorder::mode),
         holes: recorder.as_ref().map(Recorder::holes),
         holder: recorder.as_ref().and_then(Recorder::cache).map(Cache::holder),

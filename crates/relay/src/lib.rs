@@ -37,6 +37,7 @@ pub mod retention;
 pub mod service;
 pub mod source;
 pub mod spans;
+mod standby;
 pub mod takeover;
 mod timers;
 

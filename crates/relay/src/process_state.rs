@@ -12,6 +12,8 @@ use waljet_event::Timestamp;
 use waljet_job::now;
 use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
 
+use crate::standby::StandbyReadiness;
+
 /// The time between two samples.
 pub const EVERY: Duration = Duration::from_secs(2);
 
@@ -25,6 +27,8 @@ pub struct ProcessState {
     pub pause: Pause,
     /// Recent changes of state.
     pub changes: Changes,
+    /// Whether the relay could take over from another one.
+    pub(crate) standby: StandbyReadiness,
     /// Recent samples.
     samples: Arc<Mutex<VecDeque<Sample>>>,
     started: Timestamp,
@@ -32,7 +36,13 @@ pub struct ProcessState {
 
 impl Default for ProcessState {
     fn default() -> Self {
-        Self { pause: Pause::default(), changes: Changes::new(now), samples: Arc::default(), started: now() }
+        Self {
+            pause: Pause::default(),
+            changes: Changes::new(now),
+            standby: StandbyReadiness::default(),
+            samples: Arc::default(),
+            started: now(),
+        }
     }
 }
 

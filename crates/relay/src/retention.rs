@@ -16,18 +16,21 @@ use waljet_pipeline::clean_up::{self, Snapshots};
 use waljet_pipeline::dead_letter::Scope;
 use waljet_pipeline::{Checkpoint, OutboxTable, log_fault};
 use waljet_postgres::error::STANDBY;
-use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, TableName};
+use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, ServerError, TableName};
 
 use self::large::{LargeTables, count};
 use self::schedule::Schedule;
-use crate::assemble::Views;
+use crate::assemble::{FaultSummary, Views};
 use crate::broker::Broker;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::RETENTION;
 use crate::journal::Tables;
 use crate::readers::{Passed, Readers};
+use crate::standby::is_outage;
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
+
+const FOREIGN_KEY_VIOLATION: &str = "23503";
 
 /// The longest pause between two looks for rows that others have deleted.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
@@ -82,11 +85,17 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
         match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut due, views).await {
             Ok(()) => {
                 logged = None;
+                views.show_clean_up_fault(None);
                 close(config, (&mut cleaner, &mut deletes));
             }
             Err(fault) => {
                 cleaner = None;
                 schedule.repeat();
+                let fault = explain_foreign_key(fault);
+                // The relay's readiness already reports an outage.
+                if !is_outage(fault.code.name()) {
+                    views.show_clean_up_fault(Some(without_row_values(&fault)));
+                }
                 // The cleanup is retried at each interval, but the same fault is logged only once.
                 if logged.replace(fault.code) != Some(fault.code) {
                     log_fault!(warn, fault, "the outbox is not cleaned up");
@@ -97,6 +106,22 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
             }
         }
     }
+}
+
+fn explain_foreign_key(fault: Fault) -> Fault {
+    if !ServerError::is_behind(&fault, FOREIGN_KEY_VIOLATION) {
+        return fault;
+    }
+    fault.hint("drop that foreign key, give it ON DELETE CASCADE or ON DELETE SET NULL, or unset retention.mode")
+}
+
+/// The status needs no token, and the detail of a server error can quote a row.
+fn without_row_values(fault: &Fault) -> FaultSummary {
+    let mut summary = FaultSummary::from(fault);
+    if let Some(error) = ServerError::of(fault) {
+        summary.message = format!("{}: {}", fault.message, error.message);
+    }
+    summary
 }
 
 /// Keeps the journal from growing without a bound if the service, or a job of its own, deletes the rows.

@@ -109,6 +109,7 @@ impl<'a> Service<'a> {
             tokio::select! {
                 ended = self.publish_and_catch_up(&mut shutdown, traces, reporter) => ended,
                 never = self.handle.take_samples() => match never {},
+                never = Box::pin(self.process.standby.keep_checking(self.config, &self.handle)) => match never {},
             }
         })
     }

@@ -31,6 +31,11 @@ impl Health {
     pub(crate) fn excused(self) -> Self {
         Self { not_ready: None, code: None, ..self }
     }
+
+    /// A part that hangs still shows its last state, which may be ready.
+    pub(crate) fn not_ready_if_dead(self) -> Self {
+        Self { not_ready: self.not_ready.or_else(|| self.dead.map(Hint::from)), ..self }
+    }
 }
 
 impl From<&Fault> for Health {
@@ -43,4 +48,19 @@ impl From<&Fault> for Health {
 /// Joins a reason and what helps.
 pub(crate) fn with_hint(reason: &str, hint: Option<&Hint>) -> Hint {
     hint.map_or_else(|| reason.into(), |hint| hint!("{reason}; {}", hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_that_does_not_respond_is_not_ready() {
+        let reason = |dead| {
+            let health = Health { dead, not_ready: None, code: None, standby: false };
+            health.not_ready_if_dead().not_ready.map(|reason| reason.plain())
+        };
+        assert_eq!(reason(None), None);
+        assert_eq!(reason(Some("the relay does not respond")).as_deref(), Some("the relay does not respond"));
+    }
 }

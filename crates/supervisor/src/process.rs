@@ -164,7 +164,7 @@ impl Process {
             (Readiness::StoppedToo, MainPart::Dispatcher(monitor)) => dispatcher::can_serve(monitor),
             (Readiness::StoppedToo | Readiness::Working, _) => main.standby && self.config.standby_is_ready,
         };
-        self.companions.add_to(if is_excused { main.excused() } else { main }, readiness)
+        self.companions.add_to(if is_excused { main.excused() } else { main }, readiness).not_ready_if_dead()
     }
 
     fn health_of_main_part(&self) -> Health {
@@ -174,7 +174,7 @@ impl Process {
         match &self.main {
             MainPart::Relay(relay) => {
                 let status = relay.views().snapshot();
-                let (dead, not_ready, standby) = (status.dead(), status.not_ready(), status.is_standby());
+                let (dead, not_ready, standby) = (status.dead(), status.not_ready(), status.can_take_over());
                 Health { dead, not_ready, code: status.pipeline.code, standby }
             }
             MainPart::Dispatcher(monitor) => dispatcher::health(monitor),

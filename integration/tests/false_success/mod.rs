@@ -7,3 +7,7 @@ mod retries;
 mod replay;
 mod verify;
 mod wait;
+//! States in which a probe or a command could report success although something is wrong.
+
+mod probes;
+mod status;

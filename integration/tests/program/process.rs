@@ -110,8 +110,8 @@ async fn a_relay_has_two_connections_and_a_waiting_one_no_walsender() -> Result<
         let found = connections(&rig).await?;
         most = (found.0.max(most.0), found.1.max(most.1));
     }
-    // While it starts, each of them also sees whether it could replicate.
-    ensure!(most.0 <= 2 + 2 * 3, "{most:?}");
+    // Now and then, each of them also tests its logins for SQL and for replication.
+    ensure!(most.0 <= 2 + 3 * 3, "{most:?}");
     let settled = async || {
         let found = connections(&rig).await?;
         ensure!(found.1 == 1, "{found:?}");

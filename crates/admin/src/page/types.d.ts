@@ -7,6 +7,7 @@ export interface Status {
   version: string;
   ready: boolean;
   reason: string | null;
+  code?: string | null;
   hint?: string | null;
   standby?: boolean;
   actions?: boolean;

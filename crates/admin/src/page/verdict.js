@@ -21,7 +21,7 @@ export function judge(status, overview) {
     const waits = `${bytes(status.lag_bytes)} of WAL wait until it is resumed.`;
     return { state: 'paused', title: 'Paused', reason: `By ${paused.by} since ${timed(paused.at)}${why}. ${waits}` };
   }
-  const standby = status.standby || status.source?.fault?.code === 'slot-active';
+  const standby = status.standby || status.code === 'slot-active';
   if (!status.ready && !standby) {
     return { state: 'not-ready', title: 'Not ready', reason: plainly(status.reason ?? ''), hint: status.hint };
   }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use waljet_config::Config;
 use waljet_deliver::Prepared;
 use waljet_fault::{Action, Check, Fault, Finding};
+use waljet_jetstream::error::{AUTHENTICATION, PERMISSION};
 use waljet_postgres::error::SLOT_ACTIVE;
 use waljet_postgres::installation::catalog_version;
 use waljet_postgres::{Duty, SharedControl};
@@ -67,5 +68,7 @@ fn has_result(check: &Check) -> bool {
 
 fn lasting_fault(check: Check) -> Option<Fault> {
     let Finding::Fault(fault) = check.finding else { return None };
-    (fault.action == Action::Halt).then_some(fault)
+    // A running relay retries these, because the server's configuration may be corrected.
+    let is_rejection = [AUTHENTICATION, PERMISSION].contains(&fault.code);
+    (fault.action == Action::Halt || is_rejection).then_some(fault)
 }

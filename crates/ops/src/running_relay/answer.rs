@@ -12,6 +12,7 @@ use waljet_config::Address;
 use waljet_fault::Hint;
 use waljet_pipeline::EventCounts;
 use waljet_pipeline::journal::{Holder, Holes, JournalMode, LateReader};
+use waljet_relay::assemble::FaultSummary;
 use waljet_relay::readers::Hold;
 
 use crate::PartStatus;
@@ -30,6 +31,11 @@ impl RunningRelay {
     /// Returns `None` if the text is not the status of a relay.
     pub fn parse(text: &str) -> Option<Self> {
         Some(Self { whole: serde_json::from_str(text).ok()?, ..serde_json::from_str(text).ok()? })
+    }
+
+    /// Returns why the outbox is not cleaned up.
+    pub(crate) fn clean_up_fault(&self) -> Option<FaultSummary> {
+        FaultSummary::deserialize(self.whole.get("clean_up_fault")?).ok()
     }
 
     /// Adds a member that the relay has not sent.

@@ -310,11 +310,13 @@ impl<S: Source, C: Checkpoints> Intake<S, C> {
             // The caller logs it when it ends the process.
             (Action::Halt, _) => debug!(%code, error, "source failed for good"),
             (_, attempts) if self.logged.should_log(code) => {
-                if code == SLOT_ACTIVE && !was_open {
+                if was_open {
+                    warn!(%code, error, hint, attempts, "source lost; reconnecting");
+                } else if code == SLOT_ACTIVE {
                     // This is normal for a second relay. It stays a warning, since the reader may be another program.
                     warn!(%code, error, hint, attempts, "the source has another reader; waiting to take over");
                 } else {
-                    warn!(%code, error, hint, attempts, "source lost; reconnecting");
+                    warn!(%code, error, hint, attempts, "could not connect to the source; retrying");
                 }
             }
             (_, attempts) => debug!(%code, error, attempts, "source still lost"),

@@ -29,7 +29,7 @@ mod publication;
 mod security;
 mod server;
 mod slot;
-mod table;
+pub(crate) mod table;
 pub(crate) mod unpublished;
 mod wal;
 

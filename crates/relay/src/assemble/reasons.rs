@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use waljet_event::{Timestamp, headers};
 use waljet_fault::{Code, Fault, Hint};
 use waljet_job::units::human_bytes;
@@ -111,29 +112,39 @@ pub(super) fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Opti
 /// show that within 10 s.
 const SILENT_AFTER: Duration = Duration::from_secs(8);
 
-/// Why nothing comes from a source that is connected.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Stall {
-    pub(super) code: String,
-    pub(super) message: String,
-    pub(super) hint: Option<Hint>,
+/// A fault as the status shows it. Scripts rely on the member names.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct FaultSummary {
+    /// Its error code.
+    pub code: String,
+    /// What is wrong.
+    pub message: String,
+    /// How to fix it.
+    pub hint: Option<Hint>,
+}
+
+impl From<&Fault> for FaultSummary {
+    fn from(fault: &Fault) -> Self {
+        Self { code: fault.code.to_string(), message: fault.summary(), hint: fault.advice.clone() }
+    }
 }
 
 /// Says why nothing comes from the source although it is connected, and what fixes it.
-pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<Stall> {
+pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<FaultSummary> {
     // Rows are being skipped, and the position does not move.
     if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
-        return Some(Stall { code, message, hint });
+        return Some(FaultSummary { code, message, hint });
     }
     let invisible = || source.invisible_transaction.map(InvisibleTransaction::fault);
     if let Some(fault) = source.slot.as_ref().and_then(SlotState::held_up).or_else(invisible) {
-        return Some(Stall { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
+        return Some(FaultSummary { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
     }
     let silent = now.saturating_duration_since(source.refreshed?);
     (silent >= SILENT_AFTER).then(|| {
         let why = source.control_fault.as_ref().map(|fault| format!(": {fault}")).unwrap_or_default();
         let message = format!("the database at {database} has not answered for {} s{why}", silent.as_secs());
-        Stall { code: SILENT.to_string(), message, hint: None }
+        FaultSummary { code: SILENT.to_string(), message, hint: None }
     })
 }
 

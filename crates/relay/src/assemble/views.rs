@@ -17,11 +17,12 @@ use waljet_pipeline::{ConnectionState, EventCounts, Monitor, Part, Status};
 use waljet_postgres::SourceState;
 use waljet_postgres::error::SLOT_ACTIVE;
 
-use super::reasons::{CatchingUp, Idle, Refilling, Stall, pause_reason, source_stall};
+use super::reasons::{CatchingUp, FaultSummary, Idle, Refilling, pause_reason, source_stall};
 use crate::error::RETENTION;
 use crate::metrics::RelayMetrics;
 use crate::process_state::{ProcessState, Sample};
 use crate::readers::Hold;
+use crate::standby::{CheckResult, is_outage};
 
 /// The state of a relay, for the admin endpoint, metrics and progress reports.
 pub struct Views {
@@ -39,6 +40,8 @@ pub struct Views {
     pub(super) idle: Mutex<Option<Idle>>,
     /// Who holds the cleanup back.
     pub(super) hold: Mutex<Option<Hold>>,
+    /// Why the last round of the cleanup has failed.
+    pub(super) clean_up_fault: Mutex<Option<FaultSummary>>,
     /// `None` if the configuration allows no journal.
     pub(super) journal: Option<ModeView>,
     pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
@@ -77,6 +80,10 @@ pub struct RelayStatus {
     pub refill_fault: Option<Code>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     stands_by: bool,
+    #[serde(skip)]
+    can_take_over: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clean_up_fault: Option<FaultSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_waits_for: Option<Hold>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -97,6 +104,11 @@ impl RelayStatus {
     /// Says why the relay is not ready, and how to fix it.
     pub fn not_ready(&self) -> Option<Hint> {
         not_ready(&self.pipeline)
+    }
+
+    /// Returns whether it stands by, and would publish if the active relay ended.
+    pub fn can_take_over(&self) -> bool {
+        self.can_take_over
     }
 
     /// Returns whether it waits because another relay has the slot.
@@ -137,6 +149,11 @@ impl Views {
         }
         self.metrics.set_hold(hold.as_ref());
         *shown = hold;
+    }
+
+    /// Says why the outbox is not cleaned up, or that the cleanup works.
+    pub(crate) fn show_clean_up_fault(&self, fault: Option<FaultSummary>) {
+        *self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
     }
 
     /// Returns the events that the stream lacks without a known reason.
@@ -182,6 +199,11 @@ impl Views {
     /// Whether this relay reads the source now.
     pub fn is_reading(&self) -> bool {
         self.monitor.status().source.state == ConnectionState::Open
+    }
+
+    /// Whether the source had another reader when this relay last reached it.
+    pub(crate) fn has_other_reader(&self) -> bool {
+        self.monitor.has_other_reader()
     }
 
     /// Returns what the relay knows about its stored checkpoint.
@@ -269,16 +291,37 @@ impl Views {
         (status, postgres)
     }
 
+    /// Returns whether the relay waits for another one, and could take over. If it has failed its checks, adds that to
+    /// the status.
+    fn assess_standby(&self, status: &mut Status) -> bool {
+        let Some(source_fault) = status.source.fault.as_ref().map(|fault| fault.code) else { return false };
+        let is_slot_taken = source_fault == SLOT_ACTIVE.name();
+        match self.process.standby.result() {
+            // An outage affects the active relay too, so it is no reason to replace the standby.
+            CheckResult::Passed(_) => is_slot_taken || is_outage(source_fault) && self.has_other_reader(),
+            CheckResult::Failed(FaultSummary { code, message, hint }) if is_slot_taken => {
+                let waiting = status.reason.take().unwrap_or_default();
+                status.reason = Some(format!("{waiting}; this standby could not take over: {message} [{code}]"));
+                (status.code, status.hint) = (Some(code), hint);
+                false
+            }
+            CheckResult::Pending | CheckResult::Failed(_) => false,
+        }
+    }
+
     /// Takes a snapshot and sets the gauges from it.
     pub fn snapshot(&self) -> RelayStatus {
         let (mut status, postgres) = self.read_state();
         let stall = source_stall(&postgres, Instant::now(), &self.database).filter(|_| status.ready);
-        if let Some(Stall { code, message, hint }) = stall {
+        if let Some(FaultSummary { code, message, hint }) = stall {
             (status.ready, status.reason, status.hint) = (false, Some(format!("source: {message} [{code}]")), hint);
             status.code = Some(code);
         }
+        let stands_by = matches!(self.idle(), Some(Idle::StandingBy));
+        let mut can_take_over = stands_by || self.assess_standby(&mut status);
         if let Some(paused) = self.process.pause.current() {
-            (status.ready, status.code) = (false, None);
+            // The pause would continue after a takeover.
+            (status.ready, status.code, can_take_over) = (false, None, false);
             (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
         }
         self.monitor.metrics.set(&status);
@@ -295,7 +338,9 @@ impl Views {
             dead_letters,
             refill: self.refilling().map(|refill| refill.progress),
             refill_fault: self.refilling().and_then(|refill| Some(refill.waits_for?.0)),
-            stands_by: matches!(self.idle(), Some(Idle::StandingBy)),
+            stands_by,
+            can_take_over,
+            clean_up_fault: self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             holes,
             journal: self.journal.as_ref().map_or(Some(JournalMode::Off), ModeView::get),
             late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),

@@ -34,7 +34,9 @@ async fn keep(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle, 
         heartbeat.tick().await;
         let status = relay.views().snapshot();
         let not_ready = status.not_ready().map(|reason| reason.text(&invocation));
-        if let Err(error) = send(&socket, &report(status.dead(), not_ready.as_deref())) {
+        // A standby of `waljet serve` counts as ready, although it publishes nothing.
+        let idle = not_ready.as_deref().or_else(|| status.is_standby().then_some("standing by"));
+        if let Err(error) = send(&socket, &report(status.dead(), idle)) {
             warn!(%error, "the state of the relay could not be reported to systemd");
             return;
         }

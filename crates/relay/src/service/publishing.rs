@@ -14,7 +14,6 @@ use waljet_job::{Exit, Failure, Shutdown, halt};
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
-use waljet_postgres::SharedControl;
 use waljet_postgres::installation::backfill;
 
 use super::repairing::ANSWER;
@@ -55,7 +54,12 @@ impl Service<'_> {
         // With `--catch-up`, as with the setting, a slot that was lost before the first event is a gap.
         let for_checks = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
         let checks = async {
-            let checked = checked(&for_checks, control.clone()).await;
+            let preflight = Preflight::make(&for_checks, &control).await;
+            // The relay of a repair is nobody's standby.
+            if self.goal.is_none() {
+                self.process.standby.record_preflight(&preflight);
+            }
+            let checked = checked(preflight);
             // The hints of all other faults would not work. The pipeline reports a database that does not answer.
             if let Ok(Ok(Some(fault))) =
                 timeout(ANSWER, Box::pin(backfill::obstacle(&config.source, &control, None))).await
@@ -92,10 +96,9 @@ impl Service<'_> {
     }
 }
 
-/// Checks both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault stops the
-/// start.
-async fn checked(config: &RelayOptions, control: SharedControl) -> Result<(), Failure> {
-    let preflight = Preflight::make(config, &control).await;
+/// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault
+/// stops the start.
+fn checked(preflight: Preflight) -> Result<(), Failure> {
     for (end, check) in preflight.checks() {
         match &check.finding {
             Finding::Good(found) => tracing::debug!(end, check = check.name, found, "check passed"),

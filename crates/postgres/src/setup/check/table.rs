@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault, Finding, Remedy, hint};
 
@@ -79,6 +80,43 @@ async fn hypertable(control: &Control, table: &TableName) -> Result<Option<Fault
     Ok(found.then(fault))
 }
 
+/// Returns a fault for each outbox table that exists, but lacks a configured column. The role needs no privilege.
+///
+/// # Errors
+///
+/// Any fault of the connection.
+pub fn missing_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Vec<Fault>, Fault>> {
+    Box::pin(async move {
+        let (control, mut faults) = (options.connect.turn().await?, Vec::new());
+        for table in &options.tables {
+            let rows = read_columns(&control, &table.name).await?;
+            faults.extend(missing_column_fault(&table.name, &table.columns, &rows).filter(|_| !rows.is_empty()));
+        }
+        control.keep();
+        Ok(faults)
+    })
+}
+
+async fn read_columns(control: &Control, table: &TableName) -> Result<Vec<SimpleQueryRow>, Fault> {
+    let sql = format!(
+        "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
+         FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
+         WHERE n.nspname = {} AND c.relname = {} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
+        quote_literal(&table.schema),
+        quote_literal(&table.name)
+    );
+    control.rows(&format!("read the columns of {table}"), &sql).await
+}
+
+fn missing_column_fault(table: &TableName, wanted: &[String], rows: &[SimpleQueryRow]) -> Option<Fault> {
+    let existing: Vec<&str> = rows.iter().map(|row| text(row, "name")).collect();
+    let missing: Vec<&str> = wanted.iter().map(String::as_str).filter(|column| !existing.contains(column)).collect();
+    (!missing.is_empty()).then(|| {
+        let message = format!("table {table} lacks {}; it has {}", missing.join(", "), existing.join(", "));
+        Fault::new(COLUMN_MISSING, message).hint(CORRECT_COLUMNS)
+    })
+}
+
 async fn columns(
     control: &Control,
     options: &SourceOptions,
@@ -87,21 +125,10 @@ async fn columns(
 ) -> Result<Vec<Check>, Fault> {
     const NAME: &str = "columns";
     let SourceTable { name: table, columns: wanted, assumed, further, plain_ids } = table;
-    let sql = format!(
-        "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
-         FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
-         WHERE n.nspname = {} AND c.relname = {} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
-        quote_literal(&table.schema),
-        quote_literal(&table.name)
-    );
-    let rows = control.rows(&format!("read the columns of {table}"), &sql).await?;
+    let rows = read_columns(control, table).await?;
     let find = |column: &String| rows.iter().find(|row| text(row, "name") == column);
-    let missing: Vec<&str> = wanted.iter().filter(|column| find(column).is_none()).map(String::as_str).collect();
-    if !missing.is_empty() {
-        let existing: Vec<&str> = rows.iter().map(|row| text(row, "name")).collect();
-        let message = format!("table {table} lacks {}; it has {}", missing.join(", "), existing.join(", "));
-        let fault = Fault::new(COLUMN_MISSING, message);
-        return Ok(vec![Check::fault(NAME, fault.hint(CORRECT_COLUMNS))]);
+    if let Some(fault) = missing_column_fault(table, wanted, &rows) {
+        return Ok(vec![Check::fault(NAME, fault)]);
     }
     let (existing, absent): (Vec<&String>, Vec<&String>) = assumed.iter().partition(|column| find(column).is_some());
     let mapped = || wanted.iter().chain(existing.iter().copied()).filter_map(find);

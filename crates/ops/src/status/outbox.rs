@@ -1,0 +1,52 @@
+//! Problems of the outbox that the relay's readiness does not show. Other problems report a server that is unreachable.
+
+use tokio::time::timeout;
+use waljet_fault::Fault;
+use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Scope};
+use waljet_relay::RelayOptions;
+use waljet_relay::assemble::FaultSummary;
+use waljet_relay::dead_letters::RelayDeadLetters;
+
+use super::HOSTS_WITHIN;
+use crate::overview::{self, Condition, Part, Problem};
+use crate::problem::counted;
+
+/// Finds configured columns that were renamed or dropped. The command reads the catalogue itself, so an idle relay
+/// needs no query for this.
+pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
+    let Ok(Ok(faults)) = timeout(HOSTS_WITHIN, waljet_postgres::missing_columns(&relay.source)).await else {
+        return Vec::new();
+    };
+    let problem = |Fault { message, code, advice: hint, .. }| {
+        let what = format!("a relay cannot start with this configuration: {message} [{code}]");
+        Problem { hint, ..Problem::new(Part::Outbox, "", Condition::Attention, "column missing", what) }
+    };
+    faults.into_iter().map(problem).collect()
+}
+
+pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {
+    let what = format!("the cleanup has failed: {message} [{code}]");
+    Problem { hint, ..Problem::new(Part::Outbox, "", Condition::Attention, "not cleaned up", what) }
+}
+
+/// Reads the dead letters from their store, for when no relay answers.
+pub(super) async fn open_dead_letters(relay: &RelayOptions) -> Vec<Problem> {
+    let (mut dead, mut parked, mut released) = (0, 0, 0);
+    let count = |record: DeadLetterRecord| match record.letter.state {
+        DeadLetterState::Dead => dead += 1,
+        DeadLetterState::Parked => parked += 1,
+        DeadLetterState::Retry => released += 1,
+        DeadLetterState::Stored | DeadLetterState::Discarded => {}
+    };
+    let store = RelayDeadLetters::new(relay);
+    if !matches!(timeout(HOSTS_WITHIN, Box::pin(store.list(&Scope::Open, count))).await, Ok(Ok(()))) {
+        return Vec::new();
+    }
+    // Parked events are released together with the last dead letter before them.
+    let released = if dead == 0 { released + parked } else { released };
+    let unpublished = (released > 0).then(|| {
+        let what = format!("a relay still has to publish {}", counted(released, "released dead letter"));
+        Problem::new(Part::Relay, "", Condition::Attention, "released", what).with_events("")
+    });
+    overview::of_dead_letters(dead, parked).into_iter().chain(unpublished).collect()
+}

@@ -1,0 +1,117 @@
+//! Decides whether a relay that waits for another one could take over.
+//!
+//! A rolling deployment stops the old relay as soon as the new one is ready. But a standby opens neither its stream nor
+//! a replication connection, so only separate checks can show that it would work.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::info;
+use waljet_fault::{Action, Code, Fault, Finding};
+use waljet_jetstream::error as nats;
+use waljet_pipeline::{beats, log_fault};
+use waljet_postgres::{SharedControl, error as postgres};
+
+use crate::assemble::FaultSummary;
+use crate::preflight::Preflight;
+use crate::service::RelayHandle;
+use crate::{RelayOptions, process_state};
+
+/// How often a standby that has passed the checks repeats its logins.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The faults of a server that cannot be reached. They say nothing about the relay's configuration.
+const OUTAGES: [Code; 8] = [
+    postgres::UNREACHABLE,
+    postgres::UNAVAILABLE,
+    postgres::CONNECTION_LOST,
+    postgres::SILENT,
+    nats::UNREACHABLE,
+    nats::DISCONNECTED,
+    nats::TIMEOUT,
+    nats::JETSTREAM_UNAVAILABLE,
+];
+
+/// Returns whether an error code means that a server cannot be reached.
+pub(crate) fn is_outage(code: &str) -> bool {
+    OUTAGES.iter().any(|outage| outage.name() == code)
+}
+
+/// The result of the latest checks. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StandbyReadiness(Arc<Mutex<CheckResult>>);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) enum CheckResult {
+    #[default]
+    Pending,
+    /// With the time of the last check.
+    Passed(Instant),
+    Failed(FaultSummary),
+}
+
+impl StandbyReadiness {
+    pub(crate) fn result(&self) -> CheckResult {
+        self.lock().clone()
+    }
+
+    /// Records the checks of a start, and returns the fault that would prevent a takeover.
+    pub(crate) fn record_preflight<'a>(&self, preflight: &'a Preflight) -> Option<&'a Fault> {
+        // A standby expects the slot to be in use, and only the active relay can close a gap.
+        let obstacle = preflight.checks().find_map(|(_, check)| match &check.finding {
+            Finding::Fault(fault) if fault.code != postgres::SLOT_ACTIVE && fault.action != Action::Gap => Some(fault),
+            _ => None,
+        });
+        self.record(obstacle);
+        obstacle
+    }
+
+    fn record(&self, obstacle: Option<&Fault>) {
+        *self.lock() =
+            obstacle.map_or_else(|| CheckResult::Passed(Instant::now()), |fault| CheckResult::Failed(fault.into()));
+    }
+
+    /// While the relay stands by, repeats all checks until they pass, and from then on only the logins.
+    pub(crate) async fn keep_checking(&self, config: &RelayOptions, relay: &RelayHandle) -> Infallible {
+        let mut ticks = beats(process_state::EVERY);
+        loop {
+            ticks.tick().await;
+            if !relay.views().has_other_reader() {
+                continue;
+            }
+            match self.result() {
+                CheckResult::Passed(at) if at.elapsed() >= LOGIN_INTERVAL => {
+                    let rejection = rejected_login(config).await;
+                    self.record(rejection.as_ref());
+                    rejection.iter().for_each(log_obstacle);
+                }
+                CheckResult::Failed(before) => {
+                    let preflight = Preflight::make(config, &SharedControl::default()).await;
+                    match self.record_preflight(&preflight) {
+                        Some(fault) if fault.code.name() == before.code => {}
+                        Some(fault) => log_obstacle(fault),
+                        None => info!("this standby is ready to take over"),
+                    }
+                }
+                CheckResult::Pending | CheckResult::Passed(_) => {}
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CheckResult> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Logs in for SQL, for replication (unless the relay polls) and to NATS.
+async fn rejected_login(config: &RelayOptions) -> Option<Fault> {
+    let (database, broker) =
+        tokio::join!(waljet_postgres::identify(&config.source.connect), waljet_jetstream::connect(&config.nats));
+    database.err().into_iter().chain(broker.err()).find(|fault| !is_outage(fault.code.name()))
+}
+
+fn log_obstacle(fault: &Fault) {
+    log_fault!(warn, fault, "this standby could not take over");
+}
