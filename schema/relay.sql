@@ -148,35 +148,37 @@ COMMENT ON COLUMN waljet.round.snapshot IS 'Its events are visible in this snaps
 COMMENT ON COLUMN waljet.round.counts IS 'The number of its rows in each table, as OID:rows.';
 
 CREATE TABLE waljet.journal (
-    slot            text           NOT NULL PRIMARY KEY,
-    stream          text           NOT NULL,
-    stream_created  text           NOT NULL,
-    history         text           NOT NULL,
-    floor           bigint         NOT NULL,
-    below_floor_at  timestamptz,
-    deleted         int8multirange NOT NULL DEFAULT '{}',
-    missing         int8multirange NOT NULL DEFAULT '{}',
-    refilled_to     bigint         NOT NULL DEFAULT 0,
-    plan            bytea,
-    given_up        jsonb          NOT NULL DEFAULT '[]',
+    slot              text           NOT NULL PRIMARY KEY,
+    stream            text           NOT NULL,
+    stream_created    text           NOT NULL,
+    history           text           NOT NULL,
+    floor             bigint         NOT NULL,
+    below_floor_at    timestamptz,
+    deleted           int8multirange NOT NULL DEFAULT '{}',
+    missing           int8multirange NOT NULL DEFAULT '{}',
+    refilled_to       bigint         NOT NULL DEFAULT 0,
+    plan              bytea,
+    given_up          jsonb          NOT NULL DEFAULT '[]',
 
-    servers         text,
+    servers           text,
 
-    holes           int8multirange NOT NULL DEFAULT '{}',
+    holes             int8multirange NOT NULL DEFAULT '{}',
 
-    copies          jsonb          NOT NULL DEFAULT '{}',
+    copies            jsonb          NOT NULL DEFAULT '{}',
 
-    stream_settings jsonb          NOT NULL DEFAULT '{}',
+    stream_settings   jsonb          NOT NULL DEFAULT '{}',
 
-    id_rules        jsonb          NOT NULL DEFAULT '[]',
+    id_rules          jsonb          NOT NULL DEFAULT '[]',
 
-    settled_to      bigint         NOT NULL DEFAULT 0,
+    settled_to        bigint         NOT NULL DEFAULT 0,
 
-    boundary        jsonb,
+    boundary          jsonb,
 
-    walked_at       timestamptz,
+    walked_at         timestamptz,
 
-    walked_to       bigint         NOT NULL DEFAULT 0
+    walked_to         bigint         NOT NULL DEFAULT 0,
+
+    durable_consumers text
 );
 COMMENT ON TABLE waljet.journal IS 'The stream that the journal of each relay describes.';
 COMMENT ON COLUMN waljet.journal.stream_created IS 'When that stream was created, as NATS writes it.';
@@ -197,6 +199,7 @@ COMMENT ON COLUMN waljet.journal.settled_to IS 'The rows of the events up to thi
 COMMENT ON COLUMN waljet.journal.boundary IS 'Which rows of the outbox need no catch-up, in terms that survive a dump.';
 COMMENT ON COLUMN waljet.journal.walked_at IS 'When the clean-up has last finished reading the whole outbox. NULL: it does so in its next round.';
 COMMENT ON COLUMN waljet.journal.walked_to IS 'The page of the outbox at which it continues if it was interrupted.';
+COMMENT ON COLUMN waljet.journal.durable_consumers IS 'The settings and ack floors of the durable consumers, as JSON in ASCII. NULL: not recorded.';
 
 CREATE TABLE waljet.journal_page (
     slot           text        NOT NULL,
@@ -447,7 +450,7 @@ $$;
 -- Each part of schema waljet states its version in a function like this one. Unlike a row, it is part of a dump of the
 -- schema alone, logical replication does not copy it, and every role can read it in the catalogue without running it.
 CREATE OR REPLACE FUNCTION waljet.relay_version(OUT version integer, OUT oldest_program text)
-    LANGUAGE sql IMMUTABLE AS $$ SELECT 8, '0.1.0' $$;
+    LANGUAGE sql IMMUTABLE AS $$ SELECT 9, '0.1.0' $$;
 
 -- ==== Privileges ====
 

@@ -3,7 +3,7 @@
 all_simulations='package(waljet-pipeline) & kind(test) | test(simulation::)'
 polling_simulation='package(waljet-pipeline) & kind(test) & test(/^polling::/)'
 fault_schedules='test(/^soak::/)'
-all_recipes='test(_recipes_pass) | test(killed_and_frozen_processes)'
+all_recipes='test(_recipes_pass) | test(killed_and_frozen_processes) | test(consumers::lost_store::)'
 outage=test_a_provider_that_is_down_gets_few_calls_and_then_all_events
 years=conformance/test_year.py
 # The long tests of these files keep all cores busy, or generate files in the clone that other tests read.

@@ -1,6 +1,7 @@
 //! All faults of the sink, and the table of the broker's error codes with their consequences.
 
-use waljet_fault::{Code, Fault, Hint, shell_word};
+use waljet_fault::hint::command;
+use waljet_fault::{Code, Fault, Hint, Remedy, hint, shell_word};
 pub use waljet_pipeline::error::{MODE_CHANGE, STREAM_WENT_BACK};
 
 /// The server could not be reached.
@@ -150,7 +151,11 @@ pub const CODES: &[(Code, &str)] = &[
          report this as a bug, with the server's version.",
     ),
     (BROKER, "The NATS server answered with an error. The message contains its text and its error code."),
-    (STREAM_MISSING, "The configured stream does not exist in this account and domain. Create it with `waljet init`."),
+    (
+        STREAM_MISSING,
+        "The configured stream does not exist in this account and domain. If NATS has lost it, `waljet repair` rebuilds \
+         it with its events and durable consumers. For a new installation, create it with `waljet init`.",
+    ),
     (
         STREAM_LEADERLESS,
         "The stream has no leader: too few of its replicas are running. Start the missing servers; `nats stream info` \
@@ -344,11 +349,16 @@ pub(crate) fn overlap_hint(other: &str) -> String {
     )
 }
 
+/// Returns the hint for a missing stream, for callers that cannot tell whether it ever existed.
+pub(crate) fn missing_stream_hint() -> Hint {
+    hint!("if NATS has lost the stream: {}; for a new installation: {}", command("repair"), Remedy::Init)
+}
+
 /// Returns how to fix a fault of `code` that concerns `stream`, as a command or a setting.
 pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
     let stream = shell_word(stream);
     Some(match code {
-        STREAM_MISSING => "waljet init".to_owned(),
+        STREAM_MISSING => missing_stream_hint().plain(),
         STREAM_FULL => {
             format!("raise the limit that nats stream info {stream} shows, or nats stream purge {stream} --keep=N")
         }

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod connect;
+mod durables;
 pub mod error;
 mod journal;
 pub mod options;
@@ -25,6 +26,9 @@ pub use async_nats::Client;
 pub use connect::client::connect;
 pub use connect::foreign_id::ForeignId;
 pub use connect::version::Version;
+pub use durables::{
+    ConsumerAdmin, ConsumerListing, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS, RecordedConsumer,
+};
 pub use error::CODES;
 pub use journal::StreamOfJournal;
 pub use options::{Auth, LaneOptions, Matching, ModeChoice, NatsOptions, Secret, StreamOptions, TlsOptions};

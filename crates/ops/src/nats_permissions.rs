@@ -58,7 +58,7 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> Outcome<Permissions> {
     } else if relay.against_journal().is_none() && relay.retention.stream {
         add(publish, "remove expired events", api.requests(&["STREAM.PURGE.{}"], stream));
     }
-    add(publish, "show and move its durable consumers", api.requests(&DURABLE_CONSUMERS, stream));
+    add(publish, "record, restore and move its durable consumers", api.requests(&DURABLE_CONSUMERS, stream));
     for other in &config.dispatch.options.streams {
         add(publish, "read a stream of dispatch.streams", api.requests(&READ, other));
     }

@@ -2,6 +2,7 @@
 //! flags say which remedies are allowed. The supervisor runs the steps, since one of them needs a relay.
 
 mod diagnosis;
+mod durables;
 mod names;
 mod readers;
 mod servers;
@@ -9,7 +10,7 @@ mod servers;
 use serde::{Serialize, Serializer};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, Remedy, hint};
-use waljet_jetstream::Copier;
+use waljet_jetstream::{ConsumerRecord, ConsumerReport, Copier};
 use waljet_job::Exit;
 use waljet_pipeline::error::STREAM_AHEAD;
 use waljet_pipeline::recovery::Missing;
@@ -105,6 +106,11 @@ pub struct Repair {
     pub copiers: Vec<Copier>,
     /// Which events may be published a second time, and which readers that concerns.
     pub repeats: Vec<Hint>,
+    /// What happens to each recorded durable consumer of a rebuilt stream.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub durable_consumers: Vec<ConsumerReport>,
+    /// How many events are dead letters, or wait behind one. No repair publishes them.
+    pub dead_letters: u64,
     /// The process that has to stop first.
     pub in_the_way: Option<String>,
     /// What could not be examined, and why.
@@ -118,6 +124,12 @@ pub struct Repair {
     /// Whether the database may have gone back to timers whose events are in the stream.
     #[serde(skip)]
     may_repeat_timers: bool,
+    /// The record of the durable consumers from before the steps.
+    #[serde(skip)]
+    consumer_record: Option<ConsumerRecord>,
+    /// Whether the stream may have had durable consumers that are not in that record.
+    #[serde(skip)]
+    loses_consumers: bool,
 }
 
 /// What the steps of a repair delete, or cannot bring back. Scripts rely on the serialized names.
@@ -152,6 +164,16 @@ impl Repair {
         self.found.iter().all(|fault| request.allows(fault.remedy))
     }
 
+    /// Returns whether the lost events come back at other sequences than they had.
+    #[must_use]
+    pub fn uses_new_sequences(&self) -> bool {
+        self.uses_new_sequences
+    }
+
+    fn needs_service_changes(&self) -> bool {
+        self.durable_consumers.iter().any(|consumer| consumer.obstacle.is_some())
+    }
+
     /// Says why the result is incomplete, if it is.
     #[must_use]
     pub fn why_incomplete(&self) -> Option<String> {
@@ -159,6 +181,9 @@ impl Repair {
         let reasons = [
             (1..self.steps.len()).contains(&done).then_some("some steps are left"),
             self.losses.loses_events.then_some("some events are lost or given up"),
+            self.needs_service_changes().then_some("some durable consumers need a change in their service"),
+            self.loses_consumers.then_some("durable consumers without a record are not restored"),
+            (self.dead_letters > 0).then_some("dead letters hold back some events"),
             (!self.unchecked.is_empty()).then_some("not everything could be checked"),
         ];
         let reasons: Vec<&str> = reasons.into_iter().flatten().collect();
@@ -196,7 +221,11 @@ impl Repair {
             is_repaired.then(|| {
                 let result =
                     self.why_incomplete().map_or_else(|| "repaired".into(), |why| format!("incomplete ({why})"));
-                hint!("{result}: start the service as usual, without any further flag{}", then.unwrap_or_default())
+                let first = if self.needs_service_changes() { "make the changes that are listed, and " } else { "" };
+                hint!(
+                    "{result}: {first}start the service as usual, without any further flag{}",
+                    then.unwrap_or_default()
+                )
             })
         };
         let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };

@@ -137,6 +137,9 @@ fn assemble_with<S: Source>(
     let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
     // A replay writes no journal. The relay notes its copies.
     let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
+    if let Some(cache) = recorder.as_ref().and_then(Recorder::cache) {
+        cache.trust_clients_until(process.consumers_restored_at());
+    }
     let room = journal::capacity(config).filter(|_| !endless && !by_id);
     let room = room.map(|capacity| ReplayRoom::new(sink.stream_of_journal(), capacity));
     let views = Views {

@@ -4,6 +4,7 @@ use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, Remedy, hint};
+use waljet_jetstream::error::STREAM_MISSING;
 use waljet_pipeline::error::{
     CHECKPOINT_MISSING, PUBLICATION_CHANGED, STREAM_AHEAD, other_databases_stream, own_stream,
 };
@@ -72,6 +73,27 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
     {
         fault.message = message;
         fault.set_advice(advice);
+    }
+}
+
+/// Chooses the hint for a missing stream: a repair if the checkpoint shows that it had messages, and otherwise `init`.
+pub(crate) async fn mark_lost_stream(config: &RelayOptions, checks: &mut [Check]) {
+    let missing = checks.iter_mut().find_map(|check| match &mut check.finding {
+        Finding::Fault(fault) if fault.code == STREAM_MISSING => Some(fault),
+        _ => None,
+    });
+    // A checkpoint in NATS is lost with the stream, so the hint keeps both possibilities.
+    let Some(fault) = missing.filter(|_| config.checkpoint.store == CheckpointStore::Postgres) else { return };
+    match checkpoint::load_as_owner(config).await.map(|stored| stored.and_then(|stored| stored.stream)) {
+        Ok(Some(known)) if known.stream == config.stream.stream && known.last_sequence > 0 => {
+            fault.set_advice(Some(hint!(
+                "the stream existed before, so check nats.url; if NATS has lost it, this shows how to rebuild it: {}",
+                command("repair")
+            )));
+            fault.remedy = CatchUp;
+        }
+        Err(unread) if unread.code != CHECKPOINT_MISSING => {}
+        _ => fault.set_advice(Some(Remedy::Init.into())),
     }
 }
 

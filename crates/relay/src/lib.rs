@@ -21,6 +21,7 @@ pub mod catch_up;
 pub mod checkpoint;
 pub mod dead_letters;
 pub mod drive;
+pub mod durables;
 pub mod error;
 pub mod existing_slot;
 pub mod gap;

@@ -56,6 +56,7 @@ impl Preflight {
             existing_slot::correct_advice(config, &mut postgres).await;
             hint_at_init(&mut postgres);
             gap::mark_lost_slot(config, &mut postgres).await;
+            gap::mark_lost_stream(config, &mut nats).await;
             let strict = soften(&mut postgres);
             Self { postgres, nats, deliver: Vec::new(), strict }
         })
@@ -116,7 +117,8 @@ impl Preflight {
                 Finding::Fault(fault) => {
                     faults += 1;
                     // Where events may be missing, a new slot would only hide it.
-                    made_by_init += usize::from(MADE_BY_INIT.contains(&fault.code) && fault.action != Action::Gap);
+                    let is_lost = fault.action == Action::Gap || fault.remedy == Remedy::CatchUp;
+                    made_by_init += usize::from(MADE_BY_INIT.contains(&fault.code) && !is_lost);
                 }
             }
         }

@@ -4,6 +4,7 @@
 //! normal relay follows.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub struct ProcessState {
     /// Recent samples.
     samples: Arc<Mutex<VecDeque<Sample>>>,
     started: Timestamp,
+    /// When a refill last restored durable consumers.
+    consumers_restored_at: Arc<AtomicI64>,
 }
 
 impl Default for ProcessState {
@@ -42,6 +45,7 @@ impl Default for ProcessState {
             standby: StandbyReadiness::default(),
             samples: Arc::default(),
             started: now(),
+            consumers_restored_at: Arc::default(),
         }
     }
 }
@@ -82,6 +86,15 @@ struct Samples {
 }
 
 impl ProcessState {
+    /// Notes that the durable consumers that were created up to this time are at their recorded positions.
+    pub(crate) fn note_consumers_restored(&self, at: Timestamp) {
+        self.consumers_restored_at.store(at.0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn consumers_restored_at(&self) -> Timestamp {
+        Timestamp(self.consumers_restored_at.load(Ordering::Relaxed))
+    }
+
     /// Remembers a sample.
     pub fn sample(&self, sample: Sample) {
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);

@@ -182,7 +182,8 @@ pub(crate) fn has_all_since(now: &StreamState, before: &StreamBefore) -> bool {
     now.last <= others || now.first <= others + 1 && now.deleted == 0
 }
 
-pub(crate) async fn stream_state(config: &RelayOptions) -> Result<StreamState, Fault> {
+/// Reads the state of the relay's stream.
+pub async fn stream_state(config: &RelayOptions) -> Result<StreamState, Fault> {
     let client = Box::pin(waljet_jetstream::connect(&config.nats)).await?;
     StreamOfJournal::on_client(&client, &config.nats, &config.stream).state().await
 }

@@ -29,6 +29,7 @@ pub static RELAY: Part = part! { "relay", "checkpoint,dead_letter,message_prefix
     "0042_served_state",
     "0050_unsent_rows",
     "0051_earlier_rows",
+    "0053_durable_consumers",
 ]};
 
 /// The table and the functions with which an event takes effect once.

@@ -3,6 +3,7 @@
 
 mod command;
 mod first_time;
+mod lost_store;
 mod provider;
 mod recipes;
 mod service;

@@ -3,6 +3,7 @@
 mod between_requests;
 mod checks;
 mod copies;
+mod durables;
 mod holes;
 mod journal;
 mod last_second;

@@ -10,6 +10,7 @@ use waljet_integration::{
 };
 use waljet_testbed::{Pair, Program, ProgramOptions, Rig, STREAM, connect, wait_for};
 
+use super::durables::until_recorded;
 use super::losses::{SMALL_FILES, damage_first_file, lose_disk, until_journaled};
 use super::shop::{RUN, Shop};
 
@@ -96,6 +97,7 @@ async fn repairs_each(polls: bool, incidents: &[Incident]) -> Result<()> {
         let mut events = 40;
         shop.place(1..=events).await?;
         shop.check().await?;
+        until_recorded(&shop.rig, "exists($.consumers)").await?;
         assert!(steps(&repair(&shop.rig, &["--yes"], 0).await?).is_empty());
         for &incident in incidents {
             println!("{incident:?}");

@@ -451,8 +451,7 @@ impl Api {
         }
         let mut consumers = Vec::new();
         loop {
-            let body = json!({ "offset": consumers.len() }).to_string();
-            let Page { total, consumers: page } = self.request(&format!("CONSUMER.LIST.{stream}"), body.into()).await?;
+            let Page { total, consumers: page } = self.consumer_page(stream, consumers.len()).await?;
             let page = page.unwrap_or_default();
             let is_last = page.is_empty();
             consumers.extend(page);
@@ -460,6 +459,11 @@ impl Api {
                 return Ok(consumers);
             }
         }
+    }
+
+    /// Reads one page of a stream's consumers.
+    pub(crate) async fn consumer_page<T: DeserializeOwned>(&self, stream: &str, offset: usize) -> Result<T, ApiError> {
+        self.request(&format!("CONSUMER.LIST.{stream}"), json!({ "offset": offset }).to_string().into()).await
     }
 
     /// Reads a consumer's information.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use async_nats::{RequestError, RequestErrorKind};
 use waljet_fault::Fault;
-use waljet_fault::Remedy::Init;
 use waljet_stream::answer::{AnswerError, NO_STREAM};
 use waljet_stream::{Refused, Silence};
 
@@ -26,7 +25,8 @@ impl ApiError {
     pub(crate) fn fault(self, what: &str, stream: &str) -> Fault {
         match self {
             Self::Broker { err_code: NO_STREAM, .. } => {
-                Fault::new(error::STREAM_MISSING, format!("could not {what}: there is no stream {stream:?}")).hint(Init)
+                Fault::new(error::STREAM_MISSING, format!("could not {what}: there is no stream {stream:?}"))
+                    .hint(error::missing_stream_hint())
             }
             Self::Broker { err_code, description } => error::broker_fault(err_code, &description, what, stream),
             Self::Other(mut fault) => {

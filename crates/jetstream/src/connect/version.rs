@@ -9,6 +9,9 @@ pub(crate) const METADATA_SINCE: Version = (2, 10, 0);
 /// The first version with fast-ingest batches.
 pub(crate) const BATCHES_SINCE: Version = (2, 14, 0);
 
+/// The first version that can move a consumer, with `CONSUMER.RESET`.
+pub(crate) const RESET_SINCE: Version = (2, 14, 0);
+
 /// The first version with atomic batches of messages that have ids.
 pub(crate) const ATOMIC_SINCE: Version = (2, 12, 1);
 

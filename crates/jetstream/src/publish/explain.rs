@@ -71,7 +71,8 @@ async fn explain(api: &Api, Unanswered { event, stream, space, silence }: &Unans
     let info = match api.stream_info(stream).await {
         Ok(info) => info,
         Err(ApiError::Broker { err_code: NO_STREAM, .. }) => {
-            return fault(error::STREAM_MISSING, format!("there is no stream {stream:?}"));
+            return fault(error::STREAM_MISSING, format!("there is no stream {stream:?}"))
+                .hint(error::missing_stream_hint());
         }
         Err(ApiError::Other(cause)) if cause.code == error::TIMEOUT => {
             return fault(error::TIMEOUT, format!("the broker does not report the state of stream {stream:?} either"))

@@ -46,10 +46,10 @@ pub struct StuckMessage {
 /// A consumer, as `CONSUMER.LIST` describes it.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct ConsumerInfo {
+pub(crate) struct ConsumerInfo<C = ConsumerConfig> {
     name: String,
     created: String,
-    pub(crate) config: ConsumerConfig,
+    pub(crate) config: C,
     delivered: Place,
     ack_floor: Place,
     /// Messages that it has not been given yet.
@@ -136,12 +136,20 @@ impl ConsumerConfig {
     }
 }
 
-impl ConsumerInfo {
+impl<C> ConsumerInfo<C> {
     /// Returns how many messages are not delivered yet, or not acknowledged.
     pub(crate) fn waiting(&self) -> u64 {
         self.num_pending + self.num_ack_pending
     }
 
+    /// Returns the sequence up to which all its messages are acknowledged.
+    pub(crate) fn position(&self) -> u64 {
+        // With nothing in flight, the floor may be older than where the consumer began.
+        if self.num_ack_pending == 0 { self.delivered.stream_seq } else { self.ack_floor.stream_seq }
+    }
+}
+
+impl ConsumerInfo {
     /// Returns when it was created and its name, if it may have asked for messages before a sequence.
     pub(crate) fn asking_before(self, sequence: u64) -> Option<(Timestamp, String)> {
         let has_asked = match &*self.config.deliver_policy {
@@ -157,11 +165,6 @@ impl ConsumerInfo {
     pub(crate) fn behind(self) -> Option<(u64, String)> {
         let position = self.position();
         (self.waiting() > 0 && !self.config.durable_name.is_empty()).then_some((position, self.config.durable_name))
-    }
-
-    fn position(&self) -> u64 {
-        // With nothing in flight, the floor may be older than where the consumer began.
-        if self.num_ack_pending == 0 { self.delivered.stream_seq } else { self.ack_floor.stream_seq }
     }
 
     fn stuck_on(&self, sequence: u64) -> Option<StuckMessage> {

@@ -15,7 +15,7 @@ use waljet_stream::places;
 use crate::connect::api::Api;
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
-use crate::connect::version::{Version, version};
+use crate::connect::version::{RESET_SINCE, Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
 use crate::read::readback::read_back;
@@ -26,8 +26,6 @@ use crate::read::tail::info_and_tail;
 const CONSUMER_MISSING: u64 = 10014;
 /// How often to try to create a deleted consumer again.
 const ATTEMPTS: u32 = 3;
-/// The first version that can move a consumer.
-const RESET_SINCE: Version = (2, 14, 0);
 /// The first version that applies a list of filters. Earlier ones ignore it.
 const FILTER_LISTS_SINCE: Version = (2, 10, 0);
 /// The first version that is not known to skip messages for a consumer with a list of filters.
@@ -109,7 +107,8 @@ pub async fn consumer(
 /// If the server cannot move an existing one, it is deleted and created again. Only the start in its configuration then
 /// changes. Its readers get an error, and must bind to it again.
 ///
-/// Returns a warning if the consumer needs several filters, and the server does not apply them reliably.
+/// Returns a warning if its service has to change its setup call, or if the consumer needs several filters and the
+/// server does not apply them reliably.
 ///
 /// # Errors
 ///
@@ -143,15 +142,30 @@ pub async fn place_consumer(
     let count = before.map_or(filters.len(), |before| before.config["filter_subjects"].as_array().map_or(0, Vec::len));
     let server = client.server_info().version;
     let warning = filter_warning(name, count, &server);
-    if before.is_some() && version(&server).is_some_and(|version| version >= RESET_SINCE) {
+    let can_reset = version(&server) >= Some(RESET_SINCE);
+    if before.is_some() && can_reset {
         // The server refuses a sequence before the start in the configuration, and a user may lack the permission.
         if api.reset_consumer(stream, name, sequence.max(1)).await.is_ok() {
             return Ok(warning);
         }
     }
     let start = Some(sequence).filter(|sequence| *sequence > info.state.first_seq.max(1));
+    let mut exists = before.is_some();
+    if start.is_some() && before.is_none() && can_reset {
+        // A service's setup call states the deliver policy "all", and NATS rejects any change of the policy.
+        let created = api.create_durable(stream, name, &placed(name, &filters, None, None)).await;
+        created.map_err(|error| error.fault("create the consumer", stream))?;
+        if api.reset_consumer(stream, name, sequence).await.is_ok() {
+            return Ok(warning);
+        }
+        exists = true;
+    }
     let config = placed(name, &filters, before.map(|before| &before.config), start);
-    if before.is_some() {
+    let warning = match (warning, policy_warning(name, before, &config)) {
+        (Some(filters), Some(policy)) => Some(hint!("{}\n{}", filters, policy)),
+        (filters, policy) => filters.or(policy),
+    };
+    if exists {
         match api.delete_consumer(stream, name).await {
             Ok(()) => {}
             Err(error @ ApiError::Broker { .. }) => return Err(error.fault("delete the consumer", stream)),
@@ -182,6 +196,22 @@ pub async fn place_consumer(
             shell_word(name)
         )));
     }
+}
+
+/// Returns a warning if the consumer's start differs from what its service's setup call is likely to state.
+fn policy_warning(name: &str, before: Option<&Consumer>, config: &Value) -> Option<Hint> {
+    let (policy, start) = (&config["deliver_policy"], &config["opt_start_seq"]);
+    let is_unchanged = match before {
+        Some(before) => before.config["deliver_policy"] == *policy && before.config["opt_start_seq"] == *start,
+        None => start.is_null(),
+    };
+    let start = start.as_u64().map(|sequence| format!(" and opt_start_seq {sequence}")).unwrap_or_default();
+    (!is_unchanged).then(|| {
+        hint!(
+            "warning: consumer {name:?} now has deliver_policy {policy}{start}; if its service creates or updates the \
+             consumer at startup, use the same settings there, or NATS rejects the call"
+        )
+    })
 }
 
 /// Returns a warning for a consumer with this number of filters, if the server's version needs one.

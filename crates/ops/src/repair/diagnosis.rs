@@ -67,6 +67,9 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
         if !relay.has_own_broker {
             let stored_to = stored.and_then(|stored| stored.stream).map_or(0, |mark| mark.last_sequence);
             Box::pin(repair.examine_stream(config, request, needs_table.then_some(stored_to))).await?;
+            if repair.awaits_refill {
+                Box::pin(repair.plan_durable_consumers(relay)).await?;
+            }
         }
         if !repair.found.is_empty() || is_unproven && request.effect.is_confirmed() {
             repair.plan_catch_up(relay, needs_table);
@@ -197,7 +200,9 @@ impl Repair {
                 is_new = true;
                 self.plan(StepKind::DeleteStream, format!("delete stream {name:?}"));
                 self.found.push(if would_repeat(&holes) { holes.into_fault_of_catch_up() } else { holes.into_fault() });
-                self.name_what_is_deleted(config).await;
+                self.losses
+                    .all
+                    .push("any messages of other publishers in the stream, and the copies of replays".into());
                 self.name_lack_of_room(relay).await?;
             }
             None => {}
@@ -262,18 +267,6 @@ impl Repair {
                 )
             })),
             Err(fault) => self.unchecked.push(hint!("the durable consumers of the stream: {}", why_unread(&fault))),
-        }
-    }
-
-    async fn name_what_is_deleted(&mut self, config: &Config) {
-        self.losses.all.push("any messages of other publishers in the stream, and the copies of replays".into());
-        match Streams::new(config).durable_consumers(&config.relay.stream.stream).await {
-            Ok(all) => {
-                self.losses
-                    .all
-                    .extend(all.consumers.iter().map(|durable| format!("durable consumer {:?}", durable.name).into()));
-            }
-            Err(fault) => self.losses.all.push(hint!("all durable consumers of the stream ({})", why_unread(&fault))),
         }
     }
 

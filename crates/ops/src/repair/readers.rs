@@ -6,7 +6,9 @@ use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Code, Fault, hint, shell_operand};
 use waljet_job::Job;
+use waljet_pipeline::dead_letter::Scope;
 use waljet_postgres::ConnectOptions;
+use waljet_relay::dead_letters::RelayDeadLetters;
 
 use super::{Repair, Request, Step, StepKind};
 use crate::consumers::causes::WENT_BACK;
@@ -23,6 +25,12 @@ pub fn repair_readers<'a>(config: &'a Config, request: Request, repair: &'a mut 
             repair.unchecked.push("consumers and webhooks, until the stream has its events again".into());
             return Ok(());
         }
+        if !config.relay.has_own_broker {
+            Box::pin(repair.verify_durable_consumers(&config.relay)).await;
+        }
+        // The checks of the diagnosis have reported a store that cannot be read.
+        let dead_letters = RelayDeadLetters::new(&config.relay);
+        Box::pin(dead_letters.list(&Scope::Open, |_| repair.dead_letters += 1)).await.ok();
         repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(why_unread));
         for database in &Consumers::new(config, None).databases {
             Box::pin(repair.continue_consumers(config, database, request)).await?;

@@ -62,6 +62,11 @@ pub trait Backing: Debug + Send + Sync {
     /// Reads how far the readers have come. After a fault that is no [`Action::Retry`], nothing is evicted.
     fn readers(&self) -> Call<'_, Vec<ReaderPosition>>;
 
+    /// Returns the lowest ack floor among the durable consumers that a refill restores. They read only the stream.
+    fn lowest_ack_floor(&self) -> Call<'_, Option<u64>> {
+        Box::pin(async { Ok(None) })
+    }
+
     /// Returns for each entry whether a table has the row of its event.
     fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>>;
 }
@@ -152,7 +157,7 @@ impl Holder {
     pub fn hint(&self) -> Hint {
         let remove = match self.reason {
             Reason::NoPage => return hint!("to see which ones it has: {}", command("check")),
-            Reason::Durable => "restart waljet serve, which removes all durable consumers".into(),
+            Reason::Durable => format!("nats consumer rm STREAM {}", shell_operand(&self.name)).into(),
             _ => command(format!("{}s remove {}", self.kind, shell_operand(&self.name))),
         };
         hint!("let it catch up; if nobody needs it: {}", remove)
@@ -194,6 +199,11 @@ impl Cache {
     #[must_use]
     pub fn late_reader(&self) -> watch::Receiver<Option<LateReader>> {
         self.late_reader.subscribe()
+    }
+
+    /// Exempts the NATS consumers that were created up to this time from the warning about evicted events.
+    pub fn trust_clients_until(&self, time: waljet_event::Timestamp) {
+        self.clients_known_until.fetch_max(time.0, Ordering::Relaxed);
     }
 
     /// Returns whether an idle lane should make room: a replay may fill the stream, or a holder may have caught up.

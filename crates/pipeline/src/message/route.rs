@@ -129,6 +129,12 @@ impl Route {
         Self::new(template, self.unsafe_token)
     }
 
+    /// Returns whether a rule drops events.
+    #[must_use]
+    pub fn drops_events(&self) -> bool {
+        self.rules.iter().any(|rule| rule.subject.is_none())
+    }
+
     /// Returns filters that together match every subject that it can write, such as `outbox.*.*`.
     #[must_use]
     pub fn filters(&self) -> Vec<String> {

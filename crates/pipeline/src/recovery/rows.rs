@@ -58,13 +58,13 @@ pub struct KnownId {
 /// What a catch-up has to publish. Scripts rely on the member names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Missing {
-    /// The rows whose events the stream lacks, including those that a rule will drop.
+    /// The rows whose events the stream lacks. A dry run leaves out those that a rule will drop.
     pub rows: u64,
     /// The aggregates with several such rows, if no column shows their order.
     pub uncertain_aggregates: u64,
     /// Further rows, at which the catch-up stops until `postgres.in_doubt` is set.
     pub rows_in_doubt: u64,
-    /// The most messages that a refill stores again before that.
+    /// The most messages that a refill stores again before that, or that are republished at new sequences.
     pub refill: u64,
 }
 

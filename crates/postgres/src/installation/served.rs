@@ -494,16 +494,8 @@ impl Served {
     }
 }
 
-/// Writes JSON as a literal that a database of any encoding accepts.
 fn ascii_literal(json: &Value) -> String {
-    let mut ascii = String::new();
-    for unit in json.to_string().encode_utf16() {
-        match u8::try_from(unit) {
-            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
-            _ => ascii.push_str(&format!("\\u{unit:04x}")),
-        }
-    }
-    quote_literal(&ascii)
+    crate::sql::ascii_json_literal(&json.to_string())
 }
 
 /// Returns the condition for a lease that has not ended. One from the future is from before the clock was set back.

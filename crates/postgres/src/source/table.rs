@@ -9,6 +9,7 @@
 //! commits is not known any more. But for one ordering key, the sequence has the same order if its transactions wait
 //! for each other. See `docs/contributing/decisions/0009`.
 
+mod preview;
 mod rewrite;
 mod times;
 mod without_slot;

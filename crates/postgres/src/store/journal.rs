@@ -3,6 +3,7 @@
 mod absences;
 mod changes;
 mod clean_up;
+mod durables;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

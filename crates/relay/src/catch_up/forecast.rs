@@ -11,6 +11,7 @@ use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::row_filters;
 
 use super::site::Servers;
+use crate::journal::Restore;
 use crate::takeover::stream_state;
 use crate::{Call, RelayOptions, checkpoint, journal};
 
@@ -31,6 +32,7 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
     Box::pin(async move {
         let mut servers = Servers::read(config, Compare::Unconfirmed).await?;
         servers.narrow(row_filters(&config.source).await?);
+        servers.is_dry_run = true;
         servers.has_stream = stream != StreamFound::Replaced;
         let (stored, table) = (checkpoint::load(config).await?, journal::table(config, None));
         let confirmed = stored.as_ref().and_then(|stored| stored.stream.as_ref()).map_or(0, |mark| mark.last_sequence);
@@ -39,11 +41,21 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
             None => None,
         };
         let kept = if servers.has_stream { stream_state(config).await?.last } else { 0 };
-        let exact = head.as_ref().filter(|head| !head.is_record_only);
-        let refill = exact.map_or(0, |head| (head.end + 1).saturating_sub(head.floor.max(kept + 1)));
+        let history = identify(&config.source.connect).await?;
+        let republishes = stream != StreamFound::Intact
+            && !config.has_own_broker
+            && matches!(journal::how_to_restore(config).await?, Restore::Republish { .. });
+        let refill = match table.as_ref().zip(head.as_ref()) {
+            Some((table, head)) if republishes => {
+                let history = servers.has_stream.then_some(history);
+                Box::pin(journal::count_lost_events(config, (table, head), history)).await?
+            }
+            Some((_, head)) if !head.is_record_only => (head.end + 1).saturating_sub(head.floor.max(kept + 1)),
+            _ => 0,
+        };
         let is_from_slot = !needs_table && head.is_some();
         let forecast = Forecast {
-            history: identify(&config.source.connect).await?,
+            history,
             // Without a journal, a new stream gets all rows.
             stored: stored.filter(|_| servers.has_stream || head.is_some()),
             journal: table.as_ref().map(|table| table as &dyn Journal).zip(head),

@@ -112,7 +112,8 @@ impl<O> Rows for Servers<O> {
         stored: Option<&Visible>,
         is_missing: impl Fn(IdDigest) -> bool,
     ) -> Result<Missing, Fault> {
-        let mut missing = Missing::default();
+        let (mut missing, dropped) = (Missing::default(), Box::pin(self.dropped_events(stored)).await?);
+        let is_missing = |id: IdDigest| is_missing(id) && !dropped.contains(&id);
         for (Table { rows, event_ids, filter, .. }, table) in
             self.outbox_tables(stored).into_iter().zip(&self.config.outbox.tables)
         {

@@ -1,5 +1,6 @@
 //! The servers of a recovery: reads their state, and prepares the slot and the snapshot.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use waljet_job::now;
 use waljet_pipeline::journal::Recorder;
 use waljet_pipeline::poll::Claim;
 use waljet_pipeline::recovery::{Compare, KeptSlot, ServerState, Site, SlotPosition, Snapshot};
-use waljet_pipeline::{OutboxTable, Visible};
+use waljet_pipeline::{IdDigest, OutboxTable, Selection, SurveyedEvent, Visible, survey};
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::earlier_rows::{EarlierRows, StreamBefore};
 use waljet_postgres::installation::{Installation, copied_at};
@@ -50,6 +51,8 @@ pub(super) struct Servers<O = Arc<Owner>> {
     pub(super) claim: Option<Claim>,
     /// `false` in the dry run of a repair that will replace the stream.
     pub(super) has_stream: bool,
+    /// Whether the counts are for the dry run of a repair.
+    pub(super) is_dry_run: bool,
     /// Where the messages from before the relay end, if that was recorded.
     pub(super) stream_before: Option<StreamBefore>,
     /// For each table, the condition that a row is an event that may be missing.
@@ -92,6 +95,7 @@ impl Servers<()> {
             owner: (),
             claim,
             has_stream,
+            is_dry_run: false,
             stream_before,
             filters,
             ages,
@@ -103,9 +107,9 @@ impl Servers<()> {
     /// Adds the right to run a catch-up.
     pub(super) fn owned_by(mut self, owner: Arc<Owner>, new_slot: NewSlot) -> Servers {
         self.narrow(owner.filters().cloned());
-        let Self { config, has_stream, stream_before, filters, ages, slot, source, .. } = self;
+        let Self { config, has_stream, is_dry_run, stream_before, filters, ages, slot, source, .. } = self;
         let claim = owner.claim().cloned();
-        Servers { config, new_slot, owner, claim, has_stream, stream_before, filters, ages, slot, source }
+        Servers { config, new_slot, owner, claim, has_stream, is_dry_run, stream_before, filters, ages, slot, source }
     }
 }
 
@@ -115,6 +119,32 @@ impl<O> Servers<O> {
         for (filter, condition) in self.filters.iter_mut().zip(conditions) {
             *filter = condition.into_iter().chain(filter.take()).reduce(|one, other| format!("({one}) AND ({other})"));
         }
+    }
+
+    /// Describes the rows that a catch-up reads: those that are not visible in `stored`.
+    fn table_rows(&self, stored: Option<&Visible>) -> Vec<TableRows> {
+        let rows = |((table, name), filter): ((&OutboxTable, _), &Option<String>)| {
+            let known = table.columns.xid.clone().zip(stored.cloned());
+            let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
+            TableRows { table: Clone::clone(name), sequence, created_at, stored: known, filter: filter.clone() }
+        };
+        self.config.tables().zip(&self.filters).map(rows).collect()
+    }
+
+    /// Returns the events among those rows that a routing rule drops. Only a dry run reads the rows for that.
+    pub(super) async fn dropped_events(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
+        let mut dropped = HashSet::new();
+        if self.is_dry_run && self.config.route.drops_events() {
+            let mut source = TableSource::preview(&self.config.source.connect, &self.table_rows(stored)).await?;
+            let all = Selection { to: source.end(), ..Selection::default() };
+            let note = |event: SurveyedEvent<'_>| {
+                if let SurveyedEvent::Dropped(id) = event {
+                    dropped.insert(IdDigest::of(id));
+                }
+            };
+            survey(&mut source, self.config.message_options(), &all, note, |_| {}).await?;
+        }
+        Ok(dropped)
     }
 
     /// Makes a source of what the slot holds up to a position.
@@ -195,12 +225,7 @@ impl Site for Servers {
     }
 
     async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
-        let rows = |((table, name), filter): ((&OutboxTable, _), &Option<String>)| {
-            let known = table.columns.xid.clone().zip(stored.cloned());
-            let (sequence, created_at) = (table.columns.sequence.clone(), table.columns.created_at.clone());
-            TableRows { table: Clone::clone(name), sequence, created_at, stored: known, filter: filter.clone() }
-        };
-        let tables = self.config.tables().zip(&self.filters).map(rows).collect();
+        let tables = self.table_rows(stored);
         let NewSlot { failover, wait } = self.new_slot;
         let slot =
             if kept { SlotLifetime::Temporary } else { SlotLifetime::Kept(self.config.source.slot.clone(), failover) };

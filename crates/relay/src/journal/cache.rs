@@ -37,6 +37,13 @@ struct Database {
 }
 
 impl Backing for Database {
+    fn lowest_ack_floor(&self) -> Call<'_, Option<u64>> {
+        Box::pin(async move {
+            let record = crate::durables::recorded_if_any(&self.config).await?;
+            Ok(record.and_then(|record| record.consumers.values().map(|consumer| consumer.ack_floor).min()))
+        })
+    }
+
     fn readers(&self) -> Call<'_, Vec<ReaderPosition>> {
         Box::pin(async move {
             let RelayOptions { source, stream, target_replays, reader_databases, .. } = &self.config;

@@ -1,13 +1,17 @@
 //! What commands can say about a stream that has lost messages, before a repair begins.
 
+use std::collections::HashSet;
+
+use waljet_event::{History, Lsn, Position};
 use waljet_fault::Fault;
 use waljet_jetstream::StreamOfJournal;
 use waljet_jetstream::error::STREAM_MISSING;
-use waljet_pipeline::StreamMark;
-use waljet_pipeline::journal::{self, JournaledStream, can_refill, consumed_or_lost};
+use waljet_pipeline::journal::{self, Head, Journal, JournaledStream, Reader, can_refill, consumed_or_lost};
+use waljet_pipeline::{IdDigest, StreamMark};
 
 use super::{table, usable_head};
-use crate::{Call, RelayOptions};
+use crate::takeover::stream_state;
+use crate::{Call, RelayOptions, checkpoint};
 
 /// How a repair brings lost events back.
 #[derive(Debug)]
@@ -49,6 +53,42 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
             () => Restore::Republish { after },
         })
     })
+}
+
+/// Returns whether the stream is another one than that of the checkpoint.
+pub fn is_stream_replaced(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
+    Box::pin(async move {
+        let Some(known) = checkpoint::load(config).await?.and_then(|stored| stored.stream) else { return Ok(false) };
+        Ok(stream_state(config).await?.created != known.created)
+    })
+}
+
+/// Counts the journal's events that a repair would publish again at new sequences. `history` is that of the database,
+/// or `None` if the stream is about to be replaced.
+pub(crate) async fn count_lost_events(
+    config: &RelayOptions,
+    (journal, head): (&dyn Journal, &Head),
+    history: Option<History>,
+) -> Result<u64, Fault> {
+    let mut stored = HashSet::new();
+    if let Some(history) = history {
+        let (client, stream) = (waljet_jetstream::connect(&config.nats).await?, &config.stream);
+        let from = Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 };
+        stored =
+            waljet_jetstream::ids_since(&client, &config.nats, (&stream.stream, &stream.subject_space), &from).await?;
+    }
+    let (mut reader, mut lost, mut has_seen_stored) = (Reader::new(journal, None, head.floor..=head.end), 0, false);
+    while let Some(entries) = reader.next_entries().await? {
+        for entry in entries.iter().filter(|entry| !entry.id.is_empty() && !head.is_deleted(entry.sequence)) {
+            if !stored.contains(&IdDigest::of(&entry.id)) {
+                lost += 1;
+            } else if !has_seen_stored {
+                // The stream's limits have removed the events before its oldest one.
+                (lost, has_seen_stored) = (0, true);
+            }
+        }
+    }
+    Ok(lost)
 }
 
 /// Returns the gap of a stream that lacks its newest events, although it has reached the sequence that was `seen`.

@@ -1,18 +1,22 @@
 //! One try of a refill, while no other relay publishes.
 
 use waljet_fault::Fault;
-use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, ModeChoice};
+use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, ModeChoice, StreamOfJournal};
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
-use waljet_pipeline::journal::{Consent, JournaledStream, Obstacle, Progress, Refill};
-use waljet_pipeline::log_fault;
+use waljet_pipeline::journal::{Consent, Head, JournaledStream, Obstacle, Progress, Refill, can_refill};
+use waljet_pipeline::{Checkpoint, log_fault};
+use waljet_postgres::JournalTable;
 
 use super::cache::cache;
 use super::originals::Outbox;
-use super::{table, usable_head};
+use super::{covers_stream, table, usable_head};
 use crate::broker::Broker;
 use crate::catch_up::owner::Owner;
+use crate::durables::restore::ConsumerRestore;
+use crate::process_state::ProcessState;
 use crate::source::is_read;
+use crate::takeover::stream_state;
 use crate::{RelayOptions, checkpoint};
 
 /// Stores the messages again that the stream has lost: at their old sequences if possible, or else at new ones.
@@ -23,6 +27,7 @@ use crate::{RelayOptions, checkpoint};
 pub(crate) async fn refill(
     config: &RelayOptions,
     consent: Consent,
+    process: &ProcessState,
     on_progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<Result<(), Obstacle>, Fault> {
     let Some(journal) = table(config, None) else { return Ok(Err(Obstacle::NoJournal)) };
@@ -40,7 +45,22 @@ pub(crate) async fn refill(
         let mut refill =
             Refill { journal: &journal, stream: &stream, sink, originals: Outbox::new(config), cache: cache(config) };
         let broker = Broker::new(config, owner.claim());
-        let repaired = match refill.repair((&broker, &stored), (consent, now()), on_progress).await? {
+        let consumers = Box::pin(place_consumers(config, (&journal, &head), &stored, consent)).await?;
+        let placed_at = now();
+        let refilled = refill.repair((&broker, &stored), (consent, now()), on_progress).await?;
+        match consumers {
+            Some(consumers) if matches!(refilled, Ok(_) | Err(Obstacle::DeadLettersAreLost)) => {
+                if consumers.finish() {
+                    process.note_consumers_restored(placed_at);
+                }
+            }
+            // Without consent, the relay stops here, and no sequence goes to another event.
+            Some(consumers) if consent != Consent::None => {
+                Box::pin(consumers.abandon(stream_state(config).await?.last)).await?
+            }
+            _ => {}
+        }
+        let repaired = match refilled {
             Err(obstacle) if obstacle.allows_new_sequences() => {
                 let lane = LaneOptions { mode: ModeChoice::Serial, matching: Matching::Id, ..config.lane };
                 let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
@@ -70,4 +90,26 @@ pub(crate) async fn refill(
     };
     owner.release().await;
     repaired
+}
+
+/// Restores the durable consumers if the stream replaces a lost one, and is about to get its old sequences back.
+async fn place_consumers<'a>(
+    config: &'a RelayOptions,
+    (journal, head): (&JournalTable, &Head),
+    checkpoint: &Checkpoint,
+    consent: Consent,
+) -> Result<Option<ConsumerRestore<'a>>, Fault> {
+    let client = waljet_jetstream::connect(&config.nats).await?;
+    let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
+    let state = stream.state().await?;
+    let is_replaced = checkpoint.stream.as_ref().is_some_and(|lost| lost.created != state.created);
+    // Without consent, a refill only continues one that was interrupted.
+    if !is_replaced || consent == Consent::None && state.first > state.last {
+        return Ok(None);
+    }
+    let Some(mut consumers) = ConsumerRestore::prepare(config).await? else { return Ok(None) };
+    if covers_stream(config).await? && can_refill(journal, head, &stream).await? {
+        consumers.place().await?;
+    }
+    Ok(Some(consumers))
 }

@@ -25,7 +25,7 @@ use crate::gap::hint_at_catch_up;
 use crate::preflight::Preflight;
 use crate::source::RelaySource;
 use crate::spans::Traces;
-use crate::{RelayOptions, boundary, journal, retention, timers};
+use crate::{RelayOptions, boundary, durables, journal, retention, timers};
 
 impl Service<'_> {
     /// Checks both servers, and publishes events.
@@ -84,11 +84,14 @@ impl Service<'_> {
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
         let boundary = Box::pin(boundary::keep(config, relay.pipeline.source().shared_connection(), &relay.views));
+        let consumers =
+            Box::pin(durables::recording::keep(config, relay.pipeline.source().shared_connection(), &relay.views));
         let replays = relay.pipeline.source().replays().clone();
         let answers = replays.answer(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {
             stopped = Box::pin(pipeline(relay.pipeline, timers, shutdown)) => confirmed(stopped?, &relay.views),
             never = boundary => match never {},
+            never = consumers => match never {},
             never = Box::pin(answers) => match never {},
             never = relay.views.count_lost_sinks() => match never {},
             never = Box::pin(retention::keep(config, &relay.views)) => match never {},

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tracing::{debug, info};
 use waljet_fault::Remedy::CatchUp;
+use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, hint};
 use waljet_job::{Reporter, Shutdown};
 use waljet_pipeline::error::{CATCH_UP_BLIND, REFILL, REFILL_REFUSED, SLOT_ACTIVE};
@@ -94,16 +95,17 @@ impl Service<'_> {
             Policy::Any => Consent::Given,
             Policy::Publication => Consent::None,
         };
-        refill(self.config, consent, &mut show).await
+        refill(self.config, consent, &self.process, &mut show).await
     }
 
     fn refused(&self, obstacle: Obstacle) -> Fault {
         let hint = match obstacle {
             Obstacle::NewStream => {
                 hint!(
-                    "if this is the right server, {} refills the stream, and all readers continue where they \
-                     were; postgres.on_gap = \"catch-up\" allows that in advance",
-                    CatchUp
+                    "if this is the right server, {} refills the stream, and {} shows which durable consumers it \
+                     can restore; postgres.on_gap = \"catch-up\" allows that in advance",
+                    CatchUp,
+                    command("repair")
                 )
             }
             Obstacle::MissingRows(_) => {

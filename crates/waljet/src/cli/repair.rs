@@ -10,7 +10,7 @@ use waljet_supervisor::repair::Run;
 
 use super::{Global, effect, read_logging, until_stopped, wait};
 use crate::progress::Remarks;
-use crate::render::{lines, printed};
+use crate::render::{command, lines, printed};
 
 /// The temporary relay says in its warnings what it waits for, and what it cannot restore. Those about the setup are left
 /// to `waljet check`.
@@ -61,11 +61,13 @@ fn text(repair: &Repair) -> String {
     rows.extend(repair.found.iter().map(|fault| ("found", format!("{} [{}]", fault.summary(), fault.code))));
     rows.extend(repair.steps.iter().map(|step| (if step.done { "done" } else { "to do" }, step.what.clone())));
     if rows.is_empty() {
-        rows.push(("found", "nothing to repair".to_owned()));
+        let except = if repair.why_incomplete().is_some() { ", apart from what is listed below" } else { "" };
+        rows.push(("found", format!("nothing to repair{except}")));
     }
     if let Some(missing) = repair.missing {
         if repair.awaits_refill && missing.refill > 0 {
-            rows.push(("to refill", format!("up to {}", counted(missing.refill, "message"))));
+            let label = if repair.uses_new_sequences() { "to republish" } else { "to refill" };
+            rows.push((label, format!("up to {}", counted(missing.refill, "message"))));
         }
         rows.push(("to publish", format!("{} of the outbox", counted(missing.rows, "row"))));
         if missing.rows_in_doubt > 0 {
@@ -73,6 +75,21 @@ fn text(repair: &Repair) -> String {
             rows.push(("in doubt", format!("{doubt}; set postgres.in_doubt to \"publish\" or \"skip\"")));
         }
         rows.extend(missing.uncertainty().map(|uncertainty| ("order", uncertainty)));
+    }
+    for consumer in &repair.durable_consumers {
+        let what = format!("durable consumer {:?}, acknowledged up to sequence {}", consumer.name, consumer.ack_floor);
+        match consumer.obstacle.as_ref().zip(consumer.action.as_ref()) {
+            None => rows.push((if repair.awaits_refill { "to restore" } else { "restored" }, what)),
+            Some((obstacle, action)) => rows.extend([
+                ("not restored", format!("{what}: {obstacle}")),
+                ("settings", consumer.settings.to_string()),
+                ("to change", printed(action)),
+            ]),
+        }
+    }
+    if repair.dead_letters > 0 {
+        let (events, list) = (counted(repair.dead_letters, "event"), command("dead-letters list"));
+        rows.push(("held back", format!("{events}, as or behind dead letters: {list}")));
     }
     rows.extend(repair.losses.all.iter().map(|loss| ("lost", printed(loss))));
     rows.extend(repair.copiers.iter().map(|copier| ("repeats", format!("the refill may repeat events for {copier}"))));

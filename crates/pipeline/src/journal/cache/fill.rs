@@ -30,6 +30,7 @@ impl Cache {
             _ => return Ok(None),
         };
         let Some(readers) = self.unless_lasting(self.readers().await)? else { return Ok(None) };
+        let first = self.database.lowest_ack_floor().await?.map_or(first, |floor| first.min(floor + 1));
         let crates = readers.iter().filter(|reader| reader.reads_only_stream);
         Ok(Some(crates.fold(first, |first, reader| first.min(reader.done_to + 1))))
     }

@@ -1,0 +1,121 @@
+//! Reads the durable consumers of a stream, and recreates them on the stream that replaces it.
+
+mod record;
+mod report;
+
+use std::collections::BTreeMap;
+
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use waljet_fault::Fault;
+
+pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, RecordedConsumer};
+pub use self::report::ConsumerReport;
+use crate::connect::api::Api;
+use crate::connect::client::{Connection, Reconnect};
+use crate::connect::version::{RESET_SINCE, version};
+use crate::options::NatsOptions;
+use crate::read::durable::ConsumerInfo;
+
+/// Manages the durable consumers of one stream.
+///
+/// It has its own connection, because the publisher treats any permission violation on its connection as a failure.
+#[derive(Debug)]
+pub struct ConsumerAdmin {
+    connection: Connection,
+    api: Api,
+    stream: String,
+}
+
+/// The durable consumers that a stream has now.
+#[derive(Debug)]
+pub struct ConsumerListing {
+    /// The consumers that responded.
+    pub record: ConsumerRecord,
+    /// The consumers that did not, for example because they have no leader.
+    pub unavailable: Vec<String>,
+    /// The first sequence that the stream can deliver.
+    pub first_sequence: u64,
+    /// The stream's last sequence, read after the consumers.
+    pub last_sequence: u64,
+}
+
+/// A response to `CONSUMER.LIST`.
+#[derive(Deserialize)]
+struct ListPage {
+    total: usize,
+    limit: usize,
+    consumers: Option<Vec<ConsumerInfo<Box<RawValue>>>>,
+    missing: Option<Vec<String>>,
+}
+
+impl ConsumerAdmin {
+    /// Connects to NATS.
+    pub fn connect<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
+        Box::pin(async move {
+            let connection = Connection::open(nats, &[], Reconnect::Once).await?;
+            let api = Api::new(&connection, nats, nats.connect_timeout);
+            Ok(Self { connection, api, stream: stream.to_owned() })
+        })
+    }
+
+    /// Returns whether the connection is still usable.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.connection.is_intact()
+    }
+
+    /// Lists the first `limit` durable consumers, in the order of their names.
+    pub fn list(&self, limit: usize) -> BoxFuture<'_, Result<ConsumerListing, Fault>> {
+        Box::pin(async move {
+            let (mut consumers, mut unavailable, mut offset) = (BTreeMap::new(), Vec::new(), 0);
+            loop {
+                let page = self.api.consumer_page::<ListPage>(&self.stream, offset).await;
+                let page = page.map_err(|error| error.fault("list the consumers", &self.stream))?;
+                consumers.extend(page.consumers.into_iter().flatten().filter_map(RecordedConsumer::if_durable));
+                unavailable.extend(page.missing.into_iter().flatten());
+                offset += page.limit.max(1);
+                if offset >= page.total || consumers.len() > limit {
+                    break;
+                }
+            }
+            // Read last, so that a stream that was replaced during the listing shows its new creation time.
+            let info = self.api.state(&self.stream).await?;
+            let mut record = ConsumerRecord { stream_created: info.created, is_truncated: false, consumers };
+            record.truncate(limit);
+            let (first_sequence, last_sequence) = (info.state.first_seq.max(1), info.state.last_seq);
+            Ok(ConsumerListing { record, unavailable, first_sequence, last_sequence })
+        })
+    }
+
+    /// Returns why this server cannot move the consumer without changing its settings, if it cannot.
+    #[must_use]
+    pub fn obstacle(&self, consumer: &RecordedConsumer) -> Option<String> {
+        let server = self.api.server().version;
+        if version(&server) < Some(RESET_SINCE) {
+            return Some(format!("nats-server {server} cannot set a consumer's position (2.14 and later can)"));
+        }
+        let policy = consumer.deliver_policy();
+        (!consumer.can_be_reset())
+            .then(|| format!("NATS cannot set the position of a consumer with the deliver policy {policy:?}"))
+    }
+
+    /// Creates the consumer with its own settings, so that it next delivers `sequence`.
+    pub async fn create_at(&self, name: &str, consumer: &RecordedConsumer, sequence: u64) -> Result<(), Fault> {
+        let created = self.api.create_durable(&self.stream, name, &consumer.settings()).await;
+        created.map_err(|error| error.fault("create the consumer", &self.stream))?;
+        let moved = self.move_to(name, consumer, sequence).await;
+        if moved.is_err() {
+            // Otherwise it would look restored, and deliver the whole stream again.
+            self.api.delete_consumer(&self.stream, name).await.ok();
+        }
+        moved
+    }
+
+    /// Makes an existing consumer deliver `sequence` next, or its configured start if that is later.
+    pub async fn move_to(&self, name: &str, consumer: &RecordedConsumer, sequence: u64) -> Result<(), Fault> {
+        let moved = self.api.reset_consumer(&self.stream, name, sequence.max(consumer.start_sequence())).await;
+        moved.map_err(|error| error.fault("set the consumer's position", &self.stream))
+    }
+}

@@ -1,0 +1,108 @@
+//! What the relay stores about the durable consumers. Its JSON is part of the stored format.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::read::durable::ConsumerInfo;
+
+/// How many durable consumers the relay records.
+pub const MAX_RECORDED_CONSUMERS: usize = 1000;
+
+/// The durable consumers of a stream at one time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerRecord {
+    /// When the stream was created, as NATS reports it.
+    pub stream_created: String,
+    /// Whether the stream had more durable consumers than these.
+    pub is_truncated: bool,
+    /// The consumers, by name.
+    pub consumers: BTreeMap<String, RecordedConsumer>,
+}
+
+/// The settings and the position of a durable consumer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RecordedConsumer {
+    /// The consumer has acknowledged all its messages up to this sequence.
+    pub ack_floor: u64,
+    /// Whether no message was waiting for it when it was listed.
+    #[serde(skip)]
+    pub is_caught_up: bool,
+    /// Kept as text, which preserves unknown settings and is cheap to compare.
+    config: Box<RawValue>,
+}
+
+impl ConsumerRecord {
+    /// Parses a stored record. Returns `None` if the text is not one.
+    #[must_use]
+    pub fn from_json(json: &str) -> Option<Self> {
+        serde_json::from_str(json).ok()
+    }
+
+    /// Returns the stored form.
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Keeps only the first `limit` consumers.
+    pub fn truncate(&mut self, limit: usize) {
+        while self.consumers.len() > limit {
+            self.consumers.pop_last();
+            self.is_truncated = true;
+        }
+    }
+}
+
+impl RecordedConsumer {
+    /// Converts a listed consumer, unless it is ephemeral or feeds another stream.
+    pub(super) fn if_durable(info: ConsumerInfo<Box<RawValue>>) -> Option<(String, Self)> {
+        #[derive(Deserialize)]
+        struct Kind {
+            durable_name: Option<String>,
+            sourcing: Option<bool>,
+        }
+        let kind: Kind = serde_json::from_str(info.config.get()).ok()?;
+        let name = kind.durable_name.filter(|name| !name.is_empty() && kind.sourcing != Some(true))?;
+        Some((name, Self { ack_floor: info.position(), is_caught_up: info.waiting() == 0, config: info.config }))
+    }
+
+    /// Returns the consumer's configuration, without the metadata that the server adds.
+    pub(super) fn settings(&self) -> Value {
+        let mut settings: Value = serde_json::from_str(self.config.get()).unwrap_or_default();
+        if let Some(metadata) = settings.get_mut("metadata").and_then(Value::as_object_mut) {
+            metadata.retain(|key, _| !key.starts_with("_nats."));
+        }
+        settings
+    }
+
+    pub(super) fn deliver_policy(&self) -> String {
+        self.settings()["deliver_policy"].as_str().unwrap_or("all").to_owned()
+    }
+
+    pub(super) fn start_sequence(&self) -> u64 {
+        self.settings()["opt_start_seq"].as_u64().unwrap_or(1)
+    }
+
+    /// Returns whether `CONSUMER.RESET` accepts a sequence for this consumer.
+    pub(super) fn can_be_reset(&self) -> bool {
+        matches!(&*self.deliver_policy(), "all" | "by_start_sequence" | "by_start_time")
+    }
+
+    /// Returns whether this consumer has already reached the position of `lost`. With a policy such as `new`, it may
+    /// have skipped messages on the way.
+    #[must_use]
+    pub fn continues(&self, lost: &Self) -> bool {
+        self.can_be_reset() && self.ack_floor >= lost.ack_floor
+    }
+}
+
+impl PartialEq for RecordedConsumer {
+    fn eq(&self, other: &Self) -> bool {
+        self.ack_floor == other.ack_floor && self.config.get() == other.config.get()
+    }
+}
+
+impl Eq for RecordedConsumer {}

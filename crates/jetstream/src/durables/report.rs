@@ -1,0 +1,67 @@
+//! What the operator is told about a durable consumer of a lost stream.
+
+use serde::Serialize;
+use serde_json::Value;
+use waljet_fault::hint::command;
+use waljet_fault::{Hint, hint, shell_word};
+
+use super::RecordedConsumer;
+
+/// What happens to a durable consumer in a rebuild. Scripts rely on the member names.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct ConsumerReport {
+    /// Its name.
+    pub name: String,
+    /// It had acknowledged all its messages up to this sequence of the lost stream.
+    pub ack_floor: u64,
+    /// Its configuration, in the format of the JetStream API.
+    pub settings: Value,
+    /// Why waljet cannot restore it; `None` if it can.
+    pub obstacle: Option<String>,
+    /// What its service has to do in that case.
+    pub action: Option<Hint>,
+}
+
+impl ConsumerReport {
+    /// Describes a consumer that waljet restores.
+    #[must_use]
+    pub fn restored(name: &str, consumer: &RecordedConsumer) -> Self {
+        let (ack_floor, settings) = (consumer.ack_floor, consumer.settings());
+        Self { name: name.to_owned(), ack_floor, settings, obstacle: None, action: None }
+    }
+
+    /// Describes a consumer whose position is still valid, but which only its service can start there.
+    #[must_use]
+    pub fn needs_start_sequence(stream: &str, name: &str, consumer: &RecordedConsumer, obstacle: String) -> Self {
+        let start = consumer.start_sequence().max(consumer.ack_floor + 1);
+        let action = format!(
+            "{}; then start the service with deliver_policy \"by_start_sequence\" and opt_start_seq {start} in the \
+             consumer's settings, and keep both",
+            removal(stream, name)
+        );
+        Self { obstacle: Some(obstacle), action: Some(action.into()), ..Self::restored(name, consumer) }
+    }
+
+    /// Describes a consumer whose position means nothing in the new stream.
+    #[must_use]
+    pub fn needs_all_events(stream: &str, name: &str, consumer: &RecordedConsumer) -> Self {
+        let action = hint!(
+            "{}; then start the service with deliver_policy \"all\", and let it skip the ids that it has processed; \
+             to skip older events instead: {}",
+            removal(stream, name),
+            command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
+        );
+        let obstacle = "the stream cannot be refilled, so its events get new sequences".to_owned();
+        Self { obstacle: Some(obstacle), action: Some(action), ..Self::restored(name, consumer) }
+    }
+}
+
+/// NATS rejects a change of the deliver policy, so a consumer that the service has recreated is in the way.
+fn removal(stream: &str, name: &str) -> String {
+    format!(
+        "after the repair, stop its service, and delete the consumer if it exists: nats consumer rm {} {} --force",
+        shell_word(stream),
+        shell_word(name)
+    )
+}

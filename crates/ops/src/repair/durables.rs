@@ -1,0 +1,96 @@
+//! What a repair says about durable consumers: beforehand from their record, and afterwards from what NATS has.
+
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault, Hint, hint};
+use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
+use waljet_relay::{RelayOptions, durables, journal};
+
+use super::{Repair, StepKind};
+use crate::problem::why_unread;
+
+const NOT_RECORDED: &str = "the relay has not recorded any; it needs the NATS permission for CONSUMER.LIST to do so";
+const NOT_PLACED: &str = "it is not at its recorded position; restoring it needs the NATS permissions for \
+    CONSUMER.DURABLE.CREATE and CONSUMER.RESET";
+
+impl Repair {
+    /// Predicts what happens to the consumers of a stream that has lost messages.
+    pub(super) async fn plan_durable_consumers(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
+        let has_step = |kind| self.steps.iter().any(|step| step.kind == kind);
+        let (creates_stream, deletes_stream) = (has_step(StepKind::CreateStream), has_step(StepKind::DeleteStream));
+        let stream = &relay.stream.stream;
+        if !creates_stream && !journal::is_stream_replaced(relay).await? {
+            return Ok(());
+        }
+        let record = match durables::recorded(relay).await {
+            Ok(record) => record.ok_or_else(|| NOT_RECORDED.into()),
+            Err(fault) if fault.action == Action::Halt => Err(why_unread(&fault)),
+            Err(fault) => return Err(fault),
+        };
+        let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
+        let present = if deletes_stream { admin.list(usize::MAX).await.ok() } else { None };
+        match (&present, &record) {
+            (Some(present), _) => {
+                let is_recorded = |name: &&String| record.as_ref().is_ok_and(|all| all.consumers.contains_key(*name));
+                for name in present.record.consumers.keys().filter(|name| !is_recorded(name)) {
+                    self.lose_consumers(format!("durable consumer {name:?}, which is not recorded").into());
+                }
+            }
+            (None, Err(why)) => self.lose_consumers(hint!("any durable consumers of the stream ({})", why)),
+            (None, Ok(record)) if record.is_truncated => {
+                self.lose_consumers(format!("the durable consumers after the first {MAX_RECORDED_CONSUMERS}").into());
+            }
+            (None, Ok(_)) => {}
+        }
+        let Ok(record) = record else { return Ok(()) };
+        let keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
+        let reports = record.consumers.iter().map(|(name, lost)| match admin.obstacle(lost) {
+            _ if !keeps_sequences => ConsumerReport::needs_all_events(stream, name, lost),
+            Some(obstacle) => ConsumerReport::needs_start_sequence(stream, name, lost, obstacle),
+            None => ConsumerReport::restored(name, lost),
+        });
+        (self.durable_consumers, self.consumer_record) = (reports.collect(), Some(record));
+        Ok(())
+    }
+
+    /// Compares the consumers of a rebuilt stream with the record. A later repair can do so too, until a relay has
+    /// replaced the record.
+    pub(super) async fn verify_durable_consumers(&mut self, relay: &RelayOptions) {
+        if let Err(fault) = self.compare_with_record(relay).await {
+            self.durable_consumers.retain(|consumer| consumer.obstacle.is_some());
+            self.unchecked.push(hint!("whether the durable consumers are restored: {}", why_unread(&fault)));
+        }
+    }
+
+    async fn compare_with_record(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
+        let (stream, stored) = (&relay.stream.stream, durables::recorded_if_any(relay).await?);
+        // A journal that had to start again has discarded the record.
+        let keeps_sequences = stored.is_some() && !journal::is_record_only(relay).await?;
+        let was_planned = self.consumer_record.is_some();
+        let record = self.consumer_record.take().or(stored).filter(|record| !record.consumers.is_empty());
+        let Some(ConsumerRecord { stream_created, consumers, .. }) = record else { return Ok(()) };
+        if !was_planned && waljet_relay::takeover::stream_state(relay).await?.created == stream_created {
+            return Ok(());
+        }
+        let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
+        let present = admin.list(usize::MAX).await?.record.consumers;
+        let reports = consumers.iter().map(|(name, lost)| match present.get(name) {
+            _ if !keeps_sequences => ConsumerReport::needs_all_events(stream, name, lost),
+            Some(existing) if existing.continues(lost) => ConsumerReport::restored(name, lost),
+            existing => {
+                let obstacle = admin.obstacle(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_PLACED.to_owned());
+                ConsumerReport::needs_start_sequence(stream, name, lost, obstacle)
+            }
+        });
+        self.durable_consumers = reports.filter(|consumer| was_planned || consumer.obstacle.is_some()).collect();
+        Ok(())
+    }
+
+    fn lose_consumers(&mut self, which: Hint) {
+        self.loses_consumers = true;
+        self.losses.all.push(hint!(
+            "{}: a recreated consumer starts where its deliver policy says; to set its position: {}",
+            which,
+            command("seek --time TIME --consumer NAME --yes")
+        ));
+    }
+}

@@ -1,0 +1,23 @@
+//! Reads the rows of a catch-up for a dry run, without a slot or a lease.
+
+use waljet_fault::Fault;
+use waljet_pipeline::Identity;
+
+use super::{ConnectOptions, Control, Purpose, REPEATABLE_READ, TableRows, TableSource, identify_with_end, parts};
+
+impl TableSource {
+    /// Starts to read the rows that are committed now. It changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// A column is missing, or the role may not read a table.
+    pub async fn preview(connect: &ConnectOptions, tables: &[TableRows]) -> Result<Self, Fault> {
+        let control = Control::connect(connect).await?;
+        let parts = parts(&control, tables).await?;
+        let (history, at) = identify_with_end(connect, &control).await?;
+        control.set(&[("statement_timeout", "0")]).await?;
+        control.begin("start to read", REPEATABLE_READ).await?;
+        let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
+        Ok(Self::new(Purpose::Replay, identity, control, connect.user().to_owned(), parts))
+    }
+}

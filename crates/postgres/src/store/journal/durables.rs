@@ -1,0 +1,51 @@
+//! Stores the record of the stream's durable consumers. It is in the journal's row, so it is discarded together with
+//! the journal whose sequences it refers to.
+
+use waljet_fault::Remedy::Init;
+use waljet_fault::{Action, Fault};
+use waljet_pipeline::error::JOURNAL;
+
+use super::JournalTable;
+use crate::connect::row::{flag, optional};
+use crate::sql::{ascii_json_literal, quote_literal};
+
+impl JournalTable {
+    /// Reads the record as JSON. Returns `None` if nothing was recorded.
+    ///
+    /// # Errors
+    ///
+    /// [`Action::Halt`] if the column or a privilege is missing, or any fault of the connection.
+    pub async fn durable_consumers(&self) -> Result<Option<String>, Fault> {
+        self.check_access().await?;
+        let sql = format!(
+            "SELECT whole ? 'durable_consumers' AS has_column, whole ->> 'durable_consumers' AS record \
+             FROM waljet.journal j, to_jsonb(j) whole WHERE slot = {}",
+            self.slot
+        );
+        match self.rows("read the recorded consumers", &sql).await?.first() {
+            Some(row) if !flag(row, "has_column") => {
+                Err(Fault::acting(JOURNAL, Action::Halt, "the waljet schema is too old to record them").hint(Init))
+            }
+            row => Ok(row.and_then(|row| optional(row, "record"))),
+        }
+    }
+
+    /// Replaces the record with that of the stream that was created at `stream_created`.
+    ///
+    /// Returns `false`, and keeps the old record, if the checkpoint has a gap or belongs to another stream. A rebuild
+    /// is then pending, and needs the old record.
+    ///
+    /// # Errors
+    ///
+    /// Any fault of the connection.
+    pub async fn store_durable_consumers(&self, json: &str, stream_created: &str) -> Result<bool, Fault> {
+        let sql = format!(
+            "UPDATE waljet.journal j SET durable_consumers = {} FROM waljet.checkpoint c \
+             WHERE j.slot = {} AND c.slot = j.slot AND c.gap IS NULL AND c.stream_created = {} RETURNING true",
+            ascii_json_literal(json),
+            self.slot,
+            quote_literal(stream_created)
+        );
+        Ok(!self.rows("record the durable consumers", &sql).await?.is_empty())
+    }
+}

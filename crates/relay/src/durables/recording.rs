@@ -1,0 +1,140 @@
+//! Keeps the record of the durable consumers up to date while the relay publishes.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::sleep_until;
+use tracing::warn;
+use waljet_fault::{Action, Fault};
+use waljet_jetstream::error::PERMISSION;
+use waljet_jetstream::{ConsumerAdmin, ConsumerListing, ConsumerRecord, MAX_RECORDED_CONSUMERS};
+use waljet_pipeline::error::JOURNAL;
+use waljet_pipeline::{log_fault, next_beat};
+use waljet_postgres::{JournalTable, SharedConnection};
+
+use crate::assemble::Views;
+use crate::{RelayOptions, journal};
+
+const RECORD_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to check whether the relay has started publishing. That needs no request.
+const STARTUP_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a missing permission, since the server logs each rejected request.
+const DENIED_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Records the consumers until it is dropped. No fault stops the relay.
+pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views) -> Infallible {
+    let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
+    let mut recorder = ConsumerRecorder { config, journal, admin: None, stored: None };
+    let (mut interval, mut has_warned) = (STARTUP_INTERVAL, false);
+    loop {
+        sleep_until(next_beat(interval)).await;
+        // Consumers skip a hole, so its repair needs their earlier positions.
+        let is_publishing = views.is_reading() && views.sink.borrow().connected && views.holes().is_none();
+        let Some(confirmed) = views.checkpoint().stream_sequence.filter(|_| is_publishing) else {
+            // Another relay may write the record meanwhile.
+            (recorder.admin, recorder.stored, interval) = (None, None, STARTUP_INTERVAL);
+            continue;
+        };
+        interval = RECORD_INTERVAL;
+        let Err(fault) = recorder.record(confirmed).await else { continue };
+        (recorder.admin, recorder.stored) = (None, None);
+        if fault.code == PERMISSION || fault.action == Action::Halt {
+            interval = DENIED_INTERVAL;
+        }
+        // The pipeline reports unreachable servers, and the checks at startup report an unusable journal.
+        if fault.code == PERMISSION && !std::mem::replace(&mut has_warned, true) {
+            log_fault!(warn, fault, "durable consumers are not recorded, so a repair cannot restore them");
+        } else {
+            log_fault!(debug, fault, "durable consumers were not recorded this time");
+        }
+    }
+}
+
+struct ConsumerRecorder<'a> {
+    config: &'a RelayOptions,
+    journal: JournalTable,
+    admin: Option<ConsumerAdmin>,
+    /// What the database has, if that is known.
+    stored: Option<ConsumerRecord>,
+}
+
+impl ConsumerRecorder<'_> {
+    /// Stores the consumers if they have changed. `confirmed` is the stream sequence of the checkpoint.
+    async fn record(&mut self, confirmed: u64) -> Result<(), Fault> {
+        if self.stored.is_none() {
+            self.stored = super::read(&self.journal).await?;
+        }
+        let admin = match self.admin.take().filter(ConsumerAdmin::is_connected) {
+            Some(admin) => admin,
+            None => ConsumerAdmin::connect(&self.config.nats, &self.config.stream.stream).await?,
+        };
+        let listing = self.admin.insert(admin).list(MAX_RECORDED_CONSUMERS).await?;
+        let Some(record) = next_record(listing, self.stored.as_ref(), confirmed, self.config.has_own_broker) else {
+            return Ok(());
+        };
+        if self.stored.as_ref() == Some(&record)
+            || !self.journal.store_durable_consumers(&record.to_json(), &record.stream_created).await?
+        {
+            return Ok(());
+        }
+        if record.is_truncated && !self.stored.as_ref().is_some_and(|stored| stored.is_truncated) {
+            warn!(code = %JOURNAL, "only the first {MAX_RECORDED_CONSUMERS} durable consumers, by name, are recorded");
+        }
+        self.stored = Some(record);
+        Ok(())
+    }
+}
+
+/// Returns the record to store, or `None` if the stream has lost messages.
+fn next_record(
+    listing: ConsumerListing,
+    stored: Option<&ConsumerRecord>,
+    confirmed: u64,
+    has_own_broker: bool,
+) -> Option<ConsumerRecord> {
+    let ConsumerListing { mut record, unavailable, last_sequence, .. } = listing;
+    if last_sequence < confirmed {
+        return None;
+    }
+    for consumer in record.consumers.values_mut() {
+        // A refill guarantees the old sequences only up to the checkpoint. And the built-in store is refilled from the
+        // lowest ack floor, which a consumer with a rarely matching filter would otherwise hold back.
+        if consumer.ack_floor > confirmed || has_own_broker && consumer.is_caught_up {
+            consumer.ack_floor = confirmed;
+        }
+    }
+    let last_seen = |name: String| Some((name.clone(), stored?.consumers.get(&name)?.clone()));
+    record.consumers.extend(unavailable.into_iter().filter_map(last_seen));
+    record.truncate(MAX_RECORDED_CONSUMERS);
+    Some(record)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn record(floors: &[(&str, u64)]) -> ConsumerRecord {
+        let consumers: Value =
+            floors.iter().map(|(name, floor)| (*name, json!({ "ack_floor": floor, "config": {} }))).collect();
+        let record = json!({ "stream_created": "then", "is_truncated": false, "consumers": consumers });
+        ConsumerRecord::from_json(&record.to_string()).unwrap()
+    }
+
+    #[test]
+    fn a_record_ends_at_the_checkpoint_and_keeps_unavailable_consumers() {
+        let stored = record(&[("deleted", 1), ("leaderless", 2)]);
+        let listing = |last_sequence| ConsumerListing {
+            record: record(&[("ahead", 12), ("behind", 3)]),
+            unavailable: vec!["leaderless".to_owned(), "unknown".to_owned()],
+            first_sequence: 1,
+            last_sequence,
+        };
+        let expected = record(&[("ahead", 10), ("behind", 3), ("leaderless", 2)]);
+        assert_eq!(next_record(listing(12), Some(&stored), 10, false), Some(expected));
+        assert_eq!(next_record(listing(9), Some(&stored), 10, false), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! Puts the recorded consumers on a new stream before it is refilled, so that none receives an acknowledged message.
+
+use tracing::{info, warn};
+use waljet_fault::{Fault, Hint};
+use waljet_jetstream::error::{DISCONNECTED, PERMISSION};
+use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
+use waljet_pipeline::error::REFILL;
+use waljet_pipeline::log_fault;
+
+use crate::RelayOptions;
+
+/// The consumers of a stream that is being rebuilt.
+pub(crate) struct ConsumerRestore<'a> {
+    stream: &'a str,
+    admin: ConsumerAdmin,
+    record: ConsumerRecord,
+    /// The consumers that are at their recorded position.
+    placed: Vec<String>,
+    skipped: Vec<ConsumerReport>,
+}
+
+impl<'a> ConsumerRestore<'a> {
+    /// Reads the record. Returns `None` if there is no consumer to restore.
+    pub(crate) async fn prepare(config: &'a RelayOptions) -> Result<Option<Self>, Fault> {
+        let stream = &*config.stream.stream;
+        let Some(record) = super::recorded_if_any(config).await? else {
+            // The built-in store is rebuilt at each start, usually without any such consumer.
+            if !config.has_own_broker {
+                warn!(code = %REFILL, stream, "there is no record of durable consumers, so none is restored");
+            }
+            return Ok(None);
+        };
+        if record.consumers.is_empty() {
+            return Ok(None);
+        }
+        let admin = ConsumerAdmin::connect(&config.nats, stream).await?;
+        Ok(Some(Self { stream, admin, record, placed: Vec::new(), skipped: Vec::new() }))
+    }
+
+    /// Creates the missing consumers, and moves each to its recorded position. It can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// NATS is unavailable. A consumer that NATS rejects is only reported, since the events matter more.
+    pub(crate) async fn place(&mut self) -> Result<(), Fault> {
+        let present = match self.admin.list(usize::MAX).await {
+            Err(fault) if fault.code != PERMISSION => return Err(fault),
+            listed => listed,
+        };
+        for (name, lost) in &self.record.consumers {
+            let skip = |why| ConsumerReport::needs_start_sequence(self.stream, name, lost, why);
+            let present = match &present {
+                Ok(present) => present,
+                Err(fault) => {
+                    self.skipped.push(skip(fault.summary()));
+                    continue;
+                }
+            };
+            // A service that has recreated its consumer keeps the settings that it has now.
+            let existing = present.record.consumers.get(name);
+            let next = present.first_sequence.max(lost.ack_floor + 1);
+            let placed = match (existing, self.admin.obstacle(existing.unwrap_or(lost))) {
+                (Some(existing), _) if existing.continues(lost) => Ok(()),
+                (_, Some(obstacle)) => {
+                    self.skipped.push(skip(obstacle));
+                    continue;
+                }
+                (Some(existing), None) => self.admin.move_to(name, existing, next).await,
+                (None, None) => self.admin.create_at(name, lost, next).await,
+            };
+            match placed {
+                Ok(()) => self.placed.push(name.clone()),
+                Err(fault) if fault.code == DISCONNECTED => return Err(fault),
+                Err(fault) => self.skipped.push(skip(fault.summary())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs the result, after the stream was refilled. Returns whether any consumer was restored.
+    pub(crate) fn finish(self) -> bool {
+        let (stream, consumers) = (self.stream, self.placed.len());
+        if consumers > 0 {
+            info!(stream, consumers, "durable consumers were restored at their recorded positions");
+        }
+        if self.record.is_truncated {
+            warn!(code = %REFILL, stream, "only the first {MAX_RECORDED_CONSUMERS} durable consumers were recorded");
+        }
+        self.skipped.iter().for_each(warn_of);
+        consumers > 0
+    }
+
+    /// Gives up, because the refill has stopped at `last_sequence`. Later sequences may go to other events, so a
+    /// consumer that was placed beyond it moves back.
+    pub(crate) async fn abandon(self, last_sequence: u64) -> Result<(), Fault> {
+        for (name, lost) in &self.record.consumers {
+            if lost.ack_floor > last_sequence && self.placed.contains(name) {
+                match self.admin.move_to(name, lost, last_sequence + 1).await {
+                    Err(fault) if fault.code == DISCONNECTED => return Err(fault),
+                    Err(fault) => log_fault!(warn, fault, "durable consumer {name:?} may skip events"),
+                    Ok(()) => {}
+                }
+            }
+            warn_of(&ConsumerReport::needs_all_events(self.stream, name, lost));
+        }
+        Ok(())
+    }
+}
+
+fn warn_of(consumer: &ConsumerReport) {
+    warn!(
+        code = %REFILL,
+        consumer = consumer.name,
+        ack_floor = consumer.ack_floor,
+        settings = %consumer.settings,
+        error = consumer.obstacle,
+        hint = consumer.action.as_ref().map(Hint::printed).map(tracing::field::display),
+        "a durable consumer is not restored"
+    );
+}

@@ -1,0 +1,321 @@
+//! Durable consumers of ordinary NATS clients after the loss of the store, and what `waljet repair` says at its end.
+
+use anyhow::{Context, Result, anyhow, ensure};
+use async_nats::jetstream::consumer::{Config, DeliverPolicy, PullConsumer};
+use futures_util::StreamExt;
+use serde_json::Value;
+use tokio::time::timeout;
+use waljet_integration::{
+    LIMIT, broker, found, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on, until_true,
+};
+use waljet_testbed::{Pair, Rig, STREAM, wait_for};
+
+use super::losses::{lose_disk, until_journaled};
+use crate::common::permissions::{users, with_user_on};
+
+/// A pull consumer of every second event, with some settings of its own.
+fn billing() -> Config {
+    Config {
+        durable_name: Some("billing".to_owned()),
+        description: Some("Zoë's invoices".to_owned()),
+        filter_subject: "outbox.order.>".to_owned(),
+        max_waiting: 7,
+        ..Config::default()
+    }
+}
+
+fn named(name: &str, deliver_policy: DeliverPolicy) -> Config {
+    Config { durable_name: Some(name.to_owned()), deliver_policy, ..billing() }
+}
+
+/// The call that a service makes at each start. NATS rejects it if an existing consumer is incompatible.
+async fn set_up(rig: &Rig, config: Config) -> Result<()> {
+    broker(rig).await?.get_stream(STREAM).await?.create_consumer(config).await?;
+    Ok(())
+}
+
+/// Receives messages, acknowledges all but the one at `unacknowledged`, and returns their sequences.
+async fn receive(rig: &Rig, name: &str, count: usize, unacknowledged: Option<u64>) -> Result<Vec<u64>> {
+    let consumer: PullConsumer = broker(rig).await?.get_consumer_from_stream(name, STREAM).await?;
+    let (mut batch, mut sequences) = (consumer.batch().max_messages(count).expires(LIMIT).messages().await?, vec![]);
+    while let Some(message) = batch.next().await {
+        let message = message.map_err(|error| anyhow!(error))?;
+        let sequence = message.info().map_err(|error| anyhow!(error))?.stream_sequence;
+        if unacknowledged != Some(sequence) {
+            message.double_ack().await.map_err(|error| anyhow!(error))?;
+        }
+        sequences.push(sequence);
+    }
+    Ok(sequences)
+}
+
+/// Commits ten events, of which those at odd sequences are orders.
+async fn commit_ten(rig: &Rig) -> Result<()> {
+    let sql = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type)
+        SELECT (ARRAY['parcel', 'order'])[n % 2 + 1], '1', 'changed' FROM generate_series(1, 10) n";
+    sql_on(rig, sql).await
+}
+
+/// Waits until the record of the present stream meets a JSON path predicate.
+pub(super) async fn until_recorded(rig: &Rig, predicate: &str) -> Result<()> {
+    let condition = format!(
+        "EXISTS (SELECT FROM waljet.journal, waljet.checkpoint c, CAST(durable_consumers AS jsonb) record
+            WHERE record ->> 'stream_created' = c.stream_created AND record @@ '{predicate}')"
+    );
+    until_true(rig, &condition).await.with_context(|| rig.log())
+}
+
+async fn stop(rig: &mut Rig) -> Result<()> {
+    if rig.relay()?.ended()?.is_none() {
+        rig.relay()?.terminate(LIMIT)?;
+    }
+    slot_free(rig).await
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Rebuild {
+    Repair,
+    RepairAfterInitAndSetup,
+    CatchUp,
+    Serve,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_rebuild_restores_the_consumers_at_their_oldest_unacknowledged_message() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.set("dispatch.listen", "off")?;
+    rig.set("deliver.listen", "off")?;
+    rig.up().await?;
+    let push =
+        Config { deliver_subject: Some("audit".to_owned()), max_waiting: 0, ..named("audit", DeliverPolicy::All) };
+    let later = named("later", DeliverPolicy::ByStartSequence { start_sequence: 1000 });
+    let stream = broker(&rig).await?.get_stream(STREAM).await?;
+    let mut settings = Vec::new();
+    for config in [billing(), push, later] {
+        settings.push((config.clone(), stream.create_consumer(config).await?.cached_info().config.clone()));
+    }
+    let rebuilds = [Rebuild::Repair, Rebuild::RepairAfterInitAndSetup, Rebuild::CatchUp, Rebuild::Serve];
+    for (rebuild, before) in rebuilds.into_iter().zip((0..).step_by(10)) {
+        println!("{rebuild:?}");
+        commit_ten(&rig).await?;
+        let orders = [1, 3, 5, 7, 9].map(|sequence| before + sequence);
+        assert_eq!(receive(&rig, "billing", 5, Some(orders[3])).await?, orders);
+        until_journaled(&rig, before + 10).await?;
+        until_recorded(&rig, &format!("$.consumers.billing.ack_floor >= {}", orders[2])).await?;
+        lose_disk(&rig.nats).await?;
+        let reason = not_ready(&rig, "[stream-missing]", LIMIT).await?;
+        ensure!(reason.contains("has lost the stream: waljet repair"), "{reason}");
+        match rebuild {
+            Rebuild::Repair => {
+                let hint = found(&rig, "stream-missing").await?.hints(&["waljet repair"]).hint;
+                ensure!(!hint.contains("init"), "{hint}");
+                stop(&mut rig).await?;
+                let done = run_cli(&rig, &["repair", "--yes"]).await?;
+                let restored = done.out.lines().filter(|line| line.starts_with("restored")).count();
+                ensure!(restored == 3 && done.err.contains("repaired: "), "{}{}", done.out, done.err);
+                rig.start_relay()?;
+            }
+            Rebuild::RepairAfterInitAndSetup => {
+                // The relay sees the new stream and its one consumer, and must keep the record of the lost stream.
+                run_cli(&rig, &["init"]).await?;
+                set_up(&rig, billing()).await?;
+                assert_eq!(rig.relay()?.wait(LIMIT)?.code(), Some(4));
+                repair(&rig, &[]).await?;
+                rig.start_relay()?;
+            }
+            Rebuild::CatchUp => {
+                stop(&mut rig).await?;
+                run_cli(&rig, &["init"]).await?;
+                rig.start_relay_with(&["run", "--catch-up"])?;
+            }
+            Rebuild::Serve => {
+                stop(&mut rig).await?;
+                rig.start_relay_with(&["serve"])?;
+            }
+        }
+        until_journaled(&rig, before + 10).await?;
+        let stream = broker(&rig).await?.get_stream(STREAM).await?;
+        for (config, applied) in &settings {
+            let name = config.durable_name.as_deref().unwrap_or_default();
+            assert_eq!(&stream.consumer_info(name).await?.config, applied);
+            set_up(&rig, config.clone()).await?;
+        }
+        assert_eq!(receive(&rig, "billing", 2, None).await?, orders[3..]);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_an_old_server_the_printed_change_lets_a_service_continue() -> Result<()> {
+    let mut rig = oldest().await?;
+    rig.up().await?;
+    set_up(&rig, billing()).await?;
+    commit_ten(&rig).await?;
+    assert_eq!(receive(&rig, "billing", 3, None).await?, [1, 3, 5]);
+    until_journaled(&rig, 10).await?;
+    until_recorded(&rig, "$.consumers.billing.ack_floor >= 5").await?;
+    stop(&mut rig).await?;
+    lose_disk(&rig.nats).await?;
+
+    let done = run_cli(&rig, &["repair", "--yes"]).await?;
+    let is_complete =
+        ["incomplete", "cannot set a consumer's position", "\"max_waiting\":7", "nats consumer rm OUTBOX billing"];
+    ensure!(done.code == 0 && is_complete.iter().all(|part| done.out.contains(part)), "{}{}", done.out, done.err);
+    assert_eq!(broker(&rig).await?.get_stream(STREAM).await?.cached_info().state.consumer_count, 0);
+    let (_, rest) = done.out.split_once("\"by_start_sequence\" and opt_start_seq ").context(done.out.clone())?;
+    let start_sequence = rest.split(' ').next().unwrap_or_default().parse()?;
+    set_up(&rig, named("billing", DeliverPolicy::ByStartSequence { start_sequence })).await?;
+    assert_eq!(receive(&rig, "billing", 2, None).await?, [7, 9]);
+    let again = run_cli(&rig, &["repair"]).await?.out;
+    ensure!(again.contains("nothing to repair") && !again.contains("billing"), "{again}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_denied_listing_does_not_stop_the_relay_and_an_idle_relay_writes_no_record() -> Result<()> {
+    let mut rig = with_user_on(&Pair::newest()?, "publish: { deny: [\"$JS.API.CONSUMER.LIST.>\"] }").await?;
+    set_up(&rig, billing()).await?;
+    rig.start_relay()?;
+    let has_warned = async || anyhow::Ok(rig.log().contains("durable consumers are not recorded"));
+    wait_for("the warning", LIMIT, has_warned).await.with_context(|| rig.log())?;
+    commit_ten(&rig).await?;
+    until_journaled(&rig, 10).await?;
+    stop(&mut rig).await?;
+
+    rig.nats.reload(&users("publish: \">\"")).await?;
+    let count_writes = "CREATE SEQUENCE writes;
+        CREATE FUNCTION count_write() RETURNS trigger LANGUAGE plpgsql AS
+            $$ BEGIN PERFORM nextval('public.writes'); RETURN NULL; END $$;
+        CREATE TRIGGER count_write AFTER UPDATE OF durable_consumers ON waljet.journal EXECUTE FUNCTION count_write()";
+    sql_on(&rig, count_writes).await?;
+    rig.start_relay()?;
+    until_recorded(&rig, "exists($.consumers.billing)").await?;
+    // The third listing shows that the relay has finished with the first two, of which one follows a restart.
+    stop(&mut rig).await?;
+    let client = async_nats::connect(rig.nats.url()).await?;
+    let listings = client.subscribe(format!("$JS.API.CONSUMER.LIST.{STREAM}")).await?;
+    rig.start_relay()?;
+    timeout(LIMIT, listings.take(3).count()).await?;
+    until_true(&rig, "(SELECT last_value = 1 FROM writes)").await
+}
+
+/// What is wrong in addition to the lost store.
+#[derive(Clone, Copy, Debug)]
+enum Complication {
+    None,
+    DeliverPolicyNew,
+    ResetDenied,
+    NoRecord,
+    DroppedRows,
+    DeadLetter,
+    OldSchema,
+    NoRefill,
+}
+
+const NEEDS_CHANGE: &str = "incomplete (some durable consumers need a change in their service): make the changes";
+const NO_RECORD: &str = "incomplete (durable consumers without a record are not restored)";
+
+/// Each row has a part of the dry run, a part of the report, and the beginning of the final line.
+const FINAL_LINES: [(Complication, &str, &str, &str); 8] = [
+    (Complication::None, "to restore", "restored", "repaired: "),
+    (Complication::DeliverPolicyNew, "deliver policy \"new\"", "opt_start_seq 11", NEEDS_CHANGE),
+    (Complication::DroppedRows, " 5 rows of the outbox", "restored", "repaired: "),
+    (Complication::DeadLetter, "to restore", "waljet dead-letters list", "incomplete (dead letters hold back"),
+    (Complication::ResetDenied, "to restore", "CONSUMER.RESET", NEEDS_CHANGE),
+    (Complication::NoRecord, "has not recorded any", "waljet seek", NO_RECORD),
+    (Complication::OldSchema, "schema is too old", "waljet init", NO_RECORD),
+    (Complication::NoRefill, "up to 15 messages", "deliver_policy \"all\"", NEEDS_CHANGE),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<()> {
+    let mut rig = with_user_on(&Pair::newest()?, "publish: \">\"").await?;
+    rig.start_relay()?;
+    commit_ten(&rig).await?;
+    until_journaled(&rig, 10).await?;
+    for (complication, in_plan, in_report, final_line) in FINAL_LINES {
+        println!("{complication:?}");
+        set_up(&rig, billing()).await?;
+        match complication {
+            Complication::DeliverPolicyNew => set_up(&rig, named("ticker", DeliverPolicy::New)).await?,
+            Complication::ResetDenied => {
+                rig.nats.reload(&users("publish: { deny: [\"$JS.API.CONSUMER.RESET.>\"] }")).await?
+            }
+            Complication::NoRefill => {
+                stop(&mut rig).await?;
+                rig.init().await?;
+                rig.set("publisher.mode", "lanes")?;
+                rig.start_relay()?;
+                until_true(&rig, "(SELECT stream LIKE '% (record)' FROM waljet.journal)").await?;
+            }
+            _ => {}
+        }
+        let last = if matches!(complication, Complication::DeliverPolicyNew) { "ticker" } else { "billing" };
+        until_recorded(&rig, &format!("exists($.consumers.{last})")).await?;
+        stop(&mut rig).await?;
+        lose_disk(&rig.nats).await?;
+        match complication {
+            Complication::NoRecord => sql_on(&rig, "UPDATE waljet.journal SET durable_consumers = NULL").await?,
+            Complication::OldSchema => {
+                sql_on(&rig, include_str!("../../../migrations/0053_durable_consumers.down.sql")).await?;
+            }
+            Complication::DroppedRows => {
+                rig.set_raw("route.rules", "[{ aggregate_type = 'noise', drop = true }]")?;
+                let rows = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type)
+                    SELECT (ARRAY['noise', 'order'])[n % 2 + 1], '1', 'changed' FROM generate_series(1, 10) n";
+                sql_on(&rig, rows).await?;
+            }
+            Complication::DeadLetter => {
+                let row = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, headers)
+                    VALUES ('order', '2', 'changed', '{\"a b\": \"c\"}')";
+                sql_on(&rig, row).await?;
+            }
+            _ => {}
+        }
+        let plan = run_cli(&rig, &["repair"]).await?;
+        ensure!(plan.code == 4 && plan.out.contains(in_plan), "{}{}", plan.out, plan.err);
+        let done = run_cli(&rig, &["repair", "--yes"]).await?;
+        let is_honest = done.err.lines().last().is_some_and(|line| line.starts_with(final_line));
+        ensure!(done.code == 0 && is_honest && done.out.contains(in_report), "{}{}", done.out, done.err);
+
+        // A second look must not find a clean slate while a listed consumer or event is still waiting.
+        let again: Value = serde_json::from_str(&run_cli(&rig, &["repair", "--json"]).await?.out)?;
+        assert_eq!(again["durable_consumers"].is_array(), final_line == NEEDS_CHANGE, "{again}");
+        if final_line == NEEDS_CHANGE {
+            let stream = broker(&rig).await?.get_stream(STREAM).await?;
+            ensure!(stream.consumer_info(last).await.is_err(), "the repair has created {last}");
+        }
+        rig.start_relay()?;
+        rig.ready().await?;
+        match complication {
+            Complication::ResetDenied => rig.nats.reload(&users("publish: \">\"")).await?,
+            Complication::DeadLetter => {
+                let discarded = run_cli(&rig, &["dead-letters", "discard", "1", "--reason", "test", "--yes"]).await?;
+                ensure!(discarded.code == 0, "{}", discarded.err);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_usual_setup_call_works_after_a_seek_or_the_seek_warns() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    commit_ten(&rig).await?;
+    until_journaled(&rig, 10).await?;
+    set_up(&rig, named("ticker", DeliverPolicy::New)).await?;
+    let usual = |name: &str, policy| Config { max_waiting: 0, ..named(name, policy) };
+    for (name, policy, warns) in [("billing", DeliverPolicy::All, false), ("ticker", DeliverPolicy::New, true)] {
+        let moved = run_cli(&rig, &["seek", "--time", "1h", "--consumer", name, "--yes"]).await?;
+        ensure!(moved.code == 0 && moved.err.contains("now has deliver_policy") == warns, "{}", moved.err);
+        assert_eq!(set_up(&rig, usual(name, policy)).await.is_err(), warns);
+    }
+    let created = run_cli(&rig, &["seek", "--time", "0s", "--consumer", "late"]).await?;
+    ensure!(created.code == 0 && !created.err.contains("warning"), "{}", created.err);
+    set_up(&rig, usual("late", DeliverPolicy::All)).await?;
+    commit_ten(&rig).await?;
+    assert_eq!(receive(&rig, "late", 1, None).await?, [11]);
+    Ok(())
+}
