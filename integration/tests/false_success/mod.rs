@@ -1,13 +1,11 @@
-//! No command reports success in a state in which it has not done its job.
+//! No command or probe reports success in a state in which it has not done its job.
 
 mod check;
 mod dead_letter_hints;
 mod init;
-mod retries;
+mod probes;
 mod replay;
+mod retries;
+mod status;
 mod verify;
 mod wait;
-//! States in which a probe or a command could report success although something is wrong.
-
-mod probes;
-mod status;
