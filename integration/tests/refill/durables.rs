@@ -2,11 +2,12 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 use async_nats::jetstream::consumer::{Config, DeliverPolicy, PullConsumer};
+use async_nats::jetstream::stream::RetentionPolicy;
 use futures_util::StreamExt;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 use waljet_integration::{
-    LIMIT, broker, found, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on, until_true,
+    LIMIT, broker, edit_stream, found, newest, not_ready, oldest, repair, run_cli, slot_free, sql_on, until_true,
 };
 use waljet_testbed::{Pair, Rig, STREAM, wait_for};
 
@@ -146,6 +147,51 @@ async fn each_rebuild_restores_the_consumers_at_their_oldest_unacknowledged_mess
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_that_an_interrupted_repair_has_placed_moves_back_if_the_events_get_new_sequences() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    set_up(&rig, billing()).await?;
+    commit_ten(&rig).await?;
+    receive(&rig, "billing", 3, None).await?;
+    until_journaled(&rig, 10).await?;
+    until_recorded(&rig, "$.consumers.billing.ack_floor >= 5").await?;
+    stop(&mut rig).await?;
+    lose_disk(&rig.nats).await?;
+
+    // This is what a repair leaves if it is killed before the refill. Then another publisher takes sequence 1.
+    run_cli(&rig, &["init"]).await?;
+    set_up(&rig, billing()).await?;
+    let jetstream = broker(&rig).await?;
+    let reset: Value = jetstream.request(format!("CONSUMER.RESET.{STREAM}.billing"), &json!({ "seq": 6 })).await?;
+    ensure!(reset["error"].is_null(), "{reset}");
+    jetstream.publish("outbox.other", "{}".into()).await?.await?;
+
+    let done = run_cli(&rig, &["repair", "--yes"]).await?;
+    ensure!(done.code == 0 && done.out.contains("not restored"), "{}{}", done.out, done.err);
+    assert_eq!(receive(&rig, "billing", 5, None).await?, [2, 4, 6, 8, 10]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_never_advises_deleting_a_consumer_of_an_interest_stream() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.init().await?;
+    edit_stream(&rig.nats.url(), |config| config.retention = RetentionPolicy::Interest).await?;
+    set_up(&rig, billing()).await?;
+    rig.start_relay()?;
+    commit_ten(&rig).await?;
+    receive(&rig, "billing", 3, None).await?;
+    until_recorded(&rig, "$.consumers.billing.ack_floor >= 5").await?;
+    stop(&mut rig).await?;
+    lose_disk(&rig.nats).await?;
+    for command in [&["repair"][..], &["repair", "--yes", "--accept-gap"]] {
+        let report = run_cli(&rig, command).await?.out;
+        ensure!(report.contains("before any replay") && !report.contains("nats consumer rm"), "{report}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn on_an_old_server_the_printed_change_lets_a_service_continue() -> Result<()> {
     let mut rig = oldest().await?;
     rig.up().await?;
@@ -239,7 +285,7 @@ async fn the_final_line_says_repaired_only_if_nothing_is_left_to_do() -> Result<
         match complication {
             Complication::DeliverPolicyNew => set_up(&rig, named("ticker", DeliverPolicy::New)).await?,
             Complication::ResetDenied => {
-                rig.nats.reload(&users("publish: { deny: [\"$JS.API.CONSUMER.RESET.>\"] }")).await?
+                rig.nats.reload(&users("publish: { deny: [\"$JS.API.CONSUMER.RESET.>\"] }")).await?;
             }
             Complication::NoRefill => {
                 stop(&mut rig).await?;

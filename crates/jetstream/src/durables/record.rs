@@ -82,7 +82,9 @@ impl RecordedConsumer {
         self.settings()["deliver_policy"].as_str().unwrap_or("all").to_owned()
     }
 
-    pub(super) fn start_sequence(&self) -> u64 {
+    /// Returns the first sequence that the consumer's settings allow.
+    #[must_use]
+    pub fn start_sequence(&self) -> u64 {
         self.settings()["opt_start_seq"].as_u64().unwrap_or(1)
     }
 

@@ -45,7 +45,14 @@ impl ConsumerReport {
 
     /// Describes a consumer whose position means nothing in the new stream.
     #[must_use]
-    pub fn needs_all_events(stream: &str, name: &str, consumer: &RecordedConsumer) -> Self {
+    pub fn without_position(stream: &str, name: &str, consumer: &RecordedConsumer, removes_consumed: bool) -> Self {
+        if removes_consumed {
+            // Deleting a consumer would remove the messages that wait for it.
+            let obstacle = "the stream removes consumed messages, so it cannot be refilled".to_owned();
+            let action = "start the service before any replay, so that it creates its consumer as usual; it must skip \
+                the ids that it has processed";
+            return Self { obstacle: Some(obstacle), action: Some(action.into()), ..Self::restored(name, consumer) };
+        }
         let action = hint!(
             "{}; then start the service with deliver_policy \"all\", and let it skip the ids that it has processed; \
              to skip older events instead: {}",
@@ -60,7 +67,8 @@ impl ConsumerReport {
 /// NATS rejects a change of the deliver policy, so a consumer that the service has recreated is in the way.
 fn removal(stream: &str, name: &str) -> String {
     format!(
-        "after the repair, stop its service, and delete the consumer if it exists: nats consumer rm {} {} --force",
+        "keep its service stopped during the repair, and afterwards delete the consumer if it exists: \
+         nats consumer rm {} {} --force",
         shell_word(stream),
         shell_word(name)
     )

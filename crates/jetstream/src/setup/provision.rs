@@ -65,7 +65,7 @@ pub struct StreamSettings {
 /// accept.
 #[must_use]
 pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings {
-    let nanos = |duration: std::time::Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+    let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
     StreamSettings {
         name: options.stream.clone(),
         subjects: options.subject_space.filters().to_vec(),

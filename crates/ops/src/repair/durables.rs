@@ -3,6 +3,7 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
+use waljet_relay::journal::Restore;
 use waljet_relay::{RelayOptions, durables, journal};
 
 use super::{Repair, StepKind};
@@ -32,19 +33,21 @@ impl Repair {
             (Some(present), _) => {
                 let is_recorded = |name: &&String| record.as_ref().is_ok_and(|all| all.consumers.contains_key(*name));
                 for name in present.record.consumers.keys().filter(|name| !is_recorded(name)) {
-                    self.lose_consumers(format!("durable consumer {name:?}, which is not recorded").into());
+                    self.lose_consumers(&format!("durable consumer {name:?}, which is not recorded").into());
                 }
             }
-            (None, Err(why)) => self.lose_consumers(hint!("any durable consumers of the stream ({})", why)),
+            (None, Err(why)) => self.lose_consumers(&hint!("any durable consumers of the stream ({})", why)),
             (None, Ok(record)) if record.is_truncated => {
-                self.lose_consumers(format!("the durable consumers after the first {MAX_RECORDED_CONSUMERS}").into());
+                self.lose_consumers(&format!("the durable consumers after the first {MAX_RECORDED_CONSUMERS}").into());
             }
             (None, Ok(_)) => {}
         }
         let Ok(record) = record else { return Ok(()) };
         let keeps_sequences = !self.uses_new_sequences && journal::covers_stream(relay).await?;
+        let removes_consumed =
+            !keeps_sequences && matches!(journal::how_to_restore(relay).await?, Restore::Undecidable(_));
         let reports = record.consumers.iter().map(|(name, lost)| match admin.obstacle(lost) {
-            _ if !keeps_sequences => ConsumerReport::needs_all_events(stream, name, lost),
+            _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, removes_consumed),
             Some(obstacle) => ConsumerReport::needs_start_sequence(stream, name, lost, obstacle),
             None => ConsumerReport::restored(name, lost),
         });
@@ -67,14 +70,30 @@ impl Repair {
         let keeps_sequences = stored.is_some() && !journal::is_record_only(relay).await?;
         let was_planned = self.consumer_record.is_some();
         let record = self.consumer_record.take().or(stored).filter(|record| !record.consumers.is_empty());
-        let Some(ConsumerRecord { stream_created, consumers, .. }) = record else { return Ok(()) };
-        if !was_planned && waljet_relay::takeover::stream_state(relay).await?.created == stream_created {
+        let Some(ConsumerRecord { stream_created, mut consumers, .. }) = record else { return Ok(()) };
+        let state = waljet_relay::takeover::stream_state(relay).await?;
+        if !was_planned && state.created == stream_created {
             return Ok(());
         }
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
         let present = admin.list(usize::MAX).await?.record.consumers;
+        // A running service may have recreated a consumer that NATS cannot move, and read the refill from its start.
+        consumers.retain(|name, lost| {
+            let has_read_again = present.get(name).is_some_and(|existing| {
+                existing.continues(lost)
+                    && existing.start_sequence() <= lost.ack_floor
+                    && admin.obstacle(existing).is_some()
+            });
+            if has_read_again && was_planned {
+                let floor = lost.ack_floor;
+                self.repeats.push(
+                    format!("durable consumer {name:?} has received its events up to sequence {floor} again").into(),
+                );
+            }
+            !has_read_again
+        });
         let reports = consumers.iter().map(|(name, lost)| match present.get(name) {
-            _ if !keeps_sequences => ConsumerReport::needs_all_events(stream, name, lost),
+            _ if !keeps_sequences => ConsumerReport::without_position(stream, name, lost, state.removes_consumed),
             Some(existing) if existing.continues(lost) => ConsumerReport::restored(name, lost),
             existing => {
                 let obstacle = admin.obstacle(existing.unwrap_or(lost)).unwrap_or_else(|| NOT_PLACED.to_owned());
@@ -85,7 +104,7 @@ impl Repair {
         Ok(())
     }
 
-    fn lose_consumers(&mut self, which: Hint) {
+    fn lose_consumers(&mut self, which: &Hint) {
         self.loses_consumers = true;
         self.losses.all.push(hint!(
             "{}: a recreated consumer starts where its deliver policy says; to set its position: {}",

@@ -1,10 +1,13 @@
 //! Puts the recorded consumers on a new stream before it is refilled, so that none receives an acknowledged message.
 
+use std::collections::BTreeMap;
+
 use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
-use waljet_jetstream::error::{DISCONNECTED, PERMISSION};
+use waljet_jetstream::error::{DISCONNECTED, JETSTREAM_UNAVAILABLE, PERMISSION, STREAM_LEADERLESS, TIMEOUT};
 use waljet_jetstream::{ConsumerAdmin, ConsumerRecord, ConsumerReport, MAX_RECORDED_CONSUMERS};
 use waljet_pipeline::error::REFILL;
+use waljet_pipeline::journal::StreamState;
 use waljet_pipeline::log_fault;
 
 use crate::RelayOptions;
@@ -70,11 +73,16 @@ impl<'a> ConsumerRestore<'a> {
             };
             match placed {
                 Ok(()) => self.placed.push(name.clone()),
-                Err(fault) if fault.code == DISCONNECTED => return Err(fault),
+                Err(fault) if is_transient(&fault) => return Err(fault),
                 Err(fault) => self.skipped.push(skip(fault.summary())),
             }
         }
         Ok(())
+    }
+
+    /// Returns whether [`place`](Self::place) has run.
+    pub(crate) fn is_placed(&self) -> bool {
+        !(self.placed.is_empty() && self.skipped.is_empty())
     }
 
     /// Logs the result, after the stream was refilled. Returns whether any consumer was restored.
@@ -90,21 +98,33 @@ impl<'a> ConsumerRestore<'a> {
         consumers > 0
     }
 
-    /// Gives up, because the refill has stopped at `last_sequence`. Later sequences may go to other events, so a
+    /// Gives up, because the refill has stopped at the end of `stream`. Later sequences may go to other events, so a
     /// consumer that was placed beyond it moves back.
-    pub(crate) async fn abandon(self, last_sequence: u64) -> Result<(), Fault> {
+    pub(crate) async fn abandon(self, stream: &StreamState) -> Result<(), Fault> {
+        let last_sequence = stream.last;
+        // An interrupted attempt may have placed consumers too, so only NATS knows where they are.
+        let present = match self.admin.list(usize::MAX).await {
+            Ok(present) => present.record.consumers,
+            Err(fault) if fault.code == PERMISSION => BTreeMap::new(),
+            Err(fault) => return Err(fault),
+        };
         for (name, lost) in &self.record.consumers {
-            if lost.ack_floor > last_sequence && self.placed.contains(name) {
-                match self.admin.move_to(name, lost, last_sequence + 1).await {
-                    Err(fault) if fault.code == DISCONNECTED => return Err(fault),
+            if let Some(ahead) = present.get(name).filter(|consumer| consumer.ack_floor > last_sequence) {
+                match self.admin.move_to(name, ahead, last_sequence + 1).await {
+                    Err(fault) if is_transient(&fault) => return Err(fault),
                     Err(fault) => log_fault!(warn, fault, "durable consumer {name:?} may skip events"),
                     Ok(()) => {}
                 }
             }
-            warn_of(&ConsumerReport::needs_all_events(self.stream, name, lost));
+            warn_of(&ConsumerReport::without_position(self.stream, name, lost, stream.removes_consumed));
         }
         Ok(())
     }
+}
+
+/// Returns whether a request may succeed when it is repeated, as on a cluster that is still electing its leaders.
+fn is_transient(fault: &Fault) -> bool {
+    [DISCONNECTED, TIMEOUT, STREAM_LEADERLESS, JETSTREAM_UNAVAILABLE].contains(&fault.code)
 }
 
 fn warn_of(consumer: &ConsumerReport) {

@@ -1,6 +1,6 @@
 //! One try of a refill, while no other relay publishes.
 
-use waljet_fault::Fault;
+use waljet_fault::{Action, Fault};
 use waljet_jetstream::{JetStreamSink, LaneOptions, Matching, ModeChoice, StreamOfJournal};
 use waljet_job::now;
 use waljet_pipeline::error::SLOT_ACTIVE;
@@ -47,20 +47,26 @@ pub(crate) async fn refill(
         let broker = Broker::new(config, owner.claim());
         let consumers = Box::pin(place_consumers(config, (&journal, &head), &stored, consent)).await?;
         let placed_at = now();
-        let refilled = refill.repair((&broker, &stored), (consent, now()), on_progress).await?;
+        let refilled = refill.repair((&broker, &stored), (consent, now()), on_progress).await;
         match consumers {
-            Some(consumers) if matches!(refilled, Ok(_) | Err(Obstacle::DeadLettersAreLost)) => {
+            // The next attempt continues the refill.
+            _ if refilled.as_ref().is_err_and(|fault| fault.action == Action::Retry) => {}
+            Some(mut consumers) if matches!(refilled, Ok(Ok(_) | Err(Obstacle::DeadLettersAreLost))) => {
+                // A journal with missing pages can still be enough, if their messages have expired.
+                if !consumers.is_placed() {
+                    Box::pin(consumers.place()).await?;
+                }
                 if consumers.finish() {
                     process.note_consumers_restored(placed_at);
                 }
             }
             // Without consent, the relay stops here, and no sequence goes to another event.
             Some(consumers) if consent != Consent::None => {
-                Box::pin(consumers.abandon(stream_state(config).await?.last)).await?
+                Box::pin(consumers.abandon(&stream_state(config).await?)).await?;
             }
             _ => {}
         }
-        let repaired = match refilled {
+        let repaired = match refilled? {
             Err(obstacle) if obstacle.allows_new_sequences() => {
                 let lane = LaneOptions { mode: ModeChoice::Serial, matching: Matching::Id, ..config.lane };
                 let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane);
