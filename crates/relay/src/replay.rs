@@ -182,6 +182,12 @@ pub fn prepare_with_ids<'a>(
         }
         let (mut published, mut duplicate_window) = (None, None);
         if ids == CopyIds::Original {
+            // NATS would drop the restored events as duplicates of their copies, which workers and webhooks ignore.
+            if config.stream.stream == relay.stream.stream
+                && let Some(loss) = crate::gap::stream_loss(relay).await
+            {
+                return Err(loss);
+            }
             published = Some(Box::pin(published::restrict(relay, &mut found, reporter)).await?);
             let client = waljet_jetstream::connect(&config.nats).await?;
             duplicate_window =

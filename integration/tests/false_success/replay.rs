@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waljet_integration::{
-    CliOutput, LIMIT, Readers, edit_stream, insert, messages, newest, oldest, run_cli, server_time, slot_free, sql_on,
-    stored, until_true,
+    CliOutput, LIMIT, Readers, broker, edit_stream, insert, messages, newest, oldest, run_cli, server_time, slot_free,
+    sql_on, stored, until_true,
 };
-use waljet_testbed::{Rig, connect, wait_for};
+use waljet_testbed::{Rig, STREAM, connect, wait_for};
 
 use crate::common::replay::ids;
 
@@ -70,9 +70,14 @@ async fn a_replay_since_a_time_includes_the_rows_from_before_the_slot() -> Resul
     rig.start_relay_with(&["run", "--accept-gap"])?;
     rig.ready().await?;
     let after_gap = server_time(&connect(&rig.postgres.url()).await?).await?;
+    let before_row = ids(&connect(&rig.postgres.url()).await?, "SELECT pg_current_wal_lsn()::text").await?.concat();
     insert(&rig, 3..=3).await?;
     stored(&rig, 2).await?;
     reads_table(&rig, &since, 3, 1).await?;
+
+    // A row after the end of the range is no sign that the slot is too new.
+    let complete = json!({ "events": 0, "partial": false });
+    reports(&rig, &format!("--since {after_gap} --to-lsn {before_row} --from wal --strict"), 0, complete).await?;
 
     // The WAL is still used for a range that it covers, since only the WAL has deleted rows.
     sql_on(&rig, "DELETE FROM outbox WHERE seq = 6").await?;
@@ -159,6 +164,21 @@ async fn only_published_events_are_copied_under_their_ids_and_dropped_copies_are
     let verified: Value = serde_json::from_str(&run(&rig, "verify --json").await?.out)?;
     ensure!(verified["ok"] == true && verified["rows"]["stored"] == 4, "{verified}");
     reports(&rig, "--from-lsn 0/0 --from journal", 2, json!({ "events": 4 })).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_has_lost_events_gets_no_copies_with_their_ids_before_its_repair() -> Result<()> {
+    let mut rig = newest().await?;
+    rig.up().await?;
+    insert(&rig, 1..=3).await?;
+    stored(&rig, 3).await?;
+    stop_relay(&mut rig).await?;
+    broker(&rig).await?.delete_stream(STREAM).await?;
+    run(&rig, "init").await?;
+    let rejected = run(&rig, "replay --since 1h --from table --keep-ids --yes").await?;
+    ensure!(rejected.code != 0 && rejected.err.contains("waljet repair"), "{}", rejected.err);
+    ensure!(messages(&rig).await?.is_empty());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

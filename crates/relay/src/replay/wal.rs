@@ -56,7 +56,19 @@ pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
         } else if request.from_lsn.is_none() && request.from == From::Auto && request.named_events().is_none() {
             coverage = SlotCoverage::Unknown;
         }
-        let selection = selection(&request, end_of_wal(&config.source.connect).await?);
+        let end = end_of_wal(&config.source.connect).await?;
+        if !unseen_rows.is_empty() && (request.until.is_some() || request.to_lsn.is_some()) {
+            // A row that was committed after the end of the range is not missing from the WAL.
+            let open_ended = selection(&ReplayRequest { until: None, to_lsn: None, ..request.clone() }, end);
+            let mut wal = Box::new(ReplaySource::new(config.source.clone(), request.from_lsn.map(Bound::lsn), end));
+            let each = |found: SurveyedEvent<'_>| {
+                if let SurveyedEvent::Event(message) = found {
+                    unseen_rows.remove(&IdDigest::of(&message.id));
+                }
+            };
+            Box::pin(survey(&mut *wal, config.message_options(), &open_ended, each, drop)).await?;
+        }
+        let selection = selection(&request, end);
         let (from, to) = (request.from_lsn.map(Bound::lsn), selection.to);
         let (mut progress, mut first) = (reporter.begin("counting"), None);
         let show = |at: Lsn| {
