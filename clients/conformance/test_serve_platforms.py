@@ -125,6 +125,15 @@ def test_a_standby_is_ready_only_when_it_could_take_over(with_slot: Installation
     events_flow(shop)
 
 
+def test_a_standby_stays_ready_while_the_database_is_down(with_slot: Installation) -> None:
+    with_slot.lead()
+    standby = with_slot.serve()
+    standby.wait_until("to be ready", standby.is_ready)
+    with_slot.postgres.stop()
+    standby.wait_until("to notice the outage", lambda: "waiting until this is fixed" in standby.log.read_text())
+    assert standby.is_ready()
+
+
 def test_a_leader_that_is_cut_off_loses_the_slot(with_slot: Installation, cleanup: contextlib.ExitStack) -> None:
     shop, proxy = with_slot, Proxy(with_slot.postgres.port)
     cleanup.callback(proxy.close)

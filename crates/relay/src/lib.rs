@@ -46,6 +46,7 @@ pub use options::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
     TracingOptions,
 };
+pub use standby::is_outage;
 
 /// Like a [`Job`](waljet_job::Job), it is compiled once, in this crate. Any thread may run it.
 pub type Call<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

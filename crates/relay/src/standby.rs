@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::info;
 use waljet_fault::{Action, Code, Fault, Finding};
 use waljet_jetstream::error as nats;
@@ -35,7 +35,8 @@ const OUTAGES: [Code; 8] = [
 ];
 
 /// Returns whether an error code means that a server cannot be reached.
-pub(crate) fn is_outage(code: &str) -> bool {
+#[must_use]
+pub fn is_outage(code: &str) -> bool {
     OUTAGES.iter().any(|outage| outage.name() == code)
 }
 
@@ -75,7 +76,7 @@ impl StandbyReadiness {
 
     /// While the relay stands by, repeats all checks until they pass, and from then on only the logins.
     pub(crate) async fn keep_checking(&self, config: &RelayOptions, relay: &RelayHandle) -> Infallible {
-        let mut ticks = beats(process_state::EVERY);
+        let (mut ticks, mut backoff) = (beats(process_state::EVERY), process_state::EVERY);
         loop {
             ticks.tick().await;
             if !relay.views().has_other_reader() {
@@ -90,9 +91,16 @@ impl StandbyReadiness {
                 CheckResult::Failed(before) => {
                     let preflight = Preflight::make(config, &SharedControl::default()).await;
                     match self.record_preflight(&preflight) {
-                        Some(fault) if fault.code.name() == before.code => {}
+                        // Each round logs in several times, and the servers log each rejection.
+                        Some(fault) if fault.code.name() == before.code => {
+                            sleep(backoff).await;
+                            backoff = LOGIN_INTERVAL.min(backoff * 2);
+                        }
                         Some(fault) => log_obstacle(fault),
-                        None => info!("this standby is ready to take over"),
+                        None => {
+                            info!("this standby is ready to take over");
+                            backoff = process_state::EVERY;
+                        }
                     }
                 }
                 CheckResult::Pending | CheckResult::Passed(_) => {}
@@ -109,7 +117,13 @@ impl StandbyReadiness {
 async fn rejected_login(config: &RelayOptions) -> Option<Fault> {
     let (database, broker) =
         tokio::join!(waljet_postgres::identify(&config.source.connect), waljet_jetstream::connect(&config.nats));
-    database.err().into_iter().chain(broker.err()).find(|fault| !is_outage(fault.code.name()))
+    database.err().into_iter().chain(broker.err()).find(is_rejection)
+}
+
+/// A server that is busy or down has not rejected the relay. A running relay retries the NATS faults only because the
+/// server's configuration may be corrected.
+fn is_rejection(fault: &Fault) -> bool {
+    fault.action == Action::Halt || [nats::AUTHENTICATION, nats::PERMISSION, nats::TLS].contains(&fault.code)
 }
 
 fn log_obstacle(fault: &Fault) {

@@ -20,9 +20,9 @@ use waljet_pipeline::log_fault;
 use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_postgres::{RepairLock, SharedControl};
 use waljet_relay::assemble::{Idle, Views};
-use waljet_relay::gap;
 use waljet_relay::journal::{self, Filled, Spare};
 use waljet_relay::service::Service;
+use waljet_relay::{gap, is_outage};
 
 use super::state::State;
 use super::{APPLICATION_NAME, Context};
@@ -165,7 +165,9 @@ impl<'a> ServeTurn<'a> {
                         log_fault!(warn, fault, "waiting until this is fixed");
                     }
                     waiting.rules.look_failed();
-                    views.show_idle(Idle::from(&fault));
+                    // An outage affects the leader too, so it is no reason to replace a standby that passed its checks.
+                    let stays_ready = matches!(waiting.checked, Some(Ok(()))) && is_outage(fault.code.name());
+                    views.show_idle(if stays_ready { Idle::StandingBy } else { Idle::from(&fault) });
                     sleep(RENEW).await;
                     self.create_missing_stream().await;
                 }
