@@ -103,7 +103,9 @@ impl RecordedConsumer {
 
 impl PartialEq for RecordedConsumer {
     fn eq(&self, other: &Self) -> bool {
-        self.ack_floor == other.ack_floor && self.config.get() == other.config.get()
+        // The database returns characters outside ASCII as escapes.
+        self.ack_floor == other.ack_floor
+            && (self.config.get() == other.config.get() || self.settings() == other.settings())
     }
 }
 

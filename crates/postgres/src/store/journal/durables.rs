@@ -24,7 +24,7 @@ impl JournalTable {
         );
         match self.rows("read the recorded consumers", &sql).await?.first() {
             Some(row) if !flag(row, "has_column") => {
-                Err(Fault::acting(JOURNAL, Action::Halt, "the waljet schema is too old to record them").hint(Init))
+                Err(Fault::acting(JOURNAL, Action::Halt, "the schema is too old to record them").hint(Init))
             }
             row => Ok(row.and_then(|row| optional(row, "record"))),
         }
