@@ -7,7 +7,7 @@ mod word;
 pub use self::word::{decoded, decoded_start, encoded, is_plain, is_word};
 pub use crate::timestamp::{commit_time, parse_commit_time};
 
-/// The event id, by which the broker detects duplicates.
+/// The event id, by which JetStream detects duplicates.
 pub const MSG_ID: &str = "Nats-Msg-Id";
 /// The event's [`Position`](crate::Position).
 pub const POSITION: &str = "Waljet-Position";
@@ -20,8 +20,8 @@ pub const ATOMIC: &str = "Waljet-Atomic";
 /// `retry` or `parked` if the event was a dead letter, or waited behind one. Then it is later in the stream than its
 /// position shows.
 pub const DEAD_LETTER: &str = "Waljet-Dead-Letter";
-/// Set by the broker on a delete marker, which it writes when the last message of a subject is removed. Such a message
-/// is no event.
+/// Set by NATS on a delete marker, which it writes when the last message of a subject is removed. A delete marker is
+/// not an event.
 pub const MARKER_REASON: &str = "Nats-Marker-Reason";
 /// The run that published this copy of an event. A message without this header is the event itself.
 pub const REPLAY: &str = "Waljet-Replay";
@@ -39,7 +39,7 @@ pub const EVENT_TYPE: &str = "Event-Type";
 pub const WHOLE_TYPE: &str = "Waljet-Type";
 /// The version of the payload's schema.
 pub const SCHEMA_VERSION: &str = "Schema-Version";
-/// The tenant column, or a row's own header of this name. It counts only in a message without [`OWN_TENANT_ID`].
+/// The tenant column, or a row's own header of this name. It applies only to a message without [`OWN_TENANT_ID`].
 pub const TENANT_ID: &str = "Tenant-Id";
 /// The tenant column, if the table has one; empty for NULL. Unlike [`TENANT_ID`], no header of a row can set it.
 pub const OWN_TENANT_ID: &str = "Waljet-Tenant-Id";
@@ -53,5 +53,5 @@ pub const DUE_TIME: &str = "Waljet-Due-Time";
 pub const CONTENT_TYPE: &str = "Content-Type";
 /// When the event was first stored, if a refill has stored it again: RFC 3339, UTC, microseconds.
 pub const FIRST_STORED: &str = "Waljet-First-Stored";
-/// Marks a message that only uses up a sequence during a refill, and is deleted at once. Such a message is no event.
+/// Marks a message that only uses up a sequence during a refill, and is deleted at once. A filler is not an event.
 pub const FILLER: &str = "Waljet-Filler";

@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod filter;
 pub mod headers;
 mod lsn;

@@ -1,20 +1,23 @@
-//! One rule for the ids and the aggregates that people paste into commands and into the status page.
+//! Matches the event ids and aggregates that people paste into commands and into the status page.
 
-/// An id of so many bytes is the same in any case of letters, as a UUID or a ULID is. Shorter ones such as `a1` and `A1`
-/// may well be those of two events.
-const CASELESS: usize = 16;
-/// The type of an aggregate may contain slashes. So many are tried as the one between type and id.
-const MOST_SLASHES: usize = 8;
-/// Beside the dot, these characters stand between the words of a type.
+#[doc(hidden)]
+pub use crate::compat::pasted::*;
+
+/// Ids of at least this length, such as UUIDs and ULIDs, are compared case-insensitively. Shorter ids such as `a1` and
+/// `A1` may belong to different events.
+const MIN_CASE_INSENSITIVE_LEN: usize = 16;
+/// An aggregate type may contain slashes. This many slashes are tried as the separator between the type and the id.
+const MAX_SLASHES: usize = 8;
+/// The characters that separate the words of an event type, in addition to the dot.
 pub const SEPARATORS: &str = "_-:/ ";
 
 /// Returns whether a pasted text is this id of an event or of an aggregate.
 #[must_use]
 pub fn is_id(pasted: &str, id: &str) -> bool {
-    pasted == id || pasted.len() >= CASELESS && pasted.eq_ignore_ascii_case(id)
+    pasted == id || pasted.len() >= MIN_CASE_INSENSITIVE_LEN && pasted.eq_ignore_ascii_case(id)
 }
 
-/// Returns the spellings under which an index is asked for a pasted id: as it is, in small letters, and in capitals.
+/// Returns the spellings to look up in an index for a pasted id: unchanged, in lowercase, and in uppercase.
 #[must_use]
 pub fn spellings(pasted: &str) -> Vec<String> {
     let mut all = vec![pasted.to_owned()];
@@ -27,9 +30,9 @@ pub fn spellings(pasted: &str) -> Vec<String> {
 }
 
 /// Returns each type and id that a pasted aggregate can mean. The first has no type: the whole text may be an id.
-pub fn readings(pasted: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
+pub fn interpretations(pasted: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let split = move |(slash, _): (usize, &str)| (Some(&pasted[..slash]), &pasted[slash + 1..]);
-    [(None, pasted)].into_iter().chain(pasted.match_indices('/').take(MOST_SLASHES).map(split))
+    [(None, pasted)].into_iter().chain(pasted.match_indices('/').take(MAX_SLASHES).map(split))
 }
 
 /// Returns whether a pasted text such as `order/42` or `42` is the aggregate of an event.
@@ -39,7 +42,7 @@ pub fn readings(pasted: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
 #[must_use]
 pub fn is_aggregate(pasted: &str, (aggregate_type, aggregate_id): (&str, &str), event_type: &str) -> bool {
     let has_type = |kind: &str| kind == aggregate_type || aggregate_type.is_empty() && mentions(event_type, kind);
-    readings(pasted).any(|(kind, id)| is_id(id, aggregate_id) && kind.is_none_or(has_type))
+    interpretations(pasted).any(|(kind, id)| is_id(id, aggregate_id) && kind.is_none_or(has_type))
 }
 
 /// Returns whether a whole type, such as `order.paid` or `OrderPaid`, has the pasted type of an aggregate among its words.
@@ -48,17 +51,17 @@ pub fn mentions(whole_type: &str, aggregate_type: &str) -> bool {
     words(whole_type).contains(&words(aggregate_type))
 }
 
-/// Returns the words of a type in small letters, each between two dots: `OrderPaid` becomes `.order.paid.`.
+/// Returns the words of a type in lowercase, each between two dots: `OrderPaid` becomes `.order.paid.`.
 #[must_use]
 pub fn words(kind: &str) -> String {
     let mut words = String::from('.');
-    let mut follows_small_letter = false;
+    let mut follows_lowercase = false;
     for character in kind.chars() {
-        if follows_small_letter && character.is_ascii_uppercase() {
+        if follows_lowercase && character.is_ascii_uppercase() {
             words.push('.');
         }
         words.push(if SEPARATORS.contains(character) { '.' } else { character.to_ascii_lowercase() });
-        follows_small_letter = character.is_ascii_lowercase() || character.is_ascii_digit();
+        follows_lowercase = character.is_ascii_lowercase() || character.is_ascii_digit();
     }
     words + "."
 }

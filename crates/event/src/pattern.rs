@@ -20,7 +20,7 @@ pub fn matches_pattern(pattern: &str, text: &str) -> bool {
 pub fn patterns_overlap(one: &str, other: &str) -> bool {
     let ends = |pattern| Some((str::split_once(pattern, '*')?.0, str::rsplit_once(pattern, '*')?.1));
     match (ends(one), ends(other)) {
-        // The `*` of each pattern can stand for all that the other has between its ends.
+        // The `*` of each pattern can match the whole middle part of the other pattern.
         (Some((first, last)), Some((other_first, other_last))) => {
             (first.starts_with(other_first) || other_first.starts_with(first))
                 && (last.ends_with(other_last) || other_last.ends_with(last))
@@ -33,29 +33,29 @@ pub fn patterns_overlap(one: &str, other: &str) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidPattern {
-    /// It has no character.
+    /// The pattern is empty.
     #[error("is empty")]
     Empty,
-    /// It has a line break, a tab or the like.
+    /// The pattern contains a control character, such as a line break or a tab.
     #[error("has a control character")]
     Control,
-    /// As after splitting `order.created, order.paid` at its comma.
+    /// The pattern begins or ends with a space, as after splitting `order.created, order.paid` at its comma.
     #[error("begins or ends with a space")]
     Space,
-    /// Such as `order.>` of NATS, `order.#` of AMQP, or `order.%` of SQL.
+    /// The pattern uses another system's wildcard: `order.>` (NATS), `order.#` (AMQP) or `order.%` (SQL).
     #[error("has a wildcard that waljet does not know")]
     Wildcard,
-    /// Such as `order.created,order.paid`.
+    /// The pattern is a list, such as `order.created,order.paid`.
     #[error("has several types in one text")]
     List,
-    /// Such as `order.` or `.created`.
+    /// The pattern has an empty part, such as `order.` or `.created`.
     #[error("has nothing on one side of its dot")]
     Part,
 }
 
 impl InvalidPattern {
-    /// Returns whether the pattern is refused. The others only get a warning, because a real type can have a space at an
-    /// end, or a comma as in `Shop.Paid, Shop`.
+    /// Returns whether the pattern is rejected. Other mistakes only cause a warning, because a real type can begin or
+    /// end with a space, or contain a comma as in `Shop.Paid, Shop`.
     #[must_use]
     pub fn is_refused(self) -> bool {
         !matches!(self, Self::Space | Self::List)
@@ -73,15 +73,15 @@ impl InvalidPattern {
     }
 }
 
-/// Finds the ways to write a pattern that are usual elsewhere, and that mean something else here.
+/// Checks a pattern for syntax that is common in other systems but means something else here.
 ///
-/// It accepts what real types have, as in `Order Line.created` and `Pair<A, B>.changed`. It sets no longest length,
-/// because consumers and targets have different limits. The SQL functions `waljet.add_consumer` and
-/// `waljet.check_target` have the same rules.
+/// Unusual but real types, such as `Order Line.created` and `Pair<A, B>.changed`, are accepted. The length is not
+/// checked, because consumers and targets have different limits. The SQL functions `waljet.add_consumer` and
+/// `waljet.check_target` apply the same rules.
 ///
 /// # Errors
 ///
-/// The first rule that the pattern breaks. Those for which it [is refused](InvalidPattern::is_refused) come first.
+/// The first rule that the pattern breaks. Rules that cause a [rejection](InvalidPattern::is_refused) come first.
 pub fn check_pattern(pattern: &str) -> Result<(), InvalidPattern> {
     // The arguments of a generic class may have commas and blanks.
     let outer = pattern.split_once('<').map_or(pattern, |(outer, _)| outer);

@@ -1,4 +1,4 @@
-//! The rate of a webhook's target, or of a worker's handler.
+//! The rate limit of a webhook target or of a worker's handler.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,7 +18,7 @@ const DAY: u64 = 86_400;
 const UNITS: [(&str, u64); 5] = [("s", 1), ("m", 60), ("min", 60), ("h", 3600), ("d", DAY)];
 
 impl Rate {
-    /// Returns whether its unit is a day, which only handlers can have.
+    /// Returns whether the rate is per day, which only handlers support.
     #[must_use]
     pub fn is_daily(self) -> bool {
         self.seconds == DAY

@@ -9,13 +9,13 @@ use crate::filter::{covers, overlap};
 pub struct SubjectSpace(Vec<String>);
 
 impl SubjectSpace {
-    /// Returns its filters.
+    /// Returns the subject filters.
     #[must_use]
     pub fn filters(&self) -> &[String] {
         &self.0
     }
 
-    /// Returns its filter if it has only one. Some requests of JetStream cannot take several.
+    /// Returns the filter if there is only one. Some JetStream requests do not accept several.
     #[must_use]
     pub fn single_filter(&self) -> Option<&str> {
         match self.filters() {
@@ -24,19 +24,19 @@ impl SubjectSpace {
         }
     }
 
-    /// Returns whether it has this subject, or all subjects of this filter.
+    /// Returns whether the space includes this subject, or every subject that this filter matches.
     #[must_use]
     pub fn covers(&self, filter: &str) -> bool {
         self.0.iter().any(|own| covers(own, filter))
     }
 
-    /// Returns whether it has any subject of this filter.
+    /// Returns whether the space includes any subject that this filter matches.
     #[must_use]
     pub fn overlaps(&self, filter: &str) -> bool {
         self.0.iter().any(|own| overlap(own, filter))
     }
 
-    /// Returns whether a stream with these filters stores all its subjects.
+    /// Returns whether a stream with these filters stores every subject of the space.
     #[must_use]
     pub fn is_within(&self, filters: &[String]) -> bool {
         self.0.iter().all(|own| filters.iter().any(|filter| covers(filter, own)))

@@ -25,7 +25,7 @@ impl Timestamp {
 }
 
 impl Serialize for Timestamp {
-    /// Writes it like [`commit_time`]; null for years that this cannot write.
+    /// Serializes the time like [`commit_time`], or as null if RFC 3339 cannot represent its year.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         commit_time(*self).serialize(serializer)
     }

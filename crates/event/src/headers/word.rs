@@ -1,4 +1,4 @@
-//! Encodes values that some clients would change or refuse.
+//! Encodes header values that some NATS clients would change or reject.
 //!
 //! ```text
 //! Aggregate-Id: =?UTF-8?Q?Zo=C3=AB_M.?=      is      Zoë M.
@@ -16,8 +16,8 @@ use std::borrow::Cow;
 
 const BEGIN: &str = "=?UTF-8?Q?";
 const END: &str = "?=";
-/// The most bytes that one character takes in a word.
-const LONGEST_CHARACTER: usize = 12;
+/// The maximum length of one encoded character, in bytes.
+const MAX_ENCODED_CHARACTER_LEN: usize = 12;
 
 /// For each byte, whether a [plain](is_plain) text may contain it.
 static PLAIN: [bool; 256] = {
@@ -77,7 +77,7 @@ pub fn decoded_start(stored: &str) -> Cow<'_, str> {
         return decoded(stored);
     }
     let whole = |end| decode(&[stored.get(..end)?, END].concat());
-    (BEGIN.len()..=stored.len()).rev().take(LONGEST_CHARACTER).find_map(whole).map_or(stored.into(), Cow::Owned)
+    (BEGIN.len()..=stored.len()).rev().take(MAX_ENCODED_CHARACTER_LEN).find_map(whole).map_or(stored.into(), Cow::Owned)
 }
 
 /// Returns whether a value is sent as an encoded word.
