@@ -2,7 +2,7 @@
 
 use crate::{Fault, Hint, Remedy};
 
-/// One check of the database, the broker or the configuration.
+/// One check of PostgreSQL, NATS or the configuration.
 #[derive(Debug)]
 pub struct Check {
     /// The checked object, in a few words: `wal_level`, `publication "waljet"`.
@@ -11,7 +11,7 @@ pub struct Check {
     pub finding: Finding,
     /// How to fix a warning. A fault has its own advice, and a good result never asks for action.
     pub advice: Option<Hint>,
-    /// What its hint asks for. The hint itself is only for people.
+    /// The action that the hint recommends, for programs. The hint itself is only for people.
     pub remedy: Remedy,
 }
 
@@ -20,7 +20,7 @@ pub struct Check {
 pub enum Finding {
     /// Everything is correct; the text describes the state.
     Good(String),
-    /// It works, but may cause surprises.
+    /// The setup works, but may cause surprises.
     Warning {
         /// What was found.
         message: String,
@@ -56,7 +56,7 @@ impl Check {
         Self { name: name.into(), remedy: fault.remedy, finding: Finding::Fault(fault), advice: None }
     }
 
-    /// Says what its hint asks for.
+    /// Sets the action that the hint recommends.
     #[must_use]
     pub fn asking_for(self, remedy: Remedy) -> Self {
         Self { remedy, ..self }

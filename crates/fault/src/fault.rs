@@ -1,4 +1,4 @@
-//! A fault: the description for operators, and the action for the pipeline.
+//! A fault is waljet's error type: a description for operators, and the action that the pipeline takes.
 
 use std::error::Error;
 use std::fmt;
@@ -50,7 +50,7 @@ impl Code {
         self.name
     }
 
-    /// Returns the action while the relay is running, unless the fault has another one.
+    /// Returns the default action of a running relay. A single fault can override it.
     #[must_use]
     pub const fn action(self) -> Action {
         self.action
@@ -87,21 +87,21 @@ pub enum Action {
 /// A fault: the operation and its object, what was expected and found, and how to fix it.
 #[derive(Debug)]
 pub struct Fault {
-    /// The kind.
+    /// The error code.
     pub code: Code,
-    /// The action that it requires.
+    /// The action that the fault requires.
     pub action: Action,
     /// Lowercase, without a full stop; never contains a payload, a header value or a row value.
     pub message: String,
-    /// How to fix it: a command, a statement or a setting.
+    /// The advice (a hint with its commands): how to fix the fault with a command, a statement or a setting.
     pub advice: Option<Hint>,
     /// The advice as [plain](Hint::plain) text, for the users of libraries.
     pub hint: Option<String>,
-    /// What the hint asks for. The hint itself is only for people.
+    /// The action that the hint recommends, for programs. The hint itself is only for people.
     pub remedy: Remedy,
     /// The cause.
     pub cause: Option<Box<dyn Error + Send + Sync>>,
-    /// The longest pause before the next attempt, if the usual one would take too long: for example, a standby must
+    /// An upper bound for the next retry delay, if the usual backoff would be too long. For example, a standby must
     /// take over soon after the slot is free.
     pub retry_within: Option<Duration>,
 }
@@ -113,7 +113,7 @@ impl Fault {
         Self::acting(code, code.action, message)
     }
 
-    /// Creates a fault with another action than that of its code: at the start, or in a command, nothing is retried.
+    /// Creates a fault that overrides the action of its code, for example because a one-off command does not retry.
     #[must_use]
     pub fn acting(code: Code, action: Action, message: impl Into<String>) -> Self {
         Self {
@@ -128,32 +128,32 @@ impl Fault {
         }
     }
 
-    /// Adds how to fix it.
+    /// Adds a hint that says how to fix the fault.
     #[must_use]
     pub fn hint(self, hint: impl Into<Hint>) -> Self {
         self.with_advice(Some(hint.into()))
     }
 
-    /// Replaces how to fix it, for example with the advice of its cause.
+    /// Replaces the hint, for example with that of the fault's cause.
     #[must_use]
     pub fn with_advice(mut self, advice: Option<Hint>) -> Self {
         self.set_advice(advice);
         self
     }
 
-    /// Does the same in place.
+    /// Replaces the hint in place.
     pub fn set_advice(&mut self, advice: Option<Hint>) {
         self.hint = advice.as_ref().map(Hint::plain);
         self.advice = advice;
     }
 
-    /// Returns how to fix it, for [the log](Hint::printed).
+    /// Returns the hint, formatted for [the log](Hint::printed).
     #[must_use]
     pub fn printed_hint(&self) -> Option<impl fmt::Display + use<>> {
         self.advice.as_ref().map(Hint::printed)
     }
 
-    /// Says what its hint asks for.
+    /// Sets the action that the hint recommends.
     #[must_use]
     pub fn asking_for(self, remedy: Remedy) -> Self {
         Self { remedy, ..self }
@@ -166,7 +166,7 @@ impl Fault {
         self
     }
 
-    /// Sets the longest pause before the next attempt.
+    /// Sets an upper bound for the next retry delay.
     #[must_use]
     pub fn retry_within(mut self, pause: Duration) -> Self {
         self.retry_within = Some(pause);

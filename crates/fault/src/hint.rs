@@ -1,4 +1,4 @@
-//! Texts for people that name commands.
+//! Hints: advice for people, with commands that are filled in when the hint is printed.
 //!
 //! A fault is found far from the command line, where nobody knows whether the user types `waljet serve`, or adds
 //! `--slot shop` to each command. So a [`Hint`] keeps its commands as values, and whoever prints it supplies the
@@ -34,17 +34,17 @@ macro_rules! hint {
 /// Names a command of waljet, such as `slot drop --yes`. Its arguments are quoted for a shell already.
 #[must_use]
 pub fn command(arguments: impl Into<String>) -> Hint {
-    Hint::of(Part::Command(arguments.into()))
+    Hint::of(HintPart::Command(arguments.into()))
 }
 
-/// A text whose commands are still values.
+/// A text whose commands have not been formatted yet.
 ///
 /// It does not implement `Display`, so that `format!` cannot write its commands too early.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hint(Arc<Vec<Part>>);
+pub struct Hint(Arc<Vec<HintPart>>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum HintPart {
     Words(String),
     Remedy(Remedy),
     Command(String),
@@ -52,30 +52,30 @@ enum Part {
 }
 
 impl Hint {
-    /// Lets its commands name this slot, and this publication, in place of those that the user has typed.
+    /// Makes the hint's commands name this slot and publication, instead of those on the user's command line.
     #[must_use]
     pub fn with_slot(self, slot: &str, publication: Option<&str>) -> Self {
-        Self::of(Part::OtherSlot { slot: slot.to_owned(), publication: publication.map(str::to_owned), hint: self })
+        Self::of(HintPart::OtherSlot { slot: slot.to_owned(), publication: publication.map(str::to_owned), hint: self })
     }
 
-    /// Makes its words [plain text](plain_text), since they contain text of users.
+    /// Escapes the hint's words as [plain text](plain_text), for a hint that contains text from users.
     #[must_use]
     pub fn escaped(&self) -> Self {
-        let escape = |part: &Part| match part {
-            Part::Words(words) => Part::Words(plain_text(words)),
+        let escape = |part: &HintPart| match part {
+            HintPart::Words(words) => HintPart::Words(plain_text(words)),
             command => command.clone(),
         };
         Self(Arc::new(self.0.iter().map(escape).collect()))
     }
 
-    /// Writes it for an installation.
+    /// Formats the hint with the commands and flags of an installation.
     #[must_use]
     pub fn text(&self, invocation: &Invocation) -> String {
-        let write = |part: &Part| match part {
-            Part::Words(words) => words.clone(),
-            Part::Remedy(remedy) => invocation.remedy(*remedy),
-            Part::Command(arguments) => invocation.command(arguments),
-            Part::OtherSlot { slot, publication, hint } => {
+        let write = |part: &HintPart| match part {
+            HintPart::Words(words) => words.clone(),
+            HintPart::Remedy(remedy) => invocation.remedy(*remedy),
+            HintPart::Command(arguments) => invocation.command(arguments),
+            HintPart::OtherSlot { slot, publication, hint } => {
                 let publication = publication.clone().or_else(|| invocation.publication.clone());
                 hint.text(&Invocation { slot: Some(slot.clone()), publication, ..invocation.clone() })
             }
@@ -83,32 +83,32 @@ impl Hint {
         self.0.iter().map(write).collect()
     }
 
-    /// Writes it for a plain `waljet run`. This is for libraries, which cannot know the flags of the installation.
+    /// Formats the hint for a plain `waljet run`. This is for libraries, which cannot know the installation's flags.
     #[must_use]
     pub fn plain(&self) -> String {
         self.text(&Invocation::default())
     }
 
-    /// Displays it in a field of the log, or in a report that [is being printed](Invocation::printing).
+    /// Formats the hint for a log field, or for a report that [is being printed](Invocation::printing).
     #[must_use]
     pub fn printed(&self) -> impl fmt::Display + use<> {
         Printed(self.clone())
     }
 
-    fn of(part: Part) -> Self {
+    fn of(part: HintPart) -> Self {
         Self(Arc::new(vec![part]))
     }
 }
 
 impl<T: Into<String>> From<T> for Hint {
     fn from(words: T) -> Self {
-        Self::of(Part::Words(words.into()))
+        Self::of(HintPart::Words(words.into()))
     }
 }
 
 impl From<Remedy> for Hint {
     fn from(remedy: Remedy) -> Self {
-        Self::of(Part::Remedy(remedy))
+        Self::of(HintPart::Remedy(remedy))
     }
 }
 
@@ -118,7 +118,7 @@ impl Serialize for Hint {
     }
 }
 
-/// Another process has written its commands already, with the flags of that process.
+/// A serialized hint is plain text: the sending process has formatted the commands with its own flags.
 impl<'de> Deserialize<'de> for Hint {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer).map(Self::from)
@@ -136,7 +136,7 @@ impl fmt::Display for Printed {
 /// Collects the words and the arguments of [`hint!`](crate::hint!), in the order in which the format string has them.
 #[doc(hidden)]
 #[derive(Debug, Default)]
-pub struct Builder(RefCell<Vec<Part>>);
+pub struct Builder(RefCell<Vec<HintPart>>);
 
 impl Builder {
     pub fn argument(&self, hint: impl Into<Hint>) -> impl fmt::Display {
@@ -152,12 +152,12 @@ impl Builder {
 
 impl fmt::Write for &Builder {
     fn write_str(&mut self, words: &str) -> fmt::Result {
-        self.0.borrow_mut().push(Part::Words(words.to_owned()));
+        self.0.borrow_mut().push(HintPart::Words(words.to_owned()));
         Ok(())
     }
 }
 
-/// When it is its turn, it adds its parts to the builder instead of writing them.
+/// An argument of `hint!`. Formatting it adds its parts to the builder instead of writing text.
 struct Argument<'a>(&'a Builder, Hint);
 
 impl fmt::Display for Argument<'_> {

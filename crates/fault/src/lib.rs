@@ -1,8 +1,8 @@
-//! Faults: their description for operators, and the action for the program.
+//! Errors, which waljet calls faults: their description for operators, and the action that the program takes.
 //!
 //! Each crate has its own table of [`Code`]s, and each code has a section in `docs/reference/errors.md`. A [`Fault`] is
-//! one case of a code. A [`Check`] finds faults before they cause a failure. Text of users is printed with
-//! [`plain_text`], and goes into a command of a [`Hint`] with [`shell_word`].
+//! one occurrence of a code. A [`Check`] finds faults before they cause a failure. Text from users is escaped with
+//! [`plain_text`] for printing, and with [`shell_word`] for a command in a [`Hint`].
 
 #![forbid(unsafe_code)]
 

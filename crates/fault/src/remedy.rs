@@ -13,7 +13,7 @@ thread_local! {
     static PRINTING: RefCell<Invocation> = RefCell::default();
 }
 
-/// What a hint asks for.
+/// The action that a hint recommends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// Running `waljet init`.
@@ -36,12 +36,12 @@ pub enum Remedy {
     StartDeliverer,
     /// Deleting a stream that has holes, and refilling a new one.
     ReplaceStream,
-    /// Catching up in a database that may be a copy, and is none.
+    /// Confirming that a database which looks like a copy is the original, and catching up in it.
     ConfirmOriginal,
 }
 
 impl Remedy {
-    /// Returns the flag that allows `waljet repair` to do it, if `--yes` is not enough.
+    /// Returns the flag that `waljet repair` needs for this remedy, if `--yes` is not enough.
     #[must_use]
     pub fn repair_flag(self) -> Option<&'static str> {
         match self {
@@ -59,8 +59,8 @@ impl fmt::Display for Remedy {
     }
 }
 
-/// Writes a command of waljet at once. A hint uses [`hint::command`](crate::hint::command), which is written when it is
-/// printed.
+/// Formats a waljet command immediately. Hints use [`hint::command`](crate::hint::command) instead, which is formatted
+/// when the hint is printed.
 ///
 /// ```
 /// assert_eq!(waljet_fault::command("slot drop --yes"), "waljet slot drop --yes");
@@ -70,10 +70,10 @@ pub fn command(arguments: impl AsRef<str>) -> String {
     Invocation::current().command(arguments.as_ref())
 }
 
-/// How the commands of an installation are typed.
+/// How the user invokes waljet for one installation: the command that runs the relay, and the flags that select it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Invocation {
-    /// The command that runs its relay.
+    /// The command that runs the relay.
     pub runner: Runner,
     /// The value of `--config`.
     pub config: Option<String>,
@@ -111,7 +111,7 @@ impl Default for Runner {
 impl Invocation {
     /// Calls a function that prints a report or a line of the log. The hints in it are written for this installation.
     ///
-    /// `Serialize` and the fields of the log cannot take an argument, so they find it in the thread during this call.
+    /// `Serialize` and log fields cannot take an argument, so they read the invocation from a thread-local variable.
     pub fn printing<T>(&self, print: impl FnOnce() -> T) -> T {
         let outer = PRINTING.replace(self.clone());
         let printed = print();
@@ -119,13 +119,13 @@ impl Invocation {
         printed
     }
 
-    /// Returns the one that is [printing](Self::printing). In a library, it is a plain `waljet run`.
+    /// Returns the invocation that is [printing](Self::printing). In a library, that is a plain `waljet run`.
     #[must_use]
     pub fn current() -> Self {
         PRINTING.with_borrow(Self::clone)
     }
 
-    /// Uses it for all that this thread prints later. waljet itself uses [`printing`](Self::printing).
+    /// Uses this invocation for everything that this thread prints later. waljet itself uses [`printing`](Self::printing).
     pub fn make_current(self) {
         PRINTING.set(self);
     }
@@ -142,7 +142,7 @@ impl Invocation {
             (Remedy::Grant, _) => self.command("init --grant-to ROLE"),
             (Remedy::Other, _) => self.command("status"),
             (Remedy::ReplaceStream, _) => repair(),
-            // It runs all parts, and gets past each other gap by itself.
+            // `waljet dev` runs all parts, and recovers from every other gap by itself.
             (_, Runner::Dev) => self.start(),
             // A separate deliverer may have a role of its own, which cannot examine the relay.
             (Remedy::AcceptWebhookGap, Runner::Run { deliver: false, .. }) => {

@@ -1,16 +1,16 @@
-//! Text of users on its way to a person: shown on a terminal, or as a word of a command.
+//! Escapes text from users before it is shown on a terminal or inserted into a shell command.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Returns whether a terminal acts on a character: it is a control character, or changes lines or the direction of
-/// writing.
-fn acts(character: char) -> bool {
+/// Returns whether a terminal interprets a character instead of showing it: a control character, a line separator, or
+/// a change of the writing direction.
+fn is_interpreted(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Writes a text of users on one line, so that a terminal shows it and does nothing else.
+/// Escapes text from a user, so that a terminal shows it on one line and interprets none of it.
 ///
 /// ```
 /// assert_eq!(waljet_fault::plain_text("a\n\u{1b}[2J"), r"a\n\u{1b}[2J");
@@ -19,7 +19,7 @@ fn acts(character: char) -> bool {
 pub fn plain_text(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
-        if acts(character) {
+        if is_interpreted(character) {
             shown.extend(character.escape_default());
         } else {
             shown.push(character);
@@ -28,12 +28,12 @@ pub fn plain_text(text: &str) -> String {
     shown
 }
 
-/// Does the same for finished output, whose line breaks and tabs stay.
+/// Escapes finished output like [`plain_text`], but keeps its line breaks and tabs.
 ///
 /// The escapes are those of JSON and TOML, so a program reads the same values from the result.
 #[must_use]
 pub fn plain_output(output: &str) -> Cow<'_, str> {
-    let is_escaped = |character: char| acts(character) && !matches!(character, '\n' | '\t');
+    let is_escaped = |character: char| is_interpreted(character) && !matches!(character, '\n' | '\t');
     if !output.contains(is_escaped) {
         return output.into();
     }
@@ -49,7 +49,7 @@ pub fn plain_output(output: &str) -> Cow<'_, str> {
     shown.into()
 }
 
-/// Quotes a text as one word for a POSIX shell. A terminal acts on nothing in the result, so it can be printed and
+/// Quotes a text as one word for a POSIX shell. The result has no control characters, so it can be printed and
 /// copied.
 ///
 /// ```
@@ -66,7 +66,7 @@ pub fn shell_word(word: &str) -> String {
             '\'' => quoted.push_str(r"'\''"),
             // `$(…)` would drop it. Older versions of dash lack `$'…'`, so it is used for nothing else.
             '\n' => quoted.push_str(r"'$'\n''"),
-            _ if acts(character) => {
+            _ if is_interpreted(character) => {
                 quoted.push_str("'\"$(printf '");
                 for byte in character.encode_utf8(&mut [0; 4]).bytes() {
                     let _ = write!(quoted, "\\{byte:03o}");
