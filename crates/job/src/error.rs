@@ -13,18 +13,19 @@ pub const CONFIRMATION: Code = Code::halt("confirmation-missing");
 pub const CODES: &[(Code, &str)] = &[
     (
         START,
-        "The process could not start its runtime, its signal handlers or its log. The cause says which call failed. \
-         Usually a limit of the operating system was reached.",
+        "The process could not start its runtime, its signal handlers or its log. Usually it has reached a limit of the \
+         operating system, such as the number of open files or threads. Find the failed call in the error's cause, raise \
+         that limit, and start the process again.",
     ),
     (
         ABORTED,
-        "A second signal ended the relay before the stream had acknowledged all events that the relay had received. \
-         Nothing is lost. At its next start, the relay finds out which of these events are stored, and sends the \
-         others again.",
+        "The relay stopped before NATS had acknowledged all events in flight, because it received a second SIGINT or \
+         SIGTERM during its shutdown. Nothing is lost. Start the relay again: it finds out which of these events are \
+         stored, and publishes the others.",
     ),
     (
         CONFIRMATION,
-        "The command would lose data or publish events again, so it has only shown what it would do. Read the range \
-         and the count that it printed. If they are right, repeat the command with `--yes`.",
+        "The command has only shown what it would do. It would delete data or publish events again, and `--yes` was not \
+         specified. Check the range and the count that it printed, and then repeat the command with `--yes`.",
     ),
 ];

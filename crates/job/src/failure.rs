@@ -1,4 +1,4 @@
-//! How a job ends if it cannot do its work.
+//! Exit codes, and the error with which a job fails.
 
 use std::process::ExitCode;
 
@@ -48,7 +48,7 @@ impl From<Fault> for Failure {
     }
 }
 
-/// Creates a fault that needs a change by a person, whatever its code does in a running relay.
+/// Creates a fault that needs an operator, even if a running relay would retry its code.
 pub fn halt(code: Code, message: impl Into<String>) -> Fault {
     Fault::acting(code, Action::Halt, message)
 }

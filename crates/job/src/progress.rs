@@ -1,23 +1,23 @@
-//! How long work tells its caller how far it is.
+//! Progress reporting for long-running jobs.
 
 use std::fmt::Debug;
 
 use waljet_fault::{Hint, hint};
 
-/// Whoever waits for a job: a person at a terminal, a log, or nobody.
+/// Receives the progress of a job, on behalf of a terminal, a log, or nobody.
 pub trait Reporter: Debug + Send + Sync {
     /// Begins a step, such as "reading the stream". It ends when the result is dropped.
     fn begin(&self, step: &'static str) -> Box<dyn Progress>;
 
-    /// Says something that must not wait for the report, such as what a person has to do meanwhile.
+    /// Prints advice that cannot wait for the final report, such as what the operator has to do in the meantime.
     fn advise(&self, text: &Hint);
 
-    /// Does the same with a text that names no command.
+    /// Like [`advise`](Self::advise), for a text that names no command.
     fn remark(&self, text: &str) {
         self.advise(&text.into());
     }
 
-    /// Says something that matters also to those who get no other remarks.
+    /// Prints a warning, even if the reporter suppresses other remarks.
     fn warn(&self, text: &Hint) {
         self.advise(&hint!("warning: {}", text));
     }
@@ -25,13 +25,13 @@ pub trait Reporter: Debug + Send + Sync {
 
 /// The progress of one step.
 pub trait Progress: Debug + Send + Sync {
-    /// Shows how much of it is done.
+    /// Shows how much of the step is done.
     fn show(&mut self, done: u64, of: u64);
 
-    /// Shows what it waits for; `None` if it does not wait.
+    /// Shows what the step is waiting for; `None` if it is not waiting.
     fn waits_for(&mut self, reason: Option<Hint>);
 
-    /// Ends it, and says how much was done.
+    /// Ends the step, and reports how much was done.
     fn finish(self: Box<Self>, done: u64, of: u64);
 }
 

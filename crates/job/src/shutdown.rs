@@ -1,4 +1,4 @@
-//! The request to stop: the first one drains, the second aborts.
+//! Graceful shutdown: the first request to stop drains the events in flight, and the second aborts.
 
 use tokio::sync::watch;
 
@@ -9,7 +9,7 @@ pub enum Phase {
     Running,
     /// No new events are read. The relay waits for the events in flight, and confirms them.
     Draining,
-    /// Nothing is waited for any more. Always safe: what is not acknowledged was not confirmed.
+    /// The process stops without waiting. This is always safe, since only acknowledged events have been confirmed.
     Aborting,
 }
 
@@ -88,16 +88,16 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_millis(20);
+    const WAIT_TIMEOUT: Duration = Duration::from_millis(20);
 
     #[tokio::test]
     async fn the_first_request_drains_and_the_second_aborts() {
         let (trigger, mut shutdown) = Trigger::new();
-        assert!(timeout(SOON, shutdown.draining()).await.is_err());
+        assert!(timeout(WAIT_TIMEOUT, shutdown.draining()).await.is_err());
 
         assert_eq!(trigger.advance(), Phase::Draining);
         shutdown.draining().await;
-        assert!(timeout(SOON, shutdown.aborting()).await.is_err());
+        assert!(timeout(WAIT_TIMEOUT, shutdown.aborting()).await.is_err());
 
         assert_eq!(trigger.advance(), Phase::Aborting);
         shutdown.aborting().await;
@@ -109,6 +109,6 @@ mod tests {
     async fn nobody_to_ask_for_an_end_is_no_end() {
         let (trigger, mut shutdown) = Trigger::new();
         drop(trigger);
-        assert!(timeout(SOON, shutdown.draining()).await.is_err());
+        assert!(timeout(WAIT_TIMEOUT, shutdown.draining()).await.is_err());
     }
 }

@@ -83,7 +83,7 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
 ///
 /// # Errors
 ///
-/// It is neither.
+/// The text is neither a time nor a duration.
 pub fn parse_time(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.trim().parse::<jiff::Timestamp>() {
         return Ok(Timestamp::from_unix_micros(time.as_microsecond()));
