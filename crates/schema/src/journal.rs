@@ -1,7 +1,7 @@
-//! How a reader of a stream finds the end of the journal in its own database, and keeps the floor where it is. Each
-//! query has one column of JSON.
+//! The queries with which a stream reader finds the end of the journal in its own database, and stops the cleanup from
+//! advancing the journal's floor (its low watermark). Each query returns one JSON column.
 
-/// Has a row if the role may read the journal. A statement that fails would be in the server's log each time.
+/// Returns a row if the role may read the journal. Trying the read itself would log an error on the server each time.
 ///
 /// The owner of a table chooses the code that reading it runs. So a superuser trusts only another superuser, or the
 /// schema's owner, who could replace the reader's own tables as well.
@@ -13,13 +13,13 @@ pub const IS_READABLE: &str = "
             OR pg_has_role(relowner, current_user, 'USAGE'))
     HAVING count(*) = 3";
 
-/// Comes before [`end_of`] on a connection for which events may wait.
+/// Runs before [`end_of`] on a connection that must not block, because events may be waiting for it.
 pub const WITHOUT_WAITING: &str = "SET LOCAL lock_timeout = '10ms'";
 
 /// Returns the query for the end of the journal, which has no row if there is none. `stream` is an expression for the
 /// name of the stream.
 ///
-/// A slot that is not used any more may have left a journal, too, and a killed `waljet serve` its lease.
+/// A slot that is no longer used may have left a journal behind, and a killed `waljet serve` may have left its lease.
 #[must_use]
 pub fn end_of(stream: &str) -> String {
     format!(
@@ -32,10 +32,10 @@ pub fn end_of(stream: &str) -> String {
     )
 }
 
-/// Returns the key of the advisory lock that a round of the clean-up holds in each database of a stream's consumers.
-/// `stream` is an expression for the name of the stream.
+/// Returns the key of the advisory lock that a cleanup round holds in each database that has consumers of a stream.
+/// `stream` is an SQL expression for the name of the stream.
 ///
-/// A round reads the positions only once. So whoever puts a position before kept events takes this lock in shared mode.
+/// A round reads the consumers' positions only once, so moving a position back requires this lock in shared mode.
 #[must_use]
 pub fn clean_up_key(stream: &str) -> String {
     format!("hashtextextended('clean-up of stream ' || {stream}, 0)")

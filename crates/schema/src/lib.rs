@@ -38,8 +38,8 @@ pub const LOCK: i32 = 1_463_897_418;
 /// Marks `public.outbox` as new, unless it has had rows. The first `waljet serve` publishes its rows from then on.
 pub const MARK_OUTBOX: &str = migration!("0049_outbox_mark.up.sql");
 
-/// Removes that mark if it is a comment.
+/// Removes the mark of [`MARK_OUTBOX`] if it is stored as a comment.
 pub const UNMARK_OUTBOX: &str = migration!("0049_outbox_mark.down.sql");
 
-/// Another process may take over a consumer whose owner was not heard of for this long.
+/// Another process may take over a consumer whose owner has not renewed its lease for this long.
 pub const CONSUMER_LEASE: Duration = Duration::from_secs(10);

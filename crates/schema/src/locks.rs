@@ -1,4 +1,4 @@
-//! The locks with which an upgrade begins, so that it also succeeds beside busy consumers.
+//! The locks that an upgrade takes first, so that it cannot deadlock with busy consumers.
 //!
 //! The migrations lock `consumer_done` first, and later `consumer_declaration` and `consumer`. The claim of some
 //! versions reads those two before it waits for `consumer_done`. So each would wait for the other.

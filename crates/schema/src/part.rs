@@ -128,9 +128,9 @@ pub static PARTS: [Part; 5] = [RELAY, INBOX, CONSUMERS, WEBHOOKS, TIMERS];
 /// Objects of schema `waljet` that are installed together, and have one version.
 #[derive(Clone, Copy, Debug)]
 pub struct Part {
-    /// Its name. From version 2 on, the function `waljet.NAME_version` states its version.
+    /// The name of the part. From version 2 on, the function `waljet.NAME_version` returns the part's version.
     pub name: &'static str,
-    /// All its migrations.
+    /// The SQL of all migrations of the part.
     pub sql: &'static str,
     /// The names of tables or functions that every version has, with commas between them.
     pub(crate) marks: &'static str,

@@ -45,7 +45,7 @@ END;
     )
 }
 
-/// Returns the same as one statement of SQL, for statements of SQL.
+/// Like [`private_block`], but takes SQL statements and returns a single `DO` statement.
 #[must_use]
 pub fn private_statement(relations: &str, sql: &str) -> String {
     let create = format!("EXECUTE {};", dollar_quoted(&format!("\n{}\n", sql.trim())));

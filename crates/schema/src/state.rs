@@ -1,4 +1,4 @@
-//! What a database has of a part, and what follows from that.
+//! The installed version and the owner of a schema part, and the scripts that install or upgrade it.
 
 use waljet_fault::{Code, Fault};
 
@@ -16,24 +16,24 @@ const USES: &str = "uses ";
 /// The first statement of a part. It needs a privilege even if the schema exists.
 const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 
-/// What a database has of a part.
+/// The installed state of a part in one database.
 #[derive(Clone, Debug)]
 pub struct State {
     /// The part.
     pub part: Part,
-    /// Its version; 0 if it is not installed.
+    /// The installed version; 0 if the part is not installed.
     pub version: usize,
     /// The oldest program that can use this version.
     oldest_program: String,
     /// The newest feature that the database has marked as used, and the oldest program that knows it.
     feature: Option<(String, String)>,
     /// The owner of the part, or of the schema if the part is not installed. `None` without the schema.
-    owner: Option<Owner>,
+    owner: Option<SchemaOwner>,
 }
 
 #[derive(Clone, Debug)]
-struct Owner {
-    /// As an identifier of SQL.
+struct SchemaOwner {
+    /// The role's name, quoted as an SQL identifier.
     name: String,
     /// Whether the connected role can act as the owner.
     is_available: bool,
@@ -104,7 +104,7 @@ impl State {
         let mut words = text.splitn(6, ' ');
         let (version, oldest_program) = (words.next()?.parse().ok()?, words.next()?.to_owned());
         let owner = match words.next() {
-            Some(available) => Some(Owner {
+            Some(available) => Some(SchemaOwner {
                 is_available: available.parse().ok()?,
                 is_superuser: words.next()?.parse().ok()?,
                 is_caller: words.next()?.parse().ok()?,
@@ -170,7 +170,7 @@ impl State {
         if owner.is_available {
             return Some(format!("{path} SET LOCAL ROLE {};\n{sql}", owner.name));
         }
-        // The one such function of the relay checks the owners itself.
+        // The relay's only `SECURITY DEFINER` function checks the owners itself.
         let lends_privileges = sql.contains("SECURITY DEFINER") && self.part.name != "relay";
         (owner.is_superuser || !lends_privileges).then(|| format!("{path}\n{sql}"))
     }

@@ -57,7 +57,7 @@ pub const IS_HELD_UP: &str = concat!(
 pub const WAITS_FOR_HANDLER: &str =
     concat!("(due > now() AND NOT dead AND starts_with(reason, '", no_handler!(), "'))");
 
-/// Whether a row waits for its next attempt, at a time that its handler has not chosen. That try can be brought forward.
+/// Whether a row waits for a retry at a time that its handler did not choose. An operator can bring that retry forward.
 pub const WAITS_AFTER_FAILURE: &str = "(due > now() AND attempts > 0 AND NOT is_postponed)";
 
 /// Whether a row must not be tried now, even if it is the first one of its aggregate.

@@ -4,7 +4,7 @@
 
 use crate::notes::Notes;
 use crate::statement::Statement;
-use crate::table::Table;
+use crate::table::TableDefinition;
 use crate::text::{Piece, lines, split};
 
 const GENERATED: &str = "-- Generated from migrations/ and schema/notes.txt. Do not edit: see schema/README.md.";
@@ -45,7 +45,7 @@ $$;
 pub(crate) struct Definitions {
     part: &'static str,
     sequences: Vec<Object>,
-    tables: Vec<Table>,
+    tables: Vec<TableDefinition>,
     row_security: Vec<Piece>,
     functions: Vec<Object>,
     views: Vec<Object>,
@@ -58,7 +58,7 @@ pub(crate) struct Definitions {
 struct Object {
     name: String,
     definition: Piece,
-    /// Its `COMMENT ON`.
+    /// The object's `COMMENT ON` statement.
     description: Option<Piece>,
 }
 
@@ -74,7 +74,7 @@ impl Definitions {
             match Statement::of(&piece.code) {
                 Statement::Schema => {}
                 Statement::Sequence { name } => define(&mut self.sequences, name, piece.clone()),
-                Statement::Table { name } => self.tables.push(Table::new(name, &piece)),
+                Statement::TableDefinition { name } => self.tables.push(TableDefinition::new(name, &piece)),
                 Statement::AlterTable { table, actions } => self.table(table).alter(&piece, actions),
                 Statement::OfTable { table } => self.table(table).statements.push(without(" IF NOT EXISTS", &piece)),
                 Statement::DisableRowSecurity => self.row_security.push(bare()),
@@ -93,7 +93,7 @@ impl Definitions {
         }
     }
 
-    fn table(&mut self, name: &str) -> &mut Table {
+    fn table(&mut self, name: &str) -> &mut TableDefinition {
         self.tables.iter_mut().find(|table| table.name == name).unwrap_or_else(|| panic!("there is no table {name}"))
     }
 
@@ -125,7 +125,7 @@ impl Definitions {
         self.functions.sort_by_key(|function| function.name.ends_with("_version()"));
         self.triggers.sort_by(|a, b| a.name.cmp(&b.name));
 
-        let tables = self.sequences.iter().map(Object::write).chain(self.tables.iter().map(Table::write));
+        let tables = self.sequences.iter().map(Object::write).chain(self.tables.iter().map(TableDefinition::write));
         let tables = paragraphs(tables.chain([format!("{ROW_SECURITY}{}", statements(&self.row_security))]));
         let is_default = |function: &&Object| tables.contains(&format!("DEFAULT {}", function.name));
         let (defaults, functions): (Vec<_>, Vec<_>) = self.functions.iter().partition(is_default);

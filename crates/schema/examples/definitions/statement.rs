@@ -9,7 +9,7 @@ pub(crate) enum Statement<'a> {
     Sequence {
         name: &'a str,
     },
-    Table {
+    TableDefinition {
         name: &'a str,
     },
     /// Adds columns, or replaces constraints.
@@ -51,7 +51,7 @@ impl<'a> Statement<'a> {
         } else if let Some(name) = name_after(&["CREATE SEQUENCE "]) {
             Self::Sequence { name }
         } else if let Some(name) = name_after(&["CREATE TABLE IF NOT EXISTS ", "CREATE TABLE "]) {
-            Self::Table { name }
+            Self::TableDefinition { name }
         } else if let Some((table, actions)) = after(&["ALTER TABLE "]).map(first_word) {
             match actions {
                 "DISABLE ROW LEVEL SECURITY" => Self::DisableRowSecurity,

@@ -5,19 +5,19 @@ use crate::text::{Parenthesized, Piece, first_word, lines, split};
 /// The first words of the items of a table that are not columns.
 const NOT_COLUMNS: [&str; 6] = ["CONSTRAINT", "PRIMARY", "UNIQUE", "FOREIGN", "CHECK", "LIKE"];
 
-pub(crate) struct Table {
+pub(crate) struct TableDefinition {
     pub(crate) name: String,
-    /// The lines of its comment.
+    /// The lines of the comment above the table.
     pub(crate) above: Vec<String>,
-    /// Its columns and constraints.
+    /// The table's columns and constraints.
     items: Vec<Piece>,
     /// What follows the list, such as `WITH (fillfactor = 10)`.
     options: String,
-    /// Its indexes, the defaults that `LIKE` leaves out, and the `COMMENT ON` for it and its columns.
+    /// The table's indexes, the defaults that `LIKE` leaves out, and the `COMMENT ON` statements for it and its columns.
     pub(crate) statements: Vec<Piece>,
 }
 
-impl Table {
+impl TableDefinition {
     pub(crate) fn new(name: &str, create: &Piece) -> Self {
         let Parenthesized { inside, after, .. } = Parenthesized::find(&create.code).unwrap();
         let (above, items) = (create.above.clone(), split(inside.trim_start_matches('\n'), ','));
@@ -53,7 +53,7 @@ impl Table {
         }
     }
 
-    /// A default becomes part of its column. `CREATE TABLE` of PostgreSQL 15 has no words for other changes.
+    /// Merges a default into its column. PostgreSQL 15's `CREATE TABLE` has no syntax for the other changes.
     fn alter_column(&mut self, alter: &Piece, change: &str) {
         let (name, setting) = first_word(change);
         let column = self.items.iter_mut().find(|item| first_word(&item.code).0 == name).unwrap();

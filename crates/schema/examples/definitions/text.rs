@@ -3,18 +3,18 @@
 /// A statement, or an item of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Piece {
-    /// Whether an empty line comes before it and its comment.
+    /// Whether an empty line precedes the piece and its comment.
     pub(crate) begins_paragraph: bool,
-    /// The lines of the comment directly above it. A comment that an empty line follows belongs to nothing.
+    /// The comment lines directly above the piece. A comment that is followed by an empty line is dropped.
     pub(crate) above: Vec<String>,
-    /// Its text, without the separator.
+    /// The SQL text, without the separator.
     pub(crate) code: String,
     /// The comment at the end of its last line.
     pub(crate) beside: Option<String>,
 }
 
 impl Piece {
-    /// Writes it as a statement, with its comment.
+    /// Formats the piece as a statement, with its comment.
     pub(crate) fn statement(&self) -> String {
         format!("{}{};\n", lines(&self.above, ""), self.code)
     }
