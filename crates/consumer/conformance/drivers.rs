@@ -8,9 +8,9 @@ use tokio_postgres::types::{ToSql, Type};
 use waljet_consumer::{Consumer, Database};
 
 use crate::Running;
-use crate::handler::{Handler, Sql, store};
+use crate::handler::{ConformanceHandler, Sql, store};
 
-pub(crate) fn with_sqlx(consumer: Consumer<PgPool>, handler: Handler) -> Running {
+pub(crate) fn with_sqlx(consumer: Consumer<PgPool>, handler: ConformanceHandler) -> Running {
     match (handler.batch, handler.transaction) {
         (Some(size), _) => {
             consumer.run_batches(size, async move |tx, events| handler.run_batch(tx, events).await).boxed()
@@ -22,7 +22,7 @@ pub(crate) fn with_sqlx(consumer: Consumer<PgPool>, handler: Handler) -> Running
     }
 }
 
-pub(crate) fn with_tokio_postgres(consumer: Consumer<Database>, handler: Handler) -> Running {
+pub(crate) fn with_tokio_postgres(consumer: Consumer<Database>, handler: ConformanceHandler) -> Running {
     match (handler.batch, handler.transaction) {
         (Some(size), _) => {
             consumer.run_batches(size, async move |tx, events| handler.run_batch(tx, events).await).boxed()

@@ -23,7 +23,7 @@ pub(crate) trait Sql: Send {
 
 /// An element of the variable `WORKER_HANDLERS`.
 #[derive(Deserialize)]
-pub(crate) struct Handler {
+pub(crate) struct ConformanceHandler {
     pub(crate) on: String,
     timeout: Option<f64>,
     rate: Option<String>,
@@ -73,7 +73,7 @@ struct Typed {
     _total: i64,
 }
 
-impl Handler {
+impl ConformanceHandler {
     pub(crate) fn apply<P: Pool + Clone>(&self, mut consumer: Consumer<P>) -> Consumer<P> {
         if let Some(seconds) = self.timeout {
             consumer = consumer.timeout(Duration::from_secs_f64(seconds));

@@ -18,14 +18,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::NoTls;
 use waljet_consumer::{Consumer, Database, Error, OnDead, Pool, connect};
 
-use self::handler::Handler;
+use self::handler::ConformanceHandler;
 
 /// A handler that runs. That it is `Send` shows that a service can spawn it.
 type Running = BoxFuture<'static, Result<(), Error>>;
 
 /// The variable `WORKER_OPTIONS`.
 #[derive(Deserialize)]
-struct Options {
+struct WorkerSettings {
     concurrency: Option<usize>,
     attempts: Option<u32>,
     timeout: Option<f64>,
@@ -53,7 +53,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<()> {
-    let (url, options) = (env::var("DATABASE_URL")?, read::<Options>("WORKER_OPTIONS")?);
+    let (url, options) = (env::var("DATABASE_URL")?, read::<WorkerSettings>("WORKER_OPTIONS")?);
     match env::args().nth(1).as_deref() {
         Some("sqlx") => {
             let pool = PgPoolOptions::new().max_connections(options.lanes() as u32).connect_lazy(&url)?;
@@ -64,7 +64,11 @@ async fn run() -> Result<()> {
     }
 }
 
-async fn work<P: Pool + Clone>(pool: P, options: &Options, begin: fn(Consumer<P>, Handler) -> Running) -> Result<()> {
+async fn work<P: Pool + Clone>(
+    pool: P,
+    options: &WorkerSettings,
+    begin: fn(Consumer<P>, ConformanceHandler) -> Running,
+) -> Result<()> {
     let nats = env::var("NATS_URL")?;
     // A service would end, and be started again. The suite expects a worker to wait for the broker.
     let consumer = loop {
@@ -83,16 +87,16 @@ async fn work<P: Pool + Clone>(pool: P, options: &Options, begin: fn(Consumer<P>
     };
     let worker = options.apply(consumer.named(env::var("WORKER_CONSUMER")?).stop_when(stop));
 
-    let mut handlers = read::<Vec<Handler>>("WORKER_HANDLERS")?.into_iter();
+    let mut handlers = read::<Vec<ConformanceHandler>>("WORKER_HANDLERS")?.into_iter();
     let first = handlers.next().context("WORKER_HANDLERS is empty")?;
-    let start = |consumer: Consumer<P>, handler: Handler| begin(handler.apply(consumer), handler);
+    let start = |consumer: Consumer<P>, handler: ConformanceHandler| begin(handler.apply(consumer), handler);
     let mut running: Vec<_> = handlers.map(|handler| start(worker.another_handler(&handler.on), handler)).collect();
     running.push(start(worker.worker_for(&first.on), first));
     try_join_all(running).await?;
     Ok(())
 }
 
-impl Options {
+impl WorkerSettings {
     fn lanes(&self) -> usize {
         self.concurrency.unwrap_or(8)
     }

@@ -1,4 +1,4 @@
-//! What can go wrong, with a stable code and what fixes it.
+//! The errors of a consumer, each with a stable code and a hint.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ pub use waljet_fault::{Code, Fault};
 
 /// Why a consumer ended.
 ///
-/// Its text has the code and what fixes it. The causes are in [`std::error::Error::source`].
+/// The error's text includes the code and the hint. The causes are in [`std::error::Error::source`].
 #[derive(Debug)]
 pub struct Error(Box<Fault>);
 
@@ -21,7 +21,7 @@ impl Error {
         self.0.code
     }
 
-    /// Returns all that is known.
+    /// Returns the underlying fault, with its message, hint and cause.
     #[must_use]
     pub fn fault(&self) -> &Fault {
         &self.0

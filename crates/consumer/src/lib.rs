@@ -112,20 +112,20 @@
 //!
 //! A handler also fails if it panics, [takes too long](Consumer::timeout), or ignores a statement that has failed.
 //!
-//! A handler cannot commit: `tx` is only borrowed, and the database refuses a `COMMIT` in SQL. After that or a
-//! `ROLLBACK`, the handler has failed, and the database refuses its further writes. Behind a pooler such as PgBouncer
-//! it cannot refuse them, so return the error at once.
+//! A handler cannot commit: `tx` is only borrowed, and the database rejects a `COMMIT` in SQL. After a `COMMIT` or a
+//! `ROLLBACK`, the handler has failed, and the database rejects its further writes. Behind a pooler such as PgBouncer
+//! the database cannot reject them, so return the error at once.
 //!
 //! Return [`Rejected`] for an event that can never be processed: it is a dead letter at once. Return [`RetryLater`] to
-//! get the event again after a time of your choice, which is no attempt.
+//! get the event again after a delay of your choice, which does not count as an attempt.
 //!
-//! **A database that is unavailable is no attempt.** Neither is a serialization failure or a deadlock. The consumer
-//! tries again until the database is back, however long that takes.
+//! **An unavailable database does not count as an attempt.** Neither does a serialization failure or a deadlock. The
+//! consumer retries until the database is back, however long that takes.
 //!
 //! # Effects outside the database
 //!
 //! No transaction can undo an e-mail or a payment. Use [`Consumer::call`]: it calls the provider while no transaction
-//! is open, and then stores the answer. A crash between the two repeats the call, so give the provider the event's
+//! is open, and then stores the response. A crash between the two repeats the call, so give the provider the event's
 //! [original id](Event::original_id) as idempotency key.
 //!
 //! A [worker](Consumer::worker_for) can keep the limits of a provider, for all processes together: see
@@ -145,7 +145,7 @@
 //! Do not roll back the effect to a savepoint and commit the rest. The event would count as processed, without its
 //! effect.
 //!
-//! # Events once more
+//! # Processing events again
 //!
 //! `waljet replay` publishes copies of events. A consumer ignores them, so that a replay for one service changes
 //! nothing in the others. To process the copies of one run, name it: [`.replay("emujjsxq")`](Consumer::replay). Each

@@ -15,11 +15,11 @@ const LIBRARIES: [&str; 4] = ["/rustc/", "/rustlib/", "/registry/src/", "/git/ch
 pub(super) fn backtrace(error: &(dyn Error + 'static)) -> Option<String> {
     let printed = format!("{error:?}");
     let (_, frames) = printed.rsplit_once("\n\nStack backtrace:\n")?;
-    Some(fitted(frames))
+    Some(truncated(frames))
 }
 
-/// Shortens a backtrace for the protocol. The frames of libraries go first, and the outer ones before the inner ones.
-fn fitted(backtrace: &str) -> String {
+/// Shortens a backtrace to the protocol's limit. Library frames are dropped first, and outer frames before inner ones.
+fn truncated(backtrace: &str) -> String {
     let mut frames: Vec<String> = Vec::new();
     for line in backtrace.split_inclusive('\n') {
         match frames.last_mut() {
@@ -29,10 +29,10 @@ fn fitted(backtrace: &str) -> String {
     }
     let mut by_rank: Vec<&mut String> = frames.iter_mut().collect();
     by_rank.sort_by_key(|frame| LIBRARIES.iter().any(|path| frame.contains(path)));
-    let mut room = LONGEST_STACK - GAP.len();
+    let mut remaining = LONGEST_STACK - GAP.len();
     for frame in by_rank {
-        match room.checked_sub(frame.len() + GAP.len()) {
-            Some(rest) => room = rest,
+        match remaining.checked_sub(frame.len() + GAP.len()) {
+            Some(rest) => remaining = rest,
             None => GAP.clone_into(frame),
         }
     }
@@ -48,7 +48,7 @@ mod tests {
     fn a_long_backtrace_keeps_the_frames_of_the_service() {
         let library = "   1: orm::query\n             at /cargo/registry/src/orm/lib.rs:7:1\n".repeat(100);
         let own = "   2: shop::bill\n             at ./src/main.rs:7:1\n";
-        let stack = fitted(&[&library, own, &library].concat());
+        let stack = truncated(&[&library, own, &library].concat());
         assert!(stack.len() <= LONGEST_STACK && stack.starts_with("   1: orm::query"), "{stack}");
         assert!(stack.ends_with(&[GAP, own, GAP].concat()), "{stack}");
     }

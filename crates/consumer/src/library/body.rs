@@ -10,11 +10,16 @@ use waljet_stream::Event;
 
 use super::delivery::Delivery;
 use super::failure::Failed;
-use super::process::{End, Handlers};
+use super::process::{Handlers, TransactionEnd};
 
 /// The work in a transaction of the type `Tx`. It does not run if all events were processed before.
 pub(super) trait Body<Tx> {
-    async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed>;
+    async fn run<P: Pool>(
+        self,
+        handlers: &Handlers<P>,
+        tx: &mut Tx,
+        delivery: &Delivery,
+    ) -> Result<TransactionEnd, Failed>;
 }
 
 /// Returns what a handler gets in its call with this index. `None` after its last call.
@@ -32,7 +37,12 @@ where
     F: AsyncFn(&mut Tx, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed> {
+    async fn run<P: Pool>(
+        self,
+        handlers: &Handlers<P>,
+        tx: &mut Tx,
+        delivery: &Delivery,
+    ) -> Result<TransactionEnd, Failed> {
         let Self { handler, input } = self;
         let mut call = 0;
         while let Some(argument) = input(delivery, call) {
@@ -43,32 +53,37 @@ where
             }
             call += 1;
         }
-        Ok(End::Commit)
+        Ok(TransactionEnd::Commit)
     }
 }
 
-/// Only tries the claim, before `call` has an effect outside the database.
-pub(super) struct Trial;
+/// Only tests the claim, before `call` has an effect outside the database.
+pub(super) struct ClaimDryRun;
 
-impl<Tx> Body<Tx> for Trial {
-    async fn run<P: Pool>(self, _: &Handlers<P>, _: &mut Tx, _: &Delivery) -> Result<End, Failed> {
-        Ok(End::RollBack)
+impl<Tx> Body<Tx> for ClaimDryRun {
+    async fn run<P: Pool>(self, _: &Handlers<P>, _: &mut Tx, _: &Delivery) -> Result<TransactionEnd, Failed> {
+        Ok(TransactionEnd::RollBack)
     }
 }
 
-/// Stores the answer of that effect.
-pub(super) struct Store<'a, G, T> {
+/// Stores the provider's response to the effect of `call`.
+pub(super) struct StoreResponse<'a, G, T> {
     pub(super) store: &'a G,
-    pub(super) answer: T,
+    pub(super) response: T,
 }
 
-impl<Tx, G, T, E> Body<Tx> for Store<'_, G, T>
+impl<Tx, G, T, E> Body<Tx> for StoreResponse<'_, G, T>
 where
     G: AsyncFn(&mut Tx, &Event, T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    async fn run<P: Pool>(self, handlers: &Handlers<P>, tx: &mut Tx, delivery: &Delivery) -> Result<End, Failed> {
-        let Self { store, answer } = self;
-        handlers.handle(async { store(tx, delivery, answer).await }, delivery).await.map(|()| End::Commit)
+    async fn run<P: Pool>(
+        self,
+        handlers: &Handlers<P>,
+        tx: &mut Tx,
+        delivery: &Delivery,
+    ) -> Result<TransactionEnd, Failed> {
+        let Self { store, response } = self;
+        handlers.handle(async { store(tx, delivery, response).await }, delivery).await.map(|()| TransactionEnd::Commit)
     }
 }

@@ -1,4 +1,4 @@
-//! How long and how often a claim is tried, and what the log says while claims fail.
+//! The timeout and the retry of a claim, and the log messages while claims fail.
 
 use std::error::Error as StdError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,33 +9,35 @@ use waljet_engine::rules::Failure;
 
 use super::failure::Failed;
 
-/// The time for getting a connection and claiming, whatever a handler may take. Also the time for the declaration.
-pub(super) const LIMIT: Duration = Duration::from_secs(10);
-/// The SQLSTATEs with which `waljet.claim` refuses a ticket.
+/// The timeout for getting a connection and claiming a task, independent of the handler's. A declaration uses it too.
+pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The SQLSTATEs with which `waljet.claim` rejects a ticket (a fencing token).
 pub(super) const ALREADY_DONE: &str = "WJ001";
 pub(super) const TICKET_IS_OUTDATED: &str = "WJ002";
-/// Claims fail for a moment at each takeover and restart. After this time, somebody should know.
-const WARN_AFTER: Duration = Duration::from_secs(5);
+/// Claims fail briefly at each takeover and restart, so a warning is logged only after this long.
+const CLAIM_WARNING_DELAY: Duration = Duration::from_secs(5);
 
-/// The tries to claim one task. A connection may be broken or lead to a former primary, so a second one is tried.
-pub(super) struct Tries {
+/// The attempts to claim one task. A connection may be broken or lead to a former primary, so a second one is tried.
+pub(super) struct ClaimAttempts {
     deadline: Instant,
     is_second: bool,
 }
 
-impl Tries {
+impl ClaimAttempts {
     pub(super) fn new() -> Self {
-        Self { deadline: Instant::now() + LIMIT, is_second: false }
+        Self { deadline: Instant::now() + CLAIM_TIMEOUT, is_second: false }
     }
 
-    /// Waits for a step on the way to the claim. Its failure is never the event's fault.
+    /// Runs one step of the claim within the deadline. A failure here is never blamed on the event.
     pub(super) async fn within<T, E>(&self, step: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,
     {
         match timeout_at(self.deadline, step).await {
             Ok(result) => result.map_err(|error| Failed { failure: Failure::Worker, ..Failed::of(error) }),
-            Err(_) => Err(Failed::hung(Failure::Worker, format!("got no connection and no claim within {LIMIT:?}"))),
+            Err(_) => {
+                Err(Failed::hung(Failure::Worker, format!("got no connection and no claim within {CLAIM_TIMEOUT:?}")))
+            }
         }
     }
 
@@ -46,21 +48,21 @@ impl Tries {
 }
 
 impl Failed {
-    /// Returns whether a claim has failed that another connection might have got.
+    /// Returns whether the claim might have succeeded on another connection.
     pub(super) fn blames_connection(&self) -> bool {
         self.failure == Failure::Worker && !self.has_state(ALREADY_DONE)
     }
 }
 
 /// Logs when claims begin to fail, and when they work again. A line for each event would flood the log in an outage.
-pub(crate) struct ClaimLog(Mutex<State>);
+pub(crate) struct ClaimLog(Mutex<ClaimHealth>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ClaimHealth {
     /// With the time of the last success.
     Working(Instant),
     FailingSince(Instant),
-    /// A failover begins with refused connections, so the first warning may come before the sign of a standby.
+    /// A failover begins with refused connections, so the first warning may precede any sign of a standby.
     Warned {
         has_named_standby: bool,
     },
@@ -68,22 +70,23 @@ enum State {
 
 impl ClaimLog {
     pub(super) fn new(now: Instant) -> Self {
-        Self(Mutex::new(State::Working(now)))
+        Self(Mutex::new(ClaimHealth::Working(now)))
     }
 
     pub(super) fn failed(&self, failed: &Failed, now: Instant) {
         let mut state = self.state();
-        if let State::Working(success) = *state {
+        if let ClaimHealth::Working(success) = *state {
             // A claim that has hung has been failing since it began, unless another one has succeeded meanwhile.
-            *state = State::FailingSince(if failed.has_hung { now - LIMIT.min(now - success) } else { now });
+            *state =
+                ClaimHealth::FailingSince(if failed.has_hung { now - CLAIM_TIMEOUT.min(now - success) } else { now });
         }
         let may_be_standby = failed.has_state(TICKET_IS_OUTDATED);
         match *state {
-            State::FailingSince(since) if now - since >= WARN_AFTER => {}
-            State::Warned { has_named_standby: false } if may_be_standby => {}
+            ClaimHealth::FailingSince(since) if now - since >= CLAIM_WARNING_DELAY => {}
+            ClaimHealth::Warned { has_named_standby: false } if may_be_standby => {}
             _ => return,
         }
-        *state = State::Warned { has_named_standby: may_be_standby };
+        *state = ClaimHealth::Warned { has_named_standby: may_be_standby };
         let hint = if may_be_standby {
             "the connection may lead to a standby or another database; it has to lead to the dispatcher's primary"
         } else {
@@ -93,12 +96,12 @@ impl ClaimLog {
     }
 
     pub(super) fn succeeded(&self, now: Instant) {
-        if matches!(std::mem::replace(&mut *self.state(), State::Working(now)), State::Warned { .. }) {
+        if matches!(std::mem::replace(&mut *self.state(), ClaimHealth::Working(now)), ClaimHealth::Warned { .. }) {
             tracing::info!("can claim events again");
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ClaimHealth> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -113,12 +116,12 @@ mod tests {
 
     #[test]
     fn only_a_claim_that_another_connection_might_get_is_tried_again_and_only_once() {
-        let mut tries = Tries::new();
+        let mut claim_attempts = ClaimAttempts::new();
         for failed in [refused(ALREADY_DONE), Failed::hung(Failure::Worker, ""), Failed::new(Failure::Server, "")] {
-            assert!(!tries.allows_another(&failed), "{failed:?}");
+            assert!(!claim_attempts.allows_another(&failed), "{failed:?}");
         }
-        assert!(tries.allows_another(&refused(TICKET_IS_OUTDATED)));
-        assert!(!tries.allows_another(&refused(TICKET_IS_OUTDATED)));
+        assert!(claim_attempts.allows_another(&refused(TICKET_IS_OUTDATED)));
+        assert!(!claim_attempts.allows_another(&refused(TICKET_IS_OUTDATED)));
     }
 
     #[test]
@@ -128,7 +131,7 @@ mod tests {
         let at = |second| start + Duration::from_secs(second);
         let warns_at = |second, failed: &Failed| {
             log.failed(failed, at(second));
-            matches!(*log.state(), State::Warned { .. })
+            matches!(*log.state(), ClaimHealth::Warned { .. })
         };
         let refused = &refused(TICKET_IS_OUTDATED);
         let hung = &Failed::hung(Failure::Worker, "");
@@ -148,9 +151,9 @@ mod tests {
         let (other, of_standby) = (Failed::new(Failure::Worker, "refused"), refused(TICKET_IS_OUTDATED));
         log.failed(&other, now);
         for (failed, has_named_standby) in [(&other, false), (&of_standby, true), (&other, true)] {
-            now += WARN_AFTER;
+            now += CLAIM_WARNING_DELAY;
             log.failed(failed, now);
-            assert_eq!(*log.state(), State::Warned { has_named_standby });
+            assert_eq!(*log.state(), ClaimHealth::Warned { has_named_standby });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What keeps a handler that sends `COMMIT` or `ROLLBACK` itself from having half an effect.
+//! The commit guard prevents a partial effect if a handler sends `COMMIT` or `ROLLBACK` itself.
 //!
 //! The guard has two parts:
 //!
@@ -22,7 +22,7 @@ const STARTUP_SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings
 
 /// Which parts of the guard are used. Its methods return statements, each followed by a semicolon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Guard {
+pub(crate) enum CommitGuard {
     /// Both. Afterwards the session follows the server's default again, so that it cannot write to a former primary.
     Session,
     /// Both, for a service that has overridden a read-only default in its sessions.
@@ -32,7 +32,7 @@ pub(crate) enum Guard {
     Transaction,
 }
 
-impl Guard {
+impl CommitGuard {
     /// Finds out whether the connection has a session of its own.
     pub(super) async fn choose(connection: &mut dyn Connection, own_name: Option<String>) -> Result<Self, SqlError> {
         let rows = connection.rows(STARTUP_SETTINGS, &[]).await?;
@@ -40,7 +40,7 @@ impl Guard {
         Ok(Self::for_session(&settings, own_name.as_deref()))
     }
 
-    /// sqlx is known by `extra_float_digits`. Any application name would not do, since some poolers send their own.
+    /// Recognizes sqlx by `extra_float_digits`. Just any application name is not enough, since some poolers send their own.
     fn for_session(settings: &[(String, String)], own_name: Option<&str>) -> Self {
         let is_ours = |(name, value): &(String, String)| {
             name == "extra_float_digits" || (name == "application_name" && Some(value.as_str()) == own_name)
@@ -63,7 +63,7 @@ impl Guard {
     }
 
     /// Returns a statement that fails if a handler of a group has ended the transaction. A read-only session needs none,
-    /// since it refuses the writes of the later events.
+    /// since it rejects the writes of the later events.
     pub(super) fn between_events(self) -> Option<&'static str> {
         (self == Self::Transaction).then_some("MOVE 0 IN waljet_guard; ")
     }
@@ -99,11 +99,11 @@ mod tests {
         let guard = |name: &str, value: &str| {
             let settings =
                 [("client_encoding", "UTF8"), (name, value)].map(|(name, value)| (name.into(), value.into()));
-            Guard::for_session(&settings, Some("billing"))
+            CommitGuard::for_session(&settings, Some("billing"))
         };
-        assert_eq!(guard("extra_float_digits", "2"), Guard::Session);
-        assert_eq!(guard("application_name", "billing"), Guard::Session);
-        assert_eq!(guard("application_name", "PgDog"), Guard::Transaction);
-        assert_eq!(guard("DateStyle", "ISO"), Guard::Transaction);
+        assert_eq!(guard("extra_float_digits", "2"), CommitGuard::Session);
+        assert_eq!(guard("application_name", "billing"), CommitGuard::Session);
+        assert_eq!(guard("application_name", "PgDog"), CommitGuard::Transaction);
+        assert_eq!(guard("DateStyle", "ISO"), CommitGuard::Transaction);
     }
 }

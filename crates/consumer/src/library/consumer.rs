@@ -33,14 +33,14 @@ use super::nats::Nats;
 use super::process::Handlers;
 use super::worker::declaration::Declarer;
 use super::worker::team::{Member, Team};
-use super::worker::{Options, Worker};
+use super::worker::{Worker, WorkerOptions};
 use super::{hints, local};
 use crate::error::{Error, SETTINGS};
 
 /// How many events are processed at the same time unless the service says otherwise.
 const DEFAULT_LANES: usize = 16;
-/// The most events that are processed at the same time. Each needs a connection to the database.
-const MOST_LANES: usize = 1000;
+/// The maximum number of events that are processed at the same time. Each needs a database connection.
+const MAX_LANES: usize = 1000;
 
 /// The task that fills the queue of events.
 type Engine = JoinHandle<Result<(), Fault>>;
@@ -49,7 +49,7 @@ type Engine = JoinHandle<Result<(), Fault>>;
 ///
 /// # Errors
 ///
-/// The server cannot be reached, or refuses the login.
+/// The server cannot be reached, or rejects the login.
 pub async fn connect<P: Pool + Clone>(nats: impl Into<Nats>, pool: P) -> Result<Consumer<P>, Error> {
     Ok(Consumer::new(nats.into().connect().await?, pool))
 }
@@ -222,7 +222,7 @@ impl<P: Pool + Clone> Consumer<P> {
     /// Begins with events that are stored from now on. Without it, a new consumer begins with the oldest event of the
     /// stream.
     ///
-    /// It has no meaning for a consumer that the database knows.
+    /// This has no effect on a consumer that the database already knows.
     pub fn only_new(mut self) -> Self {
         self.start = Some(Start::New);
         self
@@ -330,7 +330,7 @@ impl<P: Pool + Clone> Consumer<P> {
         self
     }
 
-    /// Asks the dispatcher for up to so many events in a task.
+    /// Asks the dispatcher for tasks of up to `size` events.
     pub(crate) fn with_batches(mut self, size: usize) -> Self {
         self.batch = Some(size);
         self
@@ -370,7 +370,7 @@ impl<P: Pool + Clone> Consumer<P> {
     ///
     /// # Errors
     ///
-    /// A setting is missing, there is no such stream, or the database refuses what the crate needs. A worker waits here
+    /// A setting is missing, the stream does not exist, or the database denies a needed privilege. A worker waits here
     /// for a database that is unavailable.
     pub async fn events(self) -> Result<Events, Error> {
         if self.group.is_some() {
@@ -384,8 +384,8 @@ impl<P: Pool + Clone> Consumer<P> {
     pub(crate) async fn begin(self) -> Result<Events, Error> {
         self.check()?;
         self.warnings().for_each(|warning| tracing::warn!("{warning}"));
-        // A further handler does not know the worker's lanes. Room in a queue takes no memory until it is used.
-        let lanes = if self.team.is_first() { self.limits.lanes } else { MOST_LANES };
+        // A further handler does not know the worker's lanes. Unused capacity of a queue takes no memory.
+        let lanes = if self.team.is_first() { self.limits.lanes } else { MAX_LANES };
         if let Some(pool) = self.pool.capacity().filter(|pool| self.team.is_first() && *pool < lanes) {
             let hint = "each lane needs a connection: make the pool larger, or `.lanes(…)` smaller";
             tracing::warn!(pool, lanes, hint, "the pool has fewer connections than the consumer's concurrency");
@@ -455,7 +455,7 @@ impl<P: Pool + Clone> Consumer<P> {
         let attempts = self.attempts;
         let retry_for = self.limits.retries.retry_for;
         let is_fair = self.is_fair;
-        let options = Options { members, concurrency, has_inbox, max_silence, attempts, retry_for, is_fair };
+        let options = WorkerOptions { members, concurrency, has_inbox, max_silence, attempts, retry_for, is_fair };
         let mut stop = listen(self.stop);
         let worker = tokio::select! {
             worker = Worker::declare(self.requests.client().clone(), declarer, options) => worker?,
@@ -466,7 +466,7 @@ impl<P: Pool + Clone> Consumer<P> {
     }
 }
 
-/// Returns what becomes true when the future is ready.
+/// Returns a flag that becomes true when the future completes.
 fn listen(wanted: Option<BoxFuture<'static, ()>>) -> watch::Receiver<bool> {
     let (stop, stopped) = watch::channel(false);
     if let Some(wanted) = wanted {

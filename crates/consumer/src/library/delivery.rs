@@ -1,4 +1,4 @@
-//! An event from the moment in which a service gets it until its outcome is reported.
+//! An event, from the moment a service receives it until its outcome is reported.
 //!
 //! Before a handler runs, the event is *claimed*: a statement in the handler's transaction records that the event is
 //! done. So the record is committed together with the effect, or not at all. How that works depends on who has handed
@@ -6,7 +6,7 @@
 //!
 //! | step | from this process, as the owner | from a dispatcher, as a task |
 //! | --- | --- | --- |
-//! | [`Delivery::statement_after_begin`] | nothing | the [`Guard`] and `waljet.claim` |
+//! | [`Delivery::statement_after_begin`] | nothing | the [`CommitGuard`] and `waljet.claim` |
 //! | [`Delivery::admit`] | the guard and `waljet.begin_event` | leaves out the events that the inbox knows |
 //! | the handler runs | | |
 //! | the delivery is dropped | the outcome goes to the engine | the outcome goes to the dispatcher |
@@ -31,8 +31,8 @@ use waljet_fault::Fault;
 use waljet_stream::Event;
 
 use super::claim::{ALREADY_DONE, TICKET_IS_OUTDATED};
+use super::commit_guard::{CommitGuard, REFUSE_COMMIT};
 use super::failure::Failed;
-use super::guard::{Guard, REFUSE_COMMIT};
 use super::revocation::Revocation;
 use super::task::Task;
 use crate::error::{DATABASE, Error, TAKEN_OVER};
@@ -40,12 +40,12 @@ use crate::error::{DATABASE, Error, TAKEN_OVER};
 /// The SQLSTATE that stands for any conflict between transactions. The reason has the real one.
 const SERIALIZATION_FAILURE: &str = "40001";
 
-/// What became of an event.
+/// The result of processing an event.
 #[derive(Debug)]
-pub(crate) enum Outcome {
+pub(crate) enum DeliveryOutcome {
     Succeeded,
     Failed(Failed),
-    /// The claim was refused, because another owner or worker has the event now.
+    /// The claim was rejected, because another owner or worker has the event now.
     TakenOver,
 }
 
@@ -54,14 +54,14 @@ pub(crate) enum Outcome {
 /// No later event of the same aggregate is returned before this one is [`done`](Self::done). If it is dropped, or
 /// [`failed`](Self::failed), it is returned again after a while.
 pub struct Delivery {
-    source: Source,
+    source: DeliverySource,
     /// What is reported when this is dropped.
-    outcome: Option<Outcome>,
+    outcome: Option<DeliveryOutcome>,
 }
 
-/// Who has handed an event out, and where its outcome goes. Each channel has room for all events that are processed, so
+/// Who has handed an event out, and where its outcome goes. Each channel has capacity for all events in progress, so
 /// sending never has to wait.
-enum Source {
+enum DeliverySource {
     /// This process, as the owner.
     Owner {
         event: Arc<Event>,
@@ -69,7 +69,7 @@ enum Source {
         key: Arc<str>,
         location: EventLocation,
         ownership: Arc<Ownership>,
-        outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
+        outcomes: mpsc::Sender<(Arc<str>, DeliveryOutcome)>,
     },
     /// A dispatcher.
     Dispatcher { task: Task, answers: mpsc::Sender<Answer> },
@@ -79,7 +79,7 @@ impl Delivery {
     pub(crate) fn of_owner(
         work: Work<Event>,
         ownership: Arc<Ownership>,
-        outcomes: mpsc::Sender<(Arc<str>, Outcome)>,
+        outcomes: mpsc::Sender<(Arc<str>, DeliveryOutcome)>,
     ) -> Self {
         let mut event = work.message;
         if work.attempt > 1 || work.is_last_attempt {
@@ -87,17 +87,17 @@ impl Delivery {
                 Arc::unwrap_or_clone(event).with_attempt(work.attempt).with_last_attempt(work.is_last_attempt),
             );
         }
-        Self::new(Source::Owner { event, key: work.key, location: work.location, ownership, outcomes })
+        Self::new(DeliverySource::Owner { event, key: work.key, location: work.location, ownership, outcomes })
     }
 
     pub(crate) fn of_worker(task: Task, answers: mpsc::Sender<Answer>) -> Self {
-        Self::new(Source::Dispatcher { task, answers })
+        Self::new(DeliverySource::Dispatcher { task, answers })
     }
 
-    fn new(source: Source) -> Self {
-        // This is reported if the service drops the event without a word. It also does so if it cannot reach its
-        // database, so the failure is the server's, which does not count as an attempt at once.
-        let outcome = Outcome::Failed(Failed::new(Failure::Server, "the service dropped the event"));
+    fn new(source: DeliverySource) -> Self {
+        // This is reported if the service drops the event without an outcome. A service also does that when it cannot
+        // reach its database, so this is a server failure, which does not count as an attempt at once.
+        let outcome = DeliveryOutcome::Failed(Failed::new(Failure::Server, "the service dropped the event"));
         Self { source, outcome: Some(outcome) }
     }
 
@@ -111,10 +111,10 @@ impl Delivery {
     ///
     /// # Errors
     ///
-    /// Another process has taken over, another worker has processed the event, or the database refused the statement.
+    /// Another process has taken over, another worker has processed the event, or the database rejected the statement.
     /// Roll back.
     pub async fn begin(&mut self, tx: &mut dyn Transaction) -> Result<bool, Error> {
-        if let Source::Dispatcher { task, .. } = &self.source {
+        if let DeliverySource::Dispatcher { task, .. } = &self.source {
             let claim = claim_task(tx, task).await;
             self.interpret_claim(claim)?;
         }
@@ -122,10 +122,10 @@ impl Delivery {
     }
 
     /// Returns what follows `BEGIN` in the same round trip, if the crate opens the transaction: a worker's claim.
-    pub(crate) fn statement_after_begin(&self, guard: Guard) -> String {
+    pub(crate) fn statement_after_begin(&self, guard: CommitGuard) -> String {
         match &self.source {
-            Source::Owner { .. } => String::new(),
-            Source::Dispatcher { task, .. } => [guard.before_claim(), &task.claim(true)].concat(),
+            DeliverySource::Owner { .. } => String::new(),
+            DeliverySource::Dispatcher { task, .. } => [guard.before_claim(), &task.claim(true)].concat(),
         }
     }
 
@@ -133,20 +133,26 @@ impl Delivery {
     ///
     /// An owner claims its event here. A worker has claimed its task already, and only asks its inbox.
     ///
-    /// A transaction that the crate has opened has a guard and a limit. The server ends a statement or a pause of the
-    /// transaction that takes longer.
+    /// A transaction that the crate has opened has a commit guard and a timeout, which the server applies to each
+    /// statement and to idle time within the transaction.
     pub(crate) async fn admit(
         &mut self,
         tx: &mut dyn Transaction,
-        terms: Option<(Guard, Duration)>,
+        guard_and_timeout: Option<(CommitGuard, Duration)>,
     ) -> Result<bool, Error> {
         let claim = match &mut self.source {
-            Source::Owner { event, location, ownership, .. } => {
-                let guard = terms.map(|(guard, _)| [guard.before_claim(), REFUSE_COMMIT].concat()).unwrap_or_default();
-                let claim = begin_statement(ownership.owned, (*location, event.id()), terms.map(|(_, limit)| limit));
+            DeliverySource::Owner { event, location, ownership, .. } => {
+                let guard = guard_and_timeout
+                    .map(|(guard, _)| [guard.before_claim(), REFUSE_COMMIT].concat())
+                    .unwrap_or_default();
+                let claim = begin_statement(
+                    ownership.owned,
+                    (*location, event.id()),
+                    guard_and_timeout.map(|(_, limit)| limit),
+                );
                 begin(tx, &format!("{guard}{claim}")).await
             }
-            Source::Dispatcher { task, .. } => {
+            DeliverySource::Dispatcher { task, .. } => {
                 task.admit(tx).await.map(|is_new| if is_new { Claim::New } else { Claim::Done })
             }
         };
@@ -159,12 +165,12 @@ impl Delivery {
             Ok(Claim::New) => Ok(true),
             Ok(Claim::Done) => Ok(false),
             Ok(Claim::TakenOver) => {
-                self.outcome = Some(Outcome::TakenOver);
+                self.outcome = Some(DeliveryOutcome::TakenOver);
                 Err(Fault::new(TAKEN_OVER, "another process has become the owner of this consumer").into())
             }
             Err(cause) => {
                 let failure = if cause.is_temporary { Failure::Server } else { Failure::Event };
-                self.outcome = Some(Outcome::Failed(Failed::new(failure, error_text(&cause))));
+                self.outcome = Some(DeliveryOutcome::Failed(Failed::new(failure, error_text(&cause))));
                 Err(Fault::new(DATABASE, "could not claim the event").cause(cause).into())
             }
         }
@@ -175,7 +181,7 @@ impl Delivery {
     /// Do not call it if a statement of the transaction has failed. PostgreSQL then answers `COMMIT` with a rollback,
     /// and the drivers report success.
     pub fn done(mut self) {
-        self.outcome = Some(Outcome::Succeeded);
+        self.outcome = Some(DeliveryOutcome::Succeeded);
     }
 
     /// Reports why the event could not be processed. It is tried again later, and is a dead letter after many attempts,
@@ -188,25 +194,25 @@ impl Delivery {
 
     /// Reports a failure whose kind is known.
     pub(crate) fn report(mut self, failed: Failed) {
-        // After a refused claim, the service's error is only a consequence of the takeover.
-        if !matches!(self.outcome, Some(Outcome::TakenOver)) {
-            self.outcome = Some(Outcome::Failed(failed));
+        // After a rejected claim, the service's error is only a consequence of the takeover.
+        if !matches!(self.outcome, Some(DeliveryOutcome::TakenOver)) {
+            self.outcome = Some(DeliveryOutcome::Failed(failed));
         }
     }
 
     /// Returns the event, or the first one of a batch.
     pub(crate) fn event(&self) -> &Event {
         match &self.source {
-            Source::Owner { event, .. } => event,
-            Source::Dispatcher { task, .. } => task.first_event(),
+            DeliverySource::Owner { event, .. } => event,
+            DeliverySource::Dispatcher { task, .. } => task.first_event(),
         }
     }
 
     /// Returns all events that are for the handler.
     pub(crate) fn batch(&self) -> &[Event] {
         match &self.source {
-            Source::Owner { event, .. } => std::slice::from_ref(event),
-            Source::Dispatcher { task, .. } => task.new_events(),
+            DeliverySource::Owner { event, .. } => std::slice::from_ref(event),
+            DeliverySource::Dispatcher { task, .. } => task.new_events(),
         }
     }
 
@@ -222,24 +228,24 @@ impl Delivery {
 
     pub(crate) fn revocation(&self) -> Revocation {
         match &self.source {
-            Source::Owner { .. } => Revocation::default(),
-            Source::Dispatcher { task, .. } => task.revocation.clone(),
+            DeliverySource::Owner { .. } => Revocation::default(),
+            DeliverySource::Dispatcher { task, .. } => task.revocation.clone(),
         }
     }
 
-    /// Lets the answer say at which call of its handler a group has failed.
-    pub(crate) fn blame(&mut self, call: usize) {
-        if let Source::Dispatcher { task, .. } = &mut self.source {
-            task.blame(call);
+    /// Records at which call of the handler a group has failed, for the report to the dispatcher.
+    pub(crate) fn record_failed_call(&mut self, call: usize) {
+        if let DeliverySource::Dispatcher { task, .. } = &mut self.source {
+            task.record_failed_call(call);
         }
     }
 
     /// Returns whether no other process can have got the event yet, as far as this one can know.
     pub(crate) fn is_owned(&self) -> bool {
         match &self.source {
-            Source::Owner { ownership, .. } => ownership.holds(),
+            DeliverySource::Owner { ownership, .. } => ownership.holds(),
             // A worker has no lease. It learns only from its claim that the task has gone to another worker.
-            Source::Dispatcher { .. } => true,
+            DeliverySource::Dispatcher { .. } => true,
         }
     }
 }
@@ -256,12 +262,12 @@ async fn claim_task(tx: &mut dyn Transaction, task: &Task) -> Result<Claim, SqlE
 }
 
 /// Translates an outcome into the protocol for workers.
-fn answer(task: &mut Task, outcome: Outcome) -> Answer {
+fn task_result(task: &mut Task, outcome: DeliveryOutcome) -> Answer {
     let id = std::mem::take(&mut task.id);
     let Failed { failure, reason, stack, .. } = match outcome {
-        Outcome::Succeeded => return Answer::new(id, protocol::Outcome::Done, None),
-        Outcome::TakenOver => Failed::new(Failure::Worker, "the ticket was refused"),
-        Outcome::Failed(failed) => failed,
+        DeliveryOutcome::Succeeded => return Answer::new(id, protocol::Outcome::Done, None),
+        DeliveryOutcome::TakenOver => Failed::new(Failure::Worker, "the ticket was refused"),
+        DeliveryOutcome::Failed(failed) => failed,
     };
     let reason = Some(reason.chars().take(LONGEST_REASON).collect());
     let event = task.failed_event;
@@ -286,11 +292,11 @@ fn answer(task: &mut Task, outcome: Outcome) -> Answer {
 impl Drop for Delivery {
     fn drop(&mut self) {
         let Some(outcome) = self.outcome.take() else { return };
-        // Sending fails only if nobody needs the answer any more.
+        // Sending fails only if nobody needs the outcome any more.
         match &mut self.source {
-            Source::Owner { key, outcomes, .. } => drop(outcomes.try_send((key.clone(), outcome))),
-            Source::Dispatcher { task, answers } => {
-                drop(answers.try_send(answer(task, outcome)));
+            DeliverySource::Owner { key, outcomes, .. } => drop(outcomes.try_send((key.clone(), outcome))),
+            DeliverySource::Dispatcher { task, answers } => {
+                drop(answers.try_send(task_result(task, outcome)));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Whose fault an error is: the event's, or the database's.
+//! Classifies a handler's errors: does the event or the database cause them?
 
 use std::any::Any;
 use std::error::Error;
@@ -25,16 +25,16 @@ use super::backtrace::backtrace;
 /// }
 /// ```
 #[derive(Debug)]
-pub struct Rejected(Reason);
+pub struct Rejected(RejectionReason);
 
-/// The cause, so that it is found however the error is wrapped.
+/// The source of a [`Rejected`] error, so that the rejection is found however the error is wrapped.
 #[derive(Debug)]
-struct Reason(String);
+struct RejectionReason(String);
 
 impl Rejected {
     /// Gives the reason, for whoever looks at the dead letter.
     pub fn new(reason: impl Into<String>) -> Self {
-        Self(Reason(reason.into()))
+        Self(RejectionReason(reason.into()))
     }
 }
 
@@ -50,18 +50,18 @@ impl Error for Rejected {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for RejectionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Error for Reason {}
+impl Error for RejectionReason {}
 
-/// Asks for the event again after a time, as when a provider answers with status 429.
+/// Asks for the event again after a delay, for example when a provider responds with status 429.
 ///
 /// Return it from a handler, alone or as the cause of another error. The transaction is rolled back, and later events
-/// of the aggregate wait. It is no attempt, but [`retry_for`](crate::Consumer::retry_for) runs.
+/// of the aggregate wait. This does not count as an attempt, but [`retry_for`](crate::Consumer::retry_for) keeps running.
 ///
 /// ```
 /// use std::time::Duration;
@@ -77,7 +77,7 @@ impl Error for Reason {}
 #[derive(Debug)]
 pub struct RetryLater(Delay);
 
-/// The cause, so that it is found however the error is wrapped.
+/// The source of a [`RetryLater`] error, so that the delay is found however the error is wrapped.
 #[derive(Clone, Copy, Debug)]
 struct Delay {
     after: Duration,
@@ -121,14 +121,14 @@ impl fmt::Display for Delay {
 
 impl Error for Delay {}
 
-/// Why there is no effect.
+/// Why an attempt had no effect.
 #[derive(Debug)]
 pub(crate) struct Failed {
     pub(super) failure: Failure,
     pub(super) reason: String,
     /// The backtrace, if the error has captured one.
     pub(super) stack: Option<String>,
-    /// The SQLSTATE, if the database has answered.
+    /// The SQLSTATE, if the database has responded.
     pub(super) state: Option<String>,
     /// Whether a time limit has passed. A statement may then still run, so the connection is of no further use.
     pub(super) has_hung: bool,
@@ -153,7 +153,7 @@ impl Failed {
             let reason = catch_unwind(AssertUnwindSafe(|| error_text(&*error)));
             let reason = reason.unwrap_or_else(|_| "the handler's error panicked when it was printed".to_owned());
             let stack = catch_unwind(AssertUnwindSafe(|| backtrace(&*error))).unwrap_or_default();
-            Self { state: first_state(&*error), stack, ..Self::new(whose(&*error), reason) }
+            Self { state: first_state(&*error), stack, ..Self::new(classify(&*error), reason) }
         }));
         examined.unwrap_or_else(Self::panicked)
     }
@@ -172,9 +172,9 @@ impl Failed {
     }
 }
 
-/// Returns whose fault a handler's error is.
-fn whose(error: &(dyn Error + 'static)) -> Failure {
-    if causes(error).any(|cause| cause.is::<Reason>()) {
+/// Classifies a handler's error by its cause.
+fn classify(error: &(dyn Error + 'static)) -> Failure {
+    if causes(error).any(|cause| cause.is::<RejectionReason>()) {
         Failure::Rejected
     } else if let Some(&Delay { after, pause }) = causes(error).find_map(|cause| cause.downcast_ref()) {
         Failure::RetryLater { after, pause }

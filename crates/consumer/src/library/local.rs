@@ -13,7 +13,7 @@ use waljet_engine::service::{Service, stopped};
 use waljet_fault::Fault;
 use waljet_stream::Event;
 
-use super::delivery::{Delivery, Outcome};
+use super::delivery::{Delivery, DeliveryOutcome};
 use super::failure::Failed;
 
 /// Gives events to the handlers of this process until the service stops, or the consumer cannot continue.
@@ -44,7 +44,7 @@ pub(crate) async fn run(
             );
         }
         let owned = takeover.owned;
-        let guard = Box::pin(service.keeper.guard(owned));
+        let lease_expiry = Box::pin(service.keeper.guard(owned));
         let stopping = Arc::new(AtomicBool::new(false));
         let announce_stop = async {
             stopped(&mut stop).await;
@@ -52,14 +52,14 @@ pub(crate) async fn run(
             std::future::pending().await
         };
         let own = async {
-            let Some((takeover, flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
+            let Some((takeover, scheduler)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
             let handlers = LocalHandlers::new(deliveries.clone(), ownership.clone(), stopping.clone());
-            service.own(ownership, &takeover, flow, handlers).await
+            service.own(ownership, &takeover, scheduler, handlers).await
         };
         let end = tokio::select! {
             end = own => end,
             never = announce_stop => never,
-            () = guard => Ok(End::TakenOver),
+            () = lease_expiry => Ok(End::TakenOver),
         };
         // The handlers that still run cannot commit under another owner.
         stopping.store(true, Ordering::Relaxed);
@@ -80,9 +80,9 @@ struct LocalHandlers {
     deliveries: mpsc::Sender<Delivery>,
     ownership: Arc<Ownership>,
     stopping: Arc<AtomicBool>,
-    /// What became of the first event of a lane.
-    reports: mpsc::Sender<(Arc<str>, Outcome)>,
-    outcomes: mpsc::Receiver<(Arc<str>, Outcome)>,
+    /// Receives the outcome of the first event of each lane (per-key queue).
+    reports: mpsc::Sender<(Arc<str>, DeliveryOutcome)>,
+    outcomes: mpsc::Receiver<(Arc<str>, DeliveryOutcome)>,
 }
 
 impl LocalHandlers {
@@ -94,23 +94,23 @@ impl LocalHandlers {
 }
 
 impl Outlet for LocalHandlers {
-    async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+    async fn wait(&mut self, scheduler: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
         let since = self.ownership.since;
-        let start = flow.next_start().filter(|_| may_start);
+        let start = scheduler.next_start().filter(|_| may_start);
         let can_start = start.is_some_and(|at| at <= since.elapsed());
         tokio::select! {
             Some((key, outcome)) = self.outcomes.recv() => match outcome {
-                Outcome::Succeeded => flow.succeeded(&key, 1),
-                Outcome::Failed(Failed { failure, reason, stack, .. }) => {
+                DeliveryOutcome::Succeeded => scheduler.succeeded(&key, 1),
+                DeliveryOutcome::Failed(Failed { failure, reason, stack, .. }) => {
                     // Only a dispatcher lowers the concurrency. Without that, endless conflicts have to count.
                     let failure = if failure == Failure::Conflict { Failure::Server } else { failure };
-                    flow.failed(&key, FailedTry { stack, ..FailedTry::new(failure, reason) }, since.elapsed());
+                    scheduler.failed(&key, FailedTry { stack, ..FailedTry::new(failure, reason) }, since.elapsed());
                 }
-                Outcome::TakenOver => return Err(End::TakenOver),
+                DeliveryOutcome::TakenOver => return Err(End::TakenOver),
             },
             permit = self.deliveries.reserve(), if can_start => {
                 let permit = permit.map_err(|_| End::Stopped)?;
-                if let Some(work) = flow.start(since.elapsed()) {
+                if let Some(work) = scheduler.start(since.elapsed()) {
                     work.message.follow(&self.stopping);
                     permit.send(Delivery::of_owner(work, self.ownership.clone(), self.reports.clone()));
                 }

@@ -101,7 +101,7 @@ impl Nats {
         self
     }
 
-    /// Sets the prefix of the subjects for answers, for a user that may not subscribe to `_INBOX.>`.
+    /// Sets the prefix of the reply subjects, for a user that may not subscribe to `_INBOX.>`.
     #[must_use]
     pub fn inbox_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.inbox_prefix = Some(prefix.into());

@@ -1,4 +1,4 @@
-//! What `run` and `call` do with every driver: time limits, panics, and whose fault a failure is.
+//! The part of `run` and `call` that all drivers share: timeouts, panics, and the classification of failures.
 
 use std::error::Error as StdError;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,46 +13,46 @@ use waljet_engine::rules::Failure;
 use waljet_engine::sql::{Connection, Pool, Transaction};
 use waljet_stream::Event;
 
-use super::claim::{ClaimLog, Tries};
+use super::claim::{ClaimAttempts, ClaimLog};
+use super::commit_guard::CommitGuard;
 use super::delivery::Delivery;
 use super::events::Events;
 use super::failure::Failed;
-use super::guard::Guard;
 use crate::error::Error;
 
-/// The server's limit is this much longer than the handler's, so that the handler's is the one that is reported.
+/// The server's timeout is this much longer than the handler's, so that the handler's timeout is the one reported.
 const SERVER_MARGIN: Duration = Duration::from_secs(1);
-/// How long an answer of the database may take beyond the handler's limit. A rollback waits for the handler's last
+/// How long a database response may take beyond the handler's timeout. A rollback waits for the handler's last
 /// statement.
-const ANSWER_MARGIN: Duration = Duration::from_secs(15);
+const RESPONSE_MARGIN: Duration = Duration::from_secs(15);
 /// How long a connection whose transaction has ended stays ready for the next one, before it returns to its pool.
-const LINGER: Duration = Duration::from_millis(20);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(20);
 /// The error of sqlx's pool is found by its text, because `anyhow` hides the type of the outermost error.
 const POOL_TIMED_OUT: &str = "pool timed out";
-/// The SQLSTATEs by which a handler's mistakes show.
+/// The SQLSTATEs that reveal a mistake in a handler.
 const READ_ONLY: &str = "25006";
 const TRANSACTION_IS_ABORTED: &str = "25P02";
 const GUARD_IS_GONE: &str = "34000";
 
 /// How a transaction ends in which nothing has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum TransactionEnd {
     Commit,
-    /// It was only a trial of the claim.
+    /// The transaction was only a dry run of the claim.
     RollBack,
 }
 
 /// What the calls of one handler share.
 pub(crate) struct Handlers<P> {
     pub(super) pool: P,
-    /// How long one of them may take.
+    /// The timeout of one call.
     pub(super) limit: Duration,
-    /// Whether several of them can share a transaction.
+    /// Whether several calls can share a transaction.
     has_groups: bool,
-    /// The first connection decides it for all.
-    guard: OnceLock<Guard>,
+    /// The commit guard, which the first connection chooses for all connections.
+    guard: OnceLock<CommitGuard>,
     claims: Arc<ClaimLog>,
-    /// Who waits in [`Self::next`], or has done so.
+    /// The tasks that are waiting in [`Self::next`], or have timed out there.
     lingering: Mutex<Vec<oneshot::Sender<Delivery>>>,
 }
 
@@ -86,11 +86,11 @@ impl<P: Pool> Handlers<P> {
     pub(crate) async fn next(&self) -> Option<Delivery> {
         let (sender, receiver) = oneshot::channel();
         self.lingering.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
-        timeout(LINGER, receiver).await.ok()?.ok()
+        timeout(LINGER_TIMEOUT, receiver).await.ok()?.ok()
     }
 
-    /// Gives an event to the last one that has begun to wait, so that few connections are in use. Returns it if nobody
-    /// waits.
+    /// Passes an event to the task that began waiting last, so that few connections are in use. Returns the event if no
+    /// task is waiting.
     fn pass_on(&self, mut delivery: Delivery) -> Option<Delivery> {
         let mut lingering = self.lingering.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(sender) = lingering.pop() {
@@ -100,15 +100,19 @@ impl<P: Pool> Handlers<P> {
     }
 
     /// Chooses the guard, unless an earlier connection has done so.
-    pub(super) async fn prepare(&self, connection: &mut dyn Connection, tries: &Tries) -> Result<(), Failed> {
+    pub(super) async fn prepare(
+        &self,
+        connection: &mut dyn Connection,
+        claim_attempts: &ClaimAttempts,
+    ) -> Result<(), Failed> {
         if self.guard.get().is_none() {
-            let guard = tries.within(Guard::choose(connection, self.pool.own_name())).await?;
+            let guard = claim_attempts.within(CommitGuard::choose(connection, self.pool.own_name())).await?;
             self.guard.get_or_init(|| guard);
         }
         Ok(())
     }
 
-    pub(super) fn guard(&self) -> Guard {
+    pub(super) fn guard(&self) -> CommitGuard {
         self.guard.get().copied().unwrap_or_default()
     }
 
@@ -117,14 +121,14 @@ impl<P: Pool> Handlers<P> {
         &self,
         tx: &mut dyn Transaction,
         delivery: &mut Delivery,
-        tries: &Tries,
+        claim_attempts: &ClaimAttempts,
     ) -> Result<bool, Failed> {
-        match tries.within(delivery.admit(tx, Some((self.guard(), self.limit + SERVER_MARGIN)))).await {
+        match claim_attempts.within(delivery.admit(tx, Some((self.guard(), self.limit + SERVER_MARGIN)))).await {
             Ok(is_new) => {
                 log(|| self.claims.succeeded(Instant::now()));
                 Ok(is_new)
             }
-            // The inbox has refused the id.
+            // The inbox has rejected the id.
             Err(failed) if failed.state.as_ref().is_some_and(|state| state.starts_with("22")) => {
                 Err(Failed { failure: Failure::Event, ..failed })
             }
@@ -158,7 +162,7 @@ impl<P: Pool> Handlers<P> {
         match AssertUnwindSafe(async { timeout(self.limit, handler).await }).catch_unwind().await {
             Ok(Ok(returned)) => returned.map_err(Failed::of),
             // The heartbeats have stopped, too: the database or this whole process stood still.
-            Ok(Err(_)) if !delivery.is_owned() => Err(no_answer()),
+            Ok(Err(_)) if !delivery.is_owned() => Err(no_response()),
             Ok(Err(_)) => {
                 let reason = format!("the handler ran for more than {:?}; `.timeout(…)` allows more", self.limit);
                 Err(Failed::hung(Failure::TimedOut, reason))
@@ -179,7 +183,7 @@ impl<P: Pool> Handlers<P> {
             let failure = if failed.failure == Failure::Server { Failure::Event } else { failed.failure };
             return Failed { failure, reason, ..failed };
         }
-        // The guard refuses a write after the handler's own rollback with the same error as a standby.
+        // The guard rejects a write after the handler's own rollback with the same error as a standby.
         if failed.has_state(READ_ONLY)
             && failed.failure == Failure::Server
             && let Err(mistake) = self.close(tx, "").await
@@ -214,13 +218,13 @@ impl<P: Pool> Handlers<P> {
         Err(Failed { reason: format!("{mistake}: {}", failed.reason), ..failed })
     }
 
-    /// Waits for an answer of the database. If the answer to a commit is lost, the next attempt finds the event
+    /// Waits for a database response. If the response to a commit is lost, the next attempt finds that the event was
     /// processed.
-    pub(super) async fn request<T, E>(&self, answer: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
+    pub(super) async fn request<T, E>(&self, response: impl Future<Output = Result<T, E>>) -> Result<T, Failed>
     where
         E: StdError + Send + Sync + 'static,
     {
-        timeout(self.limit + ANSWER_MARGIN, answer).await.map_err(|_| no_answer())?.map_err(Failed::of)
+        timeout(self.limit + RESPONSE_MARGIN, response).await.map_err(|_| no_response())?.map_err(Failed::of)
     }
 
     /// Returns whether a connection can be used again after its transaction. Unless that was committed, it sends
@@ -229,10 +233,10 @@ impl<P: Pool> Handlers<P> {
         &self,
         connection: &mut dyn Connection,
         rollback: &str,
-        ended: &mut Result<End, Failed>,
+        ended: &mut Result<TransactionEnd, Failed>,
     ) -> bool {
         match ended {
-            Ok(End::Commit) => return true,
+            Ok(TransactionEnd::Commit) => return true,
             Err(failed) if failed.has_hung || failed.blames_connection() => return false,
             _ => {}
         }
@@ -250,14 +254,14 @@ impl<P: Pool> Handlers<P> {
     }
 
     /// Reports the result of an attempt.
-    pub(super) fn report(&self, mut delivery: Delivery, ended: Result<End, Failed>) {
+    pub(super) fn report(&self, mut delivery: Delivery, ended: Result<TransactionEnd, Failed>) {
         let Err(failed) = ended else { return delivery.done() };
         if failed.has_hung && failed.failure != Failure::TimedOut {
             self.pool.close_idle();
         }
         let call = failed.call.filter(|_| self.has_groups);
         if let Some(call) = call {
-            delivery.blame(call);
+            delivery.record_failed_call(call);
         }
         log(|| {
             let event = call.and_then(|call| delivery.each_event(call)).unwrap_or(delivery.event()).id();
@@ -275,7 +279,7 @@ impl<P: Pool> Handlers<P> {
     }
 }
 
-fn no_answer() -> Failed {
+fn no_response() -> Failed {
     Failed::hung(Failure::Server, "the database did not answer in time")
 }
 

@@ -1,4 +1,4 @@
-//! Ends the transaction of a task that has lost its ticket.
+//! Ends the transaction of a task whose ticket (fencing token) has been revoked.
 //!
 //! The server has ended that transaction, but a server that has vanished cannot say so. The handler would wait for it
 //! until its time limit.
@@ -13,10 +13,10 @@ use waljet_engine::rules::Failure;
 
 use super::failure::Failed;
 
-/// For so long, the handler can still end by itself.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long the handler may still take to end by itself after the revocation.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The signal from a worker to one of its tasks. The default never comes, as for a consumer without a dispatcher.
+/// The revocation signal from a worker to a task. The default never fires, as for a consumer without a dispatcher.
 #[derive(Clone, Default)]
 pub(crate) struct Revocation(Option<Arc<Notify>>);
 
@@ -25,7 +25,7 @@ impl Revocation {
         Self(Some(Arc::default()))
     }
 
-    /// Reaches only a transaction that is open now. A call of a provider goes on.
+    /// Signals the revocation. It affects only a transaction that is open now; a call to a provider continues.
     pub(super) fn announce(&self) {
         if let Some(signal) = &self.0 {
             signal.notify_waiters();
@@ -39,7 +39,7 @@ impl Revocation {
             tokio::select! {
                 biased;
                 ended = transaction => Ok(ended),
-                () = signal.notified().then(|()| tokio::time::sleep(PATIENCE)) => {
+                () = signal.notified().then(|()| tokio::time::sleep(GRACE_PERIOD)) => {
                     // This does not count as hung: after a takeover, the idle connections of the pool are sound.
                     Err(Failed::new(Failure::Server, "the transaction was lost in a takeover or a failover"))
                 }

@@ -16,12 +16,12 @@ pub(crate) struct Task {
     pub(crate) id: String,
     /// The index of its handler.
     pub(crate) handler: usize,
-    /// It is safe in SQL, and there is at least one event: [`protocol::Reply::decode`] has checked both.
+    /// The ticket (a fencing token). Decoding the reply has checked that it is safe in SQL, and that there is an event.
     ticket: String,
     events: Vec<Event>,
-    /// The first events are for the handler. For each of them, this has the index that it had in the reply.
+    /// The handler gets the first `new.len()` events. This has the index that each of them had in the reply.
     new: Vec<usize>,
-    /// That index, for the event at which a group has failed.
+    /// The index in the reply of the event at which a group has failed.
     pub(crate) failed_event: Option<usize>,
     /// The consumer's name, if it keeps the ids of its events.
     inbox_name: Option<Arc<str>>,
@@ -63,7 +63,7 @@ impl Task {
     }
 
     /// Notes at which of the new events a group has failed.
-    pub(crate) fn blame(&mut self, event: usize) {
+    pub(crate) fn record_failed_call(&mut self, event: usize) {
         self.failed_event = self.new.get(event).copied();
     }
 

@@ -16,13 +16,13 @@ use async_nats::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use async_nats::rustls::sign::CertifiedKey;
 use async_nats::rustls::{ClientConfig, RootCertStore, SignatureScheme};
 
-type Cause = Box<dyn StdError + Send + Sync>;
+type BoxedError = Box<dyn StdError + Send + Sync>;
 
 /// The largest file with certificates, a key or credentials.
 const MAX_FILE_MIB: usize = 16;
 
 /// Reads a file up to the limit. It may be a pipe or a device, so its size is not known before.
-pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Cause> {
+pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, BoxedError> {
     let mut bytes = Vec::new();
     let limit = MAX_FILE_MIB << 20;
     let read = File::open(file).and_then(|opened| opened.take(limit as u64 + 1).read_to_end(&mut bytes));
@@ -33,7 +33,10 @@ pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, Cause> {
 }
 
 /// Trusts the authorities of a file, or else those of the machine.
-pub(crate) fn config(authorities: Option<&Path>, identity: Option<(PathBuf, PathBuf)>) -> Result<ClientConfig, Cause> {
+pub(crate) fn config(
+    authorities: Option<&Path>,
+    identity: Option<(PathBuf, PathBuf)>,
+) -> Result<ClientConfig, BoxedError> {
     let provider = CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()));
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(match authorities {
@@ -48,7 +51,7 @@ pub(crate) fn config(authorities: Option<&Path>, identity: Option<(PathBuf, Path
     Ok(builder.with_client_cert_resolver(Arc::new(identity)))
 }
 
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, BoxedError> {
     let all = CertificateDer::pem_slice_iter(&read_file(file)?).collect::<Result<Vec<_>, _>>();
     all.map_err(|error| format!("read certificates from {}: {error}", file.display()).into())
 }
@@ -62,7 +65,7 @@ struct Identity {
 }
 
 impl Identity {
-    fn read(&self) -> Result<CertifiedKey, Cause> {
+    fn read(&self) -> Result<CertifiedKey, BoxedError> {
         let key = PrivateKeyDer::from_pem_slice(&read_file(&self.key)?);
         let key = key.map_err(|error| format!("read a key from {}: {error}", self.key.display()))?;
         Ok(CertifiedKey::new(certificates(&self.certificate)?, self.provider.key_provider.load_private_key(key)?))

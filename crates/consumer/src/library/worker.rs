@@ -1,5 +1,5 @@
-//! This crate as one of the workers of `waljet dispatch`: it follows `docs/reference/worker-protocol.md`, and has no
-//! rules.
+//! Runs this crate as a worker of `waljet dispatch`, following `docs/reference/worker-protocol.md`. The dispatcher makes
+//! all scheduling decisions.
 
 pub(super) mod declaration;
 mod old_events;
@@ -30,30 +30,30 @@ use waljet_fault::{Fault, process_name};
 
 use self::declaration::{Declared, Declarer};
 use self::team::Member;
-use super::claim::LIMIT;
+use super::claim::CLAIM_TIMEOUT;
 use super::delivery::Delivery;
 use super::revocation::Revocation;
 use super::task::Task;
 use crate::error::{BROKER, SETTINGS};
 
-/// The longest pause between two requests.
-const HEARTBEAT: Duration = Duration::from_secs(2);
-/// The dispatcher asks for a declaration after a failover, when an idle connection is probably dead.
-/// So the first try has only this time.
-const FIRST_PATIENCE: Duration = Duration::from_secs(3);
-/// Without a reply for so long, the consumer is declared again.
-const UNANSWERED: Duration = Duration::from_secs(5);
-/// A task that has waited for longer is returned.
-const QUEUED: Duration = Duration::from_secs(1);
-/// Further answers of a request lose their stack traces, so that it fits the default `max_payload` of NATS.
+/// The maximum interval between two requests to the dispatcher.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The dispatcher asks for a declaration after a failover, when an idle connection is probably dead. So the first
+/// attempt gets this short timeout.
+const FIRST_DECLARATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// If the dispatcher has not replied for this long, the consumer is declared again.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A task that has been queued for longer is returned to the dispatcher.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Further results in a request lose their stack traces, so that it fits the default `max_payload` of NATS.
 const STACKS_IN_A_REQUEST: usize = 16;
 /// For how long a failing event is tried, unless the service sets that or the number of attempts.
-const DEFAULT_RETRY_FOR: Duration = Duration::from_secs(3 * 86_400);
+const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
 /// How a worker runs its tasks.
-pub(crate) struct Options {
+pub(crate) struct WorkerOptions {
     pub(crate) members: Vec<Member>,
-    /// How many tasks run at once; 0 while the worker stops. The queue of each member has room for as many.
+    /// How many tasks run at once; 0 while the worker stops. Each member's queue has this capacity.
     pub(crate) concurrency: usize,
     pub(crate) has_inbox: bool,
     pub(crate) max_silence: Option<Duration>,
@@ -62,7 +62,7 @@ pub(crate) struct Options {
     pub(crate) is_fair: bool,
 }
 
-impl Options {
+impl WorkerOptions {
     /// Returns an option that a dispatcher with this revision of the protocol ignores, and the release that knows it.
     pub(super) fn unknown_to(&self, revision: u32) -> Option<(&'static str, &'static str)> {
         let any = |has: fn(&Handler) -> bool| self.members.iter().any(|member| has(&member.handler));
@@ -92,7 +92,7 @@ impl Options {
     }
 
     fn retry_for_or_default(&self) -> Option<Duration> {
-        self.retry_for.or(self.attempts.is_none().then_some(DEFAULT_RETRY_FOR))
+        self.retry_for.or(self.attempts.is_none().then_some(DEFAULT_RETRY_PERIOD))
     }
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct Worker {
     replies: Subscriber,
     declarer: Declarer,
     subject: String,
-    options: Options,
+    options: WorkerOptions,
     name: String,
     /// The consumer's name, if it keeps the ids of its events in the database: see `Consumer::inbox`.
     inbox_name: Option<Arc<str>>,
@@ -117,7 +117,7 @@ pub(crate) struct Worker {
     asked: Instant,
     /// When the last reply has come; `None` if it has asked to declare again.
     heard: Option<Instant>,
-    /// Whether the log says that no dispatcher answers.
+    /// Whether the worker has logged that no dispatcher replies.
     is_alone: bool,
     /// The revision of the protocol in the last reply.
     revision: u32,
@@ -157,7 +157,7 @@ impl Running {
 
 impl Worker {
     /// Declares the consumer, and waits for the database if that is necessary.
-    pub(crate) async fn declare(client: Client, declarer: Declarer, options: Options) -> Result<Self, Fault> {
+    pub(crate) async fn declare(client: Client, declarer: Declarer, options: WorkerOptions) -> Result<Self, Fault> {
         let Declared { subject, is_new } = declarer.declare_first().await?;
         if is_new {
             old_events::warn(&declarer).await;
@@ -189,23 +189,23 @@ impl Worker {
 
     /// Runs tasks until the service stops, or drops one of the handlers.
     pub(crate) async fn run(mut self, stop: watch::Receiver<bool>) -> Result<(), Fault> {
-        let most_answers = self.options.concurrency;
-        let (answering, mut answers) = mpsc::channel(most_answers);
+        let max_results = self.options.concurrency;
+        let (result_sender, mut answers) = mpsc::channel(max_results);
         let mut stop = self.stop_or_dropped_handler(stop);
         let mut declaring: Option<BoxFuture<'static, Result<String, SqlError>>> = None;
         let mut has_warned = false;
-        let mut heartbeat = ticks(HEARTBEAT);
+        let mut heartbeat = ticks(HEARTBEAT_INTERVAL);
         while self.options.concurrency > 0 || !self.running.is_empty() {
             let concurrency = self.options.concurrency;
             let mut is_due = false;
             tokio::select! {
                 Some(reply) = self.replies.next() => self.receive(&reply.payload),
-                1.. = answers.recv_many(&mut self.answers, most_answers) => self.note_answers(),
+                1.. = answers.recv_many(&mut self.answers, max_results) => self.record_results(),
                 _ = heartbeat.tick() => {
-                    self.return_older_than(QUEUED);
-                    if declaring.is_none() && self.heard.is_none_or(|heard| heard.elapsed() >= UNANSWERED) {
-                        let patience = if self.heard.is_none() && !has_warned { FIRST_PATIENCE } else { LIMIT };
-                        declaring = Some(self.declarer.clone().declare(patience).boxed());
+                    self.return_older_than(QUEUE_TIMEOUT);
+                    if declaring.is_none() && self.heard.is_none_or(|heard| heard.elapsed() >= REPLY_TIMEOUT) {
+                        let declaration_timeout = if self.heard.is_none() && !has_warned { FIRST_DECLARATION_TIMEOUT } else { CLAIM_TIMEOUT };
+                        declaring = Some(self.declarer.clone().declare(declaration_timeout).boxed());
                     }
                     self.warn_if_alone();
                     is_due = true;
@@ -226,12 +226,12 @@ impl Worker {
                 }
                 () = &mut stop, if concurrency > 0 => self.options.concurrency = 0,
             }
-            self.start_tasks(&answering);
+            self.start_tasks(&result_sender);
             if is_due || concurrency != self.options.concurrency || !self.answers.is_empty() {
                 self.request().await;
             }
         }
-        let _ = timeout(HEARTBEAT, self.client.flush()).await;
+        let _ = timeout(HEARTBEAT_INTERVAL, self.client.flush()).await;
         self.fault.map_or(Ok(()), Err)
     }
 
@@ -242,9 +242,9 @@ impl Worker {
         }
     }
 
-    /// Logs once that no dispatcher answers, until one has answered again.
+    /// Logs once that no dispatcher replies, until one has replied again.
     fn warn_if_alone(&mut self) {
-        let is_alone = self.heard.is_some_and(|heard| heard.elapsed() >= UNANSWERED);
+        let is_alone = self.heard.is_some_and(|heard| heard.elapsed() >= REPLY_TIMEOUT);
         if !std::mem::replace(&mut self.is_alone, is_alone) && is_alone {
             match &self.declarer.stream {
                 Some(stream) => tracing::warn!(
@@ -289,12 +289,12 @@ impl Worker {
     }
 
     /// Takes note of the tasks that have just ended.
-    fn note_answers(&mut self) {
+    fn record_results(&mut self) {
         let mut pausing = Vec::new();
-        for answer in &self.answers {
-            let handler = self.running.remove(&answer.task).map(|task| task.end(answer.outcome));
-            pausing.extend(handler.filter(|_| answer.pause));
-            let is_unknown = answer.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
+        for result in &self.answers {
+            let handler = self.running.remove(&result.task).map(|task| task.end(result.outcome));
+            pausing.extend(handler.filter(|_| result.pause));
+            let is_unknown = result.outcome == Outcome::RetryLater && self.revision < REVISION_WITH_LIMITS;
             if is_unknown && !std::mem::replace(&mut self.has_warned_of_retry_later, true) {
                 tracing::warn!(hint = "use waljet 0.3.0 or later", "this dispatcher counts `RetryLater` as an attempt");
             }
@@ -308,7 +308,7 @@ impl Worker {
         }
     }
 
-    fn start_tasks(&mut self, answering: &mpsc::Sender<Answer>) {
+    fn start_tasks(&mut self, result_sender: &mpsc::Sender<Answer>) {
         if self.options.concurrency == 0 {
             self.running.values().for_each(Running::ask_to_stop);
             self.return_older_than(Duration::ZERO);
@@ -323,8 +323,8 @@ impl Worker {
                 Running { handler: task.handler, stopping, revocation: task.revocation.clone() },
             );
             let member = self.options.members.get(task.handler);
-            // There is room. If no handler takes the delivery, dropping it answers.
-            let delivery = Delivery::of_worker(task, answering.clone());
+            // The queue has capacity. If no handler takes the delivery, dropping it reports an outcome.
+            let delivery = Delivery::of_worker(task, result_sender.clone());
             if let Some(member) = member {
                 let _ = member.deliveries.try_send(delivery);
             }
@@ -343,8 +343,8 @@ impl Worker {
                 `spawn_blocking`, or allow a longer silence with `.max_silence(…)`";
             tracing::warn!(?silence, hint, "sent no request for so long that the dispatcher gives the tasks to others");
         }
-        let with_stacks = self.answers.iter_mut().filter(|answer| answer.stack.is_some());
-        with_stacks.skip(STACKS_IN_A_REQUEST).for_each(|answer| answer.stack = None);
+        let with_stacks = self.answers.iter_mut().filter(|result| result.stack.is_some());
+        with_stacks.skip(STACKS_IN_A_REQUEST).for_each(|result| result.stack = None);
         let request = Request {
             worker: self.name.as_str().into(),
             concurrency: self.options.concurrency,
@@ -359,9 +359,11 @@ impl Worker {
         // Texts and numbers have no values that JSON cannot hold.
         let body = serde_json::to_vec(&request).unwrap_or_default().into();
         // If it is lost, the dispatcher asks the database.
-        let _ =
-            timeout(HEARTBEAT, self.client.publish_with_reply(self.subject.clone(), self.reply_subject.clone(), body))
-                .await;
+        let _ = timeout(
+            HEARTBEAT_INTERVAL,
+            self.client.publish_with_reply(self.subject.clone(), self.reply_subject.clone(), body),
+        )
+        .await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which settings of a consumer are refused when it begins.
+//! Validates the settings of a consumer when it starts.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use waljet_engine::rules::{OnDead, Retries};
 use waljet_event::{check_pattern, is_space};
 use waljet_fault::Fault;
 
-use super::{Consumer, DEFAULT_LANES, MOST_LANES};
+use super::{Consumer, DEFAULT_LANES, MAX_LANES};
 use crate::error::SETTINGS;
 
-/// The longest time limit of a handler.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(86_400);
-/// The longest name of a consumer, in bytes.
-const LONGEST_NAME: usize = 200;
-/// The longest type or pattern, in bytes.
-const LONGEST_PATTERN: usize = 255;
+/// The maximum timeout of a handler.
+const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(86_400);
+/// The maximum length of a consumer's name, in bytes.
+const MAX_NAME_LEN: usize = 200;
+/// The maximum length of a type or pattern, in bytes.
+const MAX_PATTERN_LEN: usize = 255;
 
 impl<P> Consumer<P> {
     /// Returns what looks like a mistake in valid settings.
@@ -70,9 +70,9 @@ impl<P> Consumer<P> {
             "a handler with `rate` or `max_running` has `group`, expected one event in each transaction".to_owned()
         } else if !names_stream && self.types.is_empty() {
             "neither a subject nor a stream is set, expected for example `.subject(\"outbox.order.>\")`".to_owned()
-        } else if !(1..=MOST_LANES).contains(&self.limits.lanes) {
-            format!("`lanes` is {}, expected 1 to {MOST_LANES}", self.limits.lanes)
-        } else if self.timeout.is_zero() || self.timeout > LONGEST_TIMEOUT {
+        } else if !(1..=MAX_LANES).contains(&self.limits.lanes) {
+            format!("`lanes` is {}, expected 1 to {MAX_LANES}", self.limits.lanes)
+        } else if self.timeout.is_zero() || self.timeout > MAX_HANDLER_TIMEOUT {
             format!("`timeout` is {:?}, expected more than 0 and at most a day", self.timeout)
         } else if let Some(time) = retry_for.filter(|time| time.as_millis() == 0 || *time > LONGEST_RETRY_FOR) {
             format!("`retry_for` is {time:?}, expected a millisecond to a year")
@@ -99,9 +99,9 @@ impl<P> Consumer<P> {
 /// Says what is wrong with the name of a consumer.
 fn wrong_name(name: &str) -> Option<String> {
     let bytes = name.len();
-    if !(1..=LONGEST_NAME).contains(&bytes) {
+    if !(1..=MAX_NAME_LEN).contains(&bytes) {
         Some(format!(
-            "the consumer's name has {bytes} bytes, expected 1 to {LONGEST_NAME}, such as `.named(\"billing\")`"
+            "the consumer's name has {bytes} bytes, expected 1 to {MAX_NAME_LEN}, such as `.named(\"billing\")`"
         ))
     } else if name.contains('\0') {
         Some(format!("the consumer's name is {name:?}, expected one without a zero byte"))
@@ -110,10 +110,10 @@ fn wrong_name(name: &str) -> Option<String> {
     }
 }
 
-/// Says what is wrong with a type or pattern. The events of one that matches nothing would be skipped.
+/// Says what is wrong with a type or pattern. A pattern that matches nothing would silently skip its events.
 fn wrong_pattern(pattern: &str) -> Option<String> {
-    if pattern.len() > LONGEST_PATTERN {
-        return Some(format!("a type has {} bytes, expected at most {LONGEST_PATTERN}", pattern.len()));
+    if pattern.len() > MAX_PATTERN_LEN {
+        return Some(format!("a type has {} bytes, expected at most {MAX_PATTERN_LEN}", pattern.len()));
     }
     let wrong = check_pattern(pattern).err().filter(|wrong| wrong.is_refused())?;
     Some(format!("the type {pattern:?} {wrong}; {}", wrong.hint()))

@@ -1,4 +1,4 @@
-//! The settings with which a consumer respects a provider. The dispatcher does the counting for a worker.
+//! The rate, concurrency and retry limits of a handler. The dispatcher enforces them across all workers.
 
 use std::time::Duration;
 
@@ -73,8 +73,8 @@ impl HandlerLimits {
 }
 
 impl<P> Consumer<P> {
-    /// Lets this handler start at most so often in all [workers](Self::worker_for) together, retries included. The text
-    /// is like `10/s`, `20/m`, `100/h` or `500/d`. The starts are spread evenly.
+    /// Limits how often this handler starts, across all [workers](Self::worker_for) and including retries. The rate is
+    /// written like `10/s`, `20/m`, `100/h` or `500/d`. The starts are spread evenly.
     ///
     /// This and the other limits need the dispatcher of waljet 0.3.0 or later. With an older one, the worker ends with
     /// an error.
@@ -83,7 +83,7 @@ impl<P> Consumer<P> {
         self
     }
 
-    /// Lets so many calls start at once after a quiet time. On average, the [`rate`](Self::rate) still holds.
+    /// Allows a burst of this many calls after an idle period. On average, the [`rate`](Self::rate) still holds.
     ///
     /// This, a rate for a day, [`limit`](Self::limit) and the retries of a handler need the dispatcher of waljet 0.4.0.
     pub fn burst(mut self, calls: u32) -> Self {
@@ -142,14 +142,14 @@ impl<P> Consumer<P> {
         self
     }
 
-    /// Lets at most so many calls of this handler run at once, in all [workers](Self::worker_for) together.
+    /// Limits how many calls of this handler run at once, across all [workers](Self::worker_for).
     pub fn max_running(mut self, calls: usize) -> Self {
         self.handler_limits.max_running = Some(calls);
         self
     }
 
-    /// Lets [`rate`](Self::rate), [`max_running`](Self::max_running), a [pause](crate::RetryLater::pause) and an outage
-    /// count for each tenant separately.
+    /// Applies [`rate`](Self::rate), [`max_running`](Self::max_running), a [pause](crate::RetryLater::pause) and the
+    /// circuit breaker to each tenant separately.
     pub fn per_tenant(mut self) -> Self {
         self.handler_limits.is_per_tenant = true;
         self

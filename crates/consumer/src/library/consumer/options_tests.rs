@@ -93,11 +93,11 @@ async fn each_option_has_its_range_and_its_revision() {
         assert!(set.check().is_ok() && works_with(&set, revision), "{name}");
         assert!(revision == 1 || !works_with(&set, revision - 1), "an older dispatcher would ignore {name}");
 
-        let Some((least, most)) = option["least"].as_u64().zip(option["most"].as_u64()) else { continue };
-        assert!(with(worker().await, name, most).check().is_ok(), "{name}");
+        let Some((least, max)) = option["least"].as_u64().zip(option["most"].as_u64()) else { continue };
+        assert!(with(worker().await, name, max).check().is_ok(), "{name}");
         assert!(with(worker().await, name, least - 1).check().is_err(), "{name}");
         // Services write `u32::MAX` for "without a limit", so the crate takes more attempts than the database counts.
-        assert_eq!(with(worker().await, name, most + 1).check().is_ok(), name.ends_with("attempts"), "{name}");
+        assert_eq!(with(worker().await, name, max + 1).check().is_ok(), name.ends_with("attempts"), "{name}");
     }
 }
 

@@ -7,12 +7,12 @@ use sqlx::{Connection as _, PgConnection, PgPool, Postgres, Transaction};
 use waljet_stream::Event;
 
 use crate::error::Error;
-use crate::library::body::{Apply, Body, Input, Store, Trial};
-use crate::library::claim::Tries;
+use crate::library::body::{Apply, Body, ClaimDryRun, Input, StoreResponse};
+use crate::library::claim::ClaimAttempts;
 use crate::library::consumer::Consumer;
 use crate::library::delivery::Delivery;
 use crate::library::failure::Failed;
-use crate::library::process::{End, Handlers};
+use crate::library::process::{Handlers, TransactionEnd};
 
 /// With sqlx.
 impl Consumer<PgPool> {
@@ -75,8 +75,8 @@ impl Consumer<PgPool> {
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
-    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one
-    /// transaction with the record that the event was processed. `effect` runs only after a trial has shown that this
+    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the response, in one
+    /// transaction with the record that the event was processed. `effect` runs only after a dry run has shown that this
     /// record can be written, so it is not repeated while the database is unavailable.
     ///
     /// ```no_run
@@ -122,25 +122,25 @@ where
     handlers.report(delivery, ended.unwrap_or_else(Err));
 }
 
-/// Tries the claim, calls the provider, and stores its answer.
+/// Tests the claim, calls the provider, and stores its response.
 async fn call_and_store<T, F, E, G, H>(
     handlers: &Handlers<PgPool>,
     effect: &F,
     store: &G,
     delivery: &mut Delivery,
-) -> Result<End, Failed>
+) -> Result<TransactionEnd, Failed>
 where
     F: AsyncFn(&Event) -> Result<T, E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
     G: AsyncFn(&mut Transaction<'_, Postgres>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    // The trial commits only if the event was processed before.
-    if delivery.revocation().limit(transact(handlers, delivery, Trial)).await?? == End::Commit {
-        return Ok(End::Commit);
+    // The dry run commits only if the event was processed before.
+    if delivery.revocation().limit(transact(handlers, delivery, ClaimDryRun)).await?? == TransactionEnd::Commit {
+        return Ok(TransactionEnd::Commit);
     }
-    let answer = handlers.call(effect, delivery).await?;
-    delivery.revocation().limit(transact(handlers, delivery, Store { store, answer })).await?
+    let response = handlers.call(effect, delivery).await?;
+    delivery.revocation().limit(transact(handlers, delivery, StoreResponse { store, response })).await?
 }
 
 /// Claims the events, runs `body` unless all were processed before, and ends the transaction.
@@ -148,18 +148,19 @@ async fn transact(
     handlers: &Handlers<PgPool>,
     delivery: &mut Delivery,
     body: impl for<'t> Body<Transaction<'t, Postgres>>,
-) -> Result<End, Failed> {
-    let mut tries = Tries::new();
+) -> Result<TransactionEnd, Failed> {
+    let mut claim_attempts = ClaimAttempts::new();
     loop {
         let mut borrowed = Borrowed(None);
-        let connection = &mut **borrowed.0.insert(tries.within(handlers.pool.acquire()).await?);
+        let connection = &mut **borrowed.0.insert(claim_attempts.within(handlers.pool.acquire()).await?);
         // A `Transaction` that is dropped queues its own rollback. If `begin_with` fails, there is none.
-        let (mut ended, rollback) = match open(handlers, connection, delivery, &tries).await {
+        let (mut ended, rollback) = match open(handlers, connection, delivery, &claim_attempts).await {
             Ok((mut tx, is_new)) => {
-                let handled = if is_new { body.run(handlers, &mut tx, delivery).await } else { Ok(End::Commit) };
+                let handled =
+                    if is_new { body.run(handlers, &mut tx, delivery).await } else { Ok(TransactionEnd::Commit) };
                 (end(handlers, tx, handled).await, "")
             }
-            Err(failed) if tries.allows_another(&failed) => continue,
+            Err(failed) if claim_attempts.allows_another(&failed) => continue,
             Err(failed) => (Err(failed), "ROLLBACK; "),
         };
         if handlers.restore(connection, rollback, &mut ended).await {
@@ -174,33 +175,33 @@ async fn open<'c>(
     handlers: &Handlers<PgPool>,
     connection: &'c mut PgConnection,
     delivery: &mut Delivery,
-    tries: &Tries,
+    claim_attempts: &ClaimAttempts,
 ) -> Result<(Transaction<'c, Postgres>, bool), Failed> {
-    handlers.prepare(connection, tries).await?;
+    handlers.prepare(connection, claim_attempts).await?;
     let statements = format!("BEGIN; {}", delivery.statement_after_begin(handlers.guard()));
-    let mut tx = tries.within(connection.begin_with(statements)).await?;
-    let is_new = handlers.admit(&mut tx, delivery, tries).await?;
+    let mut tx = claim_attempts.within(connection.begin_with(statements)).await?;
+    let is_new = handlers.admit(&mut tx, delivery, claim_attempts).await?;
     Ok((tx, is_new))
 }
 
-/// Commits if all is well.
+/// Commits the transaction if the handler has succeeded.
 async fn end(
     handlers: &Handlers<PgPool>,
     mut tx: Transaction<'_, Postgres>,
-    handled: Result<End, Failed>,
-) -> Result<End, Failed> {
+    handled: Result<TransactionEnd, Failed>,
+) -> Result<TransactionEnd, Failed> {
     match handled {
-        Ok(End::Commit) => {
+        Ok(TransactionEnd::Commit) => {
             handlers.close(&mut tx, "").await?;
-            handlers.request(tx.commit()).await.map(|()| End::Commit)
+            handlers.request(tx.commit()).await.map(|()| TransactionEnd::Commit)
         }
-        Ok(End::RollBack) => Ok(End::RollBack),
+        Ok(TransactionEnd::RollBack) => Ok(TransactionEnd::RollBack),
         Err(failed) => Err(handlers.diagnose(&mut tx, failed).await),
     }
 }
 
-/// A connection of the service's pool. Unless it is given back, dropping it closes its socket and frees its place at
-/// once. The pool would wait for the end of its statement, and keep it even with an open transaction.
+/// A connection from the service's pool. Unless it is given back, dropping it closes its socket and frees its slot at
+/// once. The pool itself would wait for the running statement, and keep the connection even with an open transaction.
 struct Borrowed(Option<PoolConnection<Postgres>>);
 
 impl Borrowed {

@@ -9,14 +9,14 @@ use tokio_postgres::Transaction;
 use waljet_engine::sql::{Connection, Pool, Row, SqlError};
 use waljet_stream::Event;
 
-use self::pool::{ALLOW_SLOW_READING, Database, Pooled, SERVER_PATIENCE};
+use self::pool::{ALLOW_SLOW_READING, Database, Pooled, SERVER_TCP_USER_TIMEOUT};
 use crate::error::Error;
-use crate::library::body::{Apply, Body, Input, Store, Trial};
-use crate::library::claim::Tries;
+use crate::library::body::{Apply, Body, ClaimDryRun, Input, StoreResponse};
+use crate::library::claim::ClaimAttempts;
 use crate::library::consumer::Consumer;
 use crate::library::delivery::Delivery;
 use crate::library::failure::Failed;
-use crate::library::process::{End, Handlers};
+use crate::library::process::{Handlers, TransactionEnd};
 
 /// With tokio-postgres.
 impl Consumer<Database> {
@@ -79,8 +79,8 @@ impl Consumer<Database> {
 
     /// Has an [effect outside the database](crate#effects-outside-the-database) for each event, such as a payment.
     ///
-    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the answer, in one
-    /// transaction with the record that the event was processed. `effect` runs only after a trial has shown that this
+    /// First `effect` calls the provider, while no transaction is open. Then `store` writes the response, in one
+    /// transaction with the record that the event was processed. `effect` runs only after a dry run has shown that this
     /// record can be written, so it is not repeated while the database is unavailable.
     ///
     /// ```no_run
@@ -122,9 +122,11 @@ where
     F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let mut tries = Tries::new();
-    while let Some((last, failed)) = apply_on_one_connection(handlers, handler, input, delivery, &mut tries).await {
-        if !tries.allows_another(&failed) {
+    let mut claim_attempts = ClaimAttempts::new();
+    while let Some((last, failed)) =
+        apply_on_one_connection(handlers, handler, input, delivery, &mut claim_attempts).await
+    {
+        if !claim_attempts.allows_another(&failed) {
             return handlers.report(last, Err(failed));
         }
         delivery = last;
@@ -140,14 +142,14 @@ async fn apply_on_one_connection<T: ?Sized, F, E>(
     handler: &F,
     input: Input<T>,
     mut delivery: Delivery,
-    tries: &mut Tries,
+    claim_attempts: &mut ClaimAttempts,
 ) -> Option<(Delivery, Failed)>
 where
     F: AsyncFn(&mut Transaction<'_>, &T) -> Result<(), E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
     let mut connection = None;
-    let mut tx = match connect(handlers, &mut connection, tries).await {
+    let mut tx = match connect(handlers, &mut connection, claim_attempts).await {
         Ok(tx) => tx,
         Err(failed) => return Some((delivery, failed)),
     };
@@ -155,9 +157,9 @@ where
     let (failed, is_reusable) = loop {
         let revocation = delivery.revocation();
         let transaction = async {
-            let handled = match claim(handlers, &mut tx, begin, &mut delivery, tries).await {
+            let handled = match claim(handlers, &mut tx, begin, &mut delivery, claim_attempts).await {
                 Ok(true) => Apply { handler, input }.run(handlers, &mut tx, &delivery).await,
-                claimed => claimed.map(|_| End::Commit),
+                claimed => claimed.map(|_| TransactionEnd::Commit),
             };
             end(handlers, &mut tx, handled).await
         };
@@ -169,32 +171,32 @@ where
         let Some(next) = handlers.next().await else { break (None, true) };
         delivery = next;
         begin = "BEGIN; ";
-        *tries = Tries::new();
+        *claim_attempts = ClaimAttempts::new();
     };
     forget(tx);
     handlers.pool.give_back(connection.filter(|_| is_reusable));
     failed
 }
 
-/// Tries the claim, calls the provider, and stores its answer.
+/// Tests the claim, calls the provider, and stores its response.
 async fn call_and_store<T, F, E, G, H>(
     handlers: &Handlers<Database>,
     effect: &F,
     store: &G,
     delivery: &mut Delivery,
-) -> Result<End, Failed>
+) -> Result<TransactionEnd, Failed>
 where
     F: AsyncFn(&Event) -> Result<T, E>,
     E: Into<Box<dyn StdError + Send + Sync>>,
     G: AsyncFn(&mut Transaction<'_>, &Event, T) -> Result<(), H>,
     H: Into<Box<dyn StdError + Send + Sync>>,
 {
-    // The trial commits only if the event was processed before.
-    if delivery.revocation().limit(transact(handlers, delivery, Trial)).await?? == End::Commit {
-        return Ok(End::Commit);
+    // The dry run commits only if the event was processed before.
+    if delivery.revocation().limit(transact(handlers, delivery, ClaimDryRun)).await?? == TransactionEnd::Commit {
+        return Ok(TransactionEnd::Commit);
     }
-    let answer = handlers.call(effect, delivery).await?;
-    delivery.revocation().limit(transact(handlers, delivery, Store { store, answer })).await?
+    let response = handlers.call(effect, delivery).await?;
+    delivery.revocation().limit(transact(handlers, delivery, StoreResponse { store, response })).await?
 }
 
 /// Claims the events, runs `body` unless all were processed before, and ends the transaction.
@@ -202,19 +204,19 @@ async fn transact(
     handlers: &Handlers<Database>,
     delivery: &mut Delivery,
     body: impl for<'t> Body<Transaction<'t>>,
-) -> Result<End, Failed> {
-    let mut tries = Tries::new();
+) -> Result<TransactionEnd, Failed> {
+    let mut claim_attempts = ClaimAttempts::new();
     loop {
         let mut connection = None;
-        let mut tx = match connect(handlers, &mut connection, &tries).await {
+        let mut tx = match connect(handlers, &mut connection, &claim_attempts).await {
             Ok(tx) => tx,
-            Err(failed) if tries.allows_another(&failed) => continue,
+            Err(failed) if claim_attempts.allows_another(&failed) => continue,
             Err(failed) => return Err(failed),
         };
-        let handled = match claim(handlers, &mut tx, "", delivery, &tries).await {
+        let handled = match claim(handlers, &mut tx, "", delivery, &claim_attempts).await {
             Ok(true) => body.run(handlers, &mut tx, delivery).await,
-            Err(failed) if tries.allows_another(&failed) => continue,
-            claimed => claimed.map(|_| End::Commit),
+            Err(failed) if claim_attempts.allows_another(&failed) => continue,
+            claimed => claimed.map(|_| TransactionEnd::Commit),
         };
         let (ended, is_reusable) = end(handlers, &mut tx, handled).await;
         forget(tx);
@@ -223,15 +225,15 @@ async fn transact(
     }
 }
 
-/// Puts a connection into `place`, and begins a transaction on it.
+/// Puts a connection into `storage`, and begins a transaction on it.
 async fn connect<'c>(
     handlers: &Handlers<Database>,
-    place: &'c mut Option<Pooled>,
-    tries: &Tries,
+    storage: &'c mut Option<Pooled>,
+    claim_attempts: &ClaimAttempts,
 ) -> Result<Transaction<'c>, Failed> {
-    let connection = place.insert(tries.within(handlers.pool.connection()).await?);
-    handlers.prepare(connection, tries).await?;
-    tries.within(connection.client.transaction()).await.inspect_err(|failed| distrust_idle(handlers, failed))
+    let connection = storage.insert(claim_attempts.within(handlers.pool.connection()).await?);
+    handlers.prepare(connection, claim_attempts).await?;
+    claim_attempts.within(connection.client.transaction()).await.inspect_err(|failed| distrust_idle(handlers, failed))
 }
 
 /// Claims the events after the statement `begin`, if there is one. Returns false if all were processed before.
@@ -240,16 +242,16 @@ async fn claim(
     tx: &mut Transaction<'_>,
     begin: &str,
     delivery: &mut Delivery,
-    tries: &Tries,
+    claim_attempts: &ClaimAttempts,
 ) -> Result<bool, Failed> {
     let statements = format!("{begin}{}", delivery.statement_after_begin(handlers.guard()));
     let claimed = async {
         if !statements.is_empty() {
-            tries.within(tx.batch_execute(&statements)).await?;
+            claim_attempts.within(tx.batch_execute(&statements)).await?;
         }
-        let is_new = handlers.admit(tx, delivery, tries).await?;
-        if handlers.limit > SERVER_PATIENCE {
-            tries.within(tx.batch_execute(ALLOW_SLOW_READING)).await?;
+        let is_new = handlers.admit(tx, delivery, claim_attempts).await?;
+        if handlers.limit > SERVER_TCP_USER_TIMEOUT {
+            claim_attempts.within(tx.batch_execute(ALLOW_SLOW_READING)).await?;
         }
         Ok(is_new)
     };
@@ -267,18 +269,18 @@ fn distrust_idle(handlers: &Handlers<Database>, failed: &Failed) {
 async fn end(
     handlers: &Handlers<Database>,
     tx: &mut Transaction<'_>,
-    handled: Result<End, Failed>,
-) -> (Result<End, Failed>, bool) {
+    handled: Result<TransactionEnd, Failed>,
+) -> (Result<TransactionEnd, Failed>, bool) {
     let mut ended = match handled {
-        Ok(End::Commit) => handlers.close(tx, "COMMIT").await.map(|()| End::Commit),
-        Ok(End::RollBack) => Ok(End::RollBack),
+        Ok(TransactionEnd::Commit) => handlers.close(tx, "COMMIT").await.map(|()| TransactionEnd::Commit),
+        Ok(TransactionEnd::RollBack) => Ok(TransactionEnd::RollBack),
         Err(failed) => Err(handlers.diagnose(tx, failed).await),
     };
     let is_reusable = handlers.restore(tx, "ROLLBACK; ", &mut ended).await;
     (ended, is_reusable)
 }
 
-/// Lets go of a transaction that has ended. Dropping it would send a `ROLLBACK`. It owns no memory.
+/// Discards a transaction that has already ended. Dropping it would send a `ROLLBACK`. It owns no memory.
 fn forget(tx: Transaction<'_>) {
     std::mem::forget(tx);
 }

@@ -8,17 +8,17 @@ use tokio::time::{sleep, timeout};
 use waljet_engine::sql::{Pool, Row, SqlError, error_text};
 use waljet_fault::Fault;
 
-use super::HEARTBEAT;
+use super::HEARTBEAT_INTERVAL;
 use crate::error::DATABASE;
-use crate::library::claim::LIMIT;
+use crate::library::claim::CLAIM_TIMEOUT;
 
-/// All that `waljet.add_consumer` needs.
+/// The arguments of `waljet.add_consumer`, and the pool to call it on.
 #[derive(Clone)]
 pub(crate) struct Declarer {
     pub(crate) pool: Arc<dyn Pool>,
     pub(crate) name: String,
     pub(crate) types: Vec<String>,
-    /// Those of them that also get their earlier events.
+    /// The subset of `types` that also gets earlier events.
     pub(crate) first_types: Vec<String>,
     pub(crate) only_new: bool,
     /// The patterns of the handlers for which old events deserve a warning.
@@ -27,7 +27,7 @@ pub(crate) struct Declarer {
     pub(crate) stream: Option<String>,
 }
 
-/// The answer to the first declaration of a worker.
+/// The result of a worker's first declaration.
 pub(super) struct Declared {
     /// Where the worker sends its requests.
     pub(super) subject: String,
@@ -49,23 +49,24 @@ impl Declarer {
                 return Err(Fault::new(DATABASE, self.explain(&error)).hint(hint));
             }
             self.warn_once(&error, &mut has_warned);
-            sleep(HEARTBEAT).await;
+            sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
-    /// A new consumer gets a random subject. So it is new if a trial that is rolled back has got another one.
+    /// Detects a new consumer with a dry run that is rolled back: only a new consumer gets a different subject each time.
     async fn declare_and_compare(&self) -> Result<Declared, SqlError> {
-        let trial = if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK", LIMIT).await?) };
-        let subject = self.add_consumer("COMMIT", LIMIT).await?;
-        Ok(Declared { is_new: trial.is_some_and(|trial| trial != subject), subject })
+        let dry_run =
+            if self.warned_types.is_empty() { None } else { Some(self.add_consumer("ROLLBACK", CLAIM_TIMEOUT).await?) };
+        let subject = self.add_consumer("COMMIT", CLAIM_TIMEOUT).await?;
+        Ok(Declared { is_new: dry_run.is_some_and(|dry_run| dry_run != subject), subject })
     }
 
     /// Returns the subject for requests.
-    pub(super) async fn declare(self, patience: Duration) -> Result<String, SqlError> {
-        self.add_consumer("COMMIT", patience).await
+    pub(super) async fn declare(self, time_limit: Duration) -> Result<String, SqlError> {
+        self.add_consumer("COMMIT", time_limit).await
     }
 
-    async fn add_consumer(&self, end: &str, patience: Duration) -> Result<String, SqlError> {
+    async fn add_consumer(&self, end: &str, time_limit: Duration) -> Result<String, SqlError> {
         let start = if self.only_new { "new" } else { "first" };
         let attempts = self.attempts.min(i32::MAX as u32);
         let mut parameters =
@@ -81,8 +82,8 @@ impl Declarer {
         let statement = &format!(
             "SELECT waljet.add_consumer($1, ARRAY(SELECT json_array_elements_text($2::json)), $3, $4::integer{more})"
         );
-        let answer = timeout(patience, self.transact(statement, &parameters, end)).await;
-        answer.inspect_err(|_| self.pool.close_idle()).map_err(|_| SqlError::no_answer())??.get(0)
+        let response = timeout(time_limit, self.transact(statement, &parameters, end)).await;
+        response.inspect_err(|_| self.pool.close_idle()).map_err(|_| SqlError::no_answer())??.get(0)
     }
 
     /// Runs a statement in a transaction that ends with `end`, and returns its first row.
@@ -107,7 +108,7 @@ impl Declarer {
     }
 }
 
-/// Returns what to change, if waiting would not help.
+/// Returns a hint for a configuration error, which retrying would not fix.
 fn hint_at_mistake(error: &SqlError, declarer: &Declarer) -> Option<&'static str> {
     match error.state.as_deref() {
         Some("42883") if !declarer.first_types.is_empty() => {

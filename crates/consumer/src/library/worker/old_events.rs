@@ -1,14 +1,14 @@
-//! Warns if a new consumer is about to repeat the past: a handler that sends mail would write to all past customers.
+//! Warns if a new consumer is about to process old events: a handler that sends mail would write to all past customers.
 
 use serde_json::json;
 use tokio::time::timeout;
 use waljet_engine::sql::Row;
 
 use super::declaration::Declarer;
-use crate::library::claim::LIMIT;
+use crate::library::claim::CLAIM_TIMEOUT;
 
-/// A larger outbox would hold the start up.
-const MOST_ROWS: u64 = 1_000_000;
+/// At most this many outbox rows are counted, so that a large table does not delay the start.
+const MAX_COUNTED_ROWS: u64 = 1_000_000;
 
 /// Logs how many old events the handlers get, unless the database shows that there are none.
 ///
@@ -17,9 +17,11 @@ pub(super) async fn warn(declarer: &Declarer) {
     let patterns = &declarer.warned_types;
     let (matching, rows) = count_rows(declarer, patterns).await.unwrap_or_default();
     let amount = match count_stored(declarer).await {
-        _ if matching > 0 => format!("{} {matching} old events", if rows < MOST_ROWS { "about" } else { "at least" }),
+        _ if matching > 0 => {
+            format!("{} {matching} old events", if rows < MAX_COUNTED_ROWS { "about" } else { "at least" })
+        }
         Some(stored) if stored > rows => format!("up to {} old events", stored - rows),
-        None if rows == 0 || rows == MOST_ROWS => "all old events that the stream has".to_owned(),
+        None if rows == 0 || rows == MAX_COUNTED_ROWS => "all old events that the stream has".to_owned(),
         _ => return,
     };
     let hint = "with `.only_new()`, a new consumer gets only the events that follow; to get the old events without \
@@ -33,18 +35,18 @@ pub(super) async fn warn(declarer: &Declarer) {
 async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<(u64, u64)> {
     // A query that the role may not run would leave an error in the server's log.
     let may_read = "SELECT has_table_privilege(to_regclass('public.outbox'), 'SELECT')::text";
-    if declarer.stream.is_some() || !ask(declarer, may_read, &[]).await?.get::<bool>(0).ok()? {
+    if declarer.stream.is_some() || !query_first_row(declarer, may_read, &[]).await?.get::<bool>(0).ok()? {
         return None;
     }
     let statement = format!(
         "SELECT (count(*) FILTER (
                 WHERE aggregate_type || '.' || event_type LIKE ANY (wanted) OR event_type LIKE ANY (wanted)))::text,
             count(*)::text
-        FROM (SELECT aggregate_type, event_type FROM public.outbox LIMIT {MOST_ROWS}) sample,
+        FROM (SELECT aggregate_type, event_type FROM public.outbox LIMIT {MAX_COUNTED_ROWS}) sample,
             (SELECT ARRAY(SELECT json_array_elements_text($1::json))) patterns (wanted)"
     );
     let patterns: Vec<_> = patterns.iter().map(|pattern| waljet_engine::sql::like_pattern(pattern)).collect();
-    let row = ask(declarer, &statement, &[json!(patterns).to_string()]).await?;
+    let row = query_first_row(declarer, &statement, &[json!(patterns).to_string()]).await?;
     Some((row.get(0).ok()?, row.get(1).ok()?))
 }
 
@@ -52,10 +54,10 @@ async fn count_rows(declarer: &Declarer, patterns: &[String]) -> Option<(u64, u6
 async fn count_stored(declarer: &Declarer) -> Option<u64> {
     let statement = "SELECT coalesce(max((mark ->> 'sequence')::bigint)::text, '')
         FROM jsonb_array_elements(waljet.stream_marks()) mark WHERE $1 IN ('', mark ->> 'stream')";
-    ask(declarer, statement, &[declarer.stream.clone().unwrap_or_default()]).await?.get(0).ok()
+    query_first_row(declarer, statement, &[declarer.stream.clone().unwrap_or_default()]).await?.get(0).ok()
 }
 
-/// Returns the first row of a query. Any failure, as of an outbox with other columns, only costs the number.
-async fn ask(declarer: &Declarer, statement: &str, parameters: &[String]) -> Option<Row> {
-    timeout(LIMIT, declarer.transact(statement, parameters, "ROLLBACK")).await.ok()?.ok()
+/// Returns the first row of a query. A failure, as with an outbox that has other columns, only loses the estimate.
+async fn query_first_row(declarer: &Declarer, statement: &str, parameters: &[String]) -> Option<Row> {
+    timeout(CLAIM_TIMEOUT, declarer.transact(statement, parameters, "ROLLBACK")).await.ok()?.ok()
 }

@@ -15,7 +15,7 @@ use crate::error::SETTINGS;
 use crate::library::delivery::Delivery;
 
 /// How long the first handler waits for the others to begin.
-const PATIENCE: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handler that has begun: what it asks for, and where its tasks go.
 pub(crate) struct Member {
@@ -33,7 +33,7 @@ impl Member {
     }
 }
 
-/// A handler's link to the others, until it begins.
+/// Connects a handler to the other handlers of its worker until it begins.
 pub(crate) struct Team {
     joining: mpsc::Sender<Member>,
     /// Only the first handler has it.
@@ -76,7 +76,7 @@ impl Team {
             Fault::new(SETTINGS, "a handler from `another_handler` has not begun, expected all to run at the same time")
                 .hint("await them together, as with `tokio::try_join!`")
         };
-        while let Some(member) = timeout(PATIENCE, joined.recv()).await.map_err(missing)? {
+        while let Some(member) = timeout(JOIN_TIMEOUT, joined.recv()).await.map_err(missing)? {
             members.push(member);
         }
         members.sort_by_key(|member| member.handler.types.iter().any(|pattern| pattern.contains('*')));

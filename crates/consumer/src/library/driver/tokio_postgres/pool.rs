@@ -17,22 +17,22 @@ use crate::error::{self, Error};
 
 /// How long a new connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same with several hosts. After a silent one, the next has to be reached within the time for a claim.
-const CONNECT_TIMEOUT_WITH_CHOICE: Duration = Duration::from_secs(3);
-/// A server that answers nothing for about this long is given up.
-const SILENCE: Duration = Duration::from_secs(15);
+/// The connect timeout if the URL has several hosts: after one that does not respond, the next must be reached in time.
+const MULTI_HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A connection is closed if the server has not responded for about this long.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Lets the server notice that this machine has vanished. A pooler's shared sessions get nothing, since they were not
-/// opened with our application name. With any value of the operator, there is no user timeout, which would override it.
+/// Enables TCP keepalives, so that the server notices if this machine disappears. A pooler's shared sessions are left
+/// alone. If the operator has configured keepalives, `tcp_user_timeout` is not set, since it would override them.
 const ASK_FOR_KEEPALIVES: &str = "SELECT set_config(name, wanted, false) FROM pg_catalog.pg_settings JOIN (VALUES \
     ('tcp_keepalives_idle', '10'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '4'), \
     ('tcp_user_timeout', '30000')) AS ours (name, wanted) USING (name) WHERE source = 'default' AND EXISTS ( \
     SELECT FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1) \
     AND (name <> 'tcp_user_timeout' OR NOT EXISTS (SELECT FROM pg_catalog.pg_settings \
     WHERE name ~ '^tcp_keepalives_' AND source NOT IN ('default', 'session')))";
-/// That `tcp_user_timeout` would also end a handler that pauses for so long in a large result.
-pub(super) const SERVER_PATIENCE: Duration = Duration::from_secs(30);
-/// Lifts it for the transaction of a handler that may take longer. NULL keeps a value of the operator.
+/// The `tcp_user_timeout` that [`ASK_FOR_KEEPALIVES`] sets. It would also end a handler that pauses in a large result.
+pub(super) const SERVER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Lifts that timeout for the transaction of a handler that may take longer. NULL restores the operator's value.
 pub(super) const ALLOW_SLOW_READING: &str =
     "SELECT set_config('tcp_user_timeout', NULL, true) WHERE current_setting('tcp_user_timeout') = '30000'";
 
@@ -53,15 +53,15 @@ type Connecting = BoxFuture<'static, Result<Pooled, tokio_postgres::Error>>;
 /// For TLS, give it what you would give to [`tokio_postgres::connect`], such as `MakeRustlsConnect` of the crate
 /// `tokio-postgres-rustls`.
 #[derive(Clone)]
-pub struct Database(Arc<Shared>);
+pub struct Database(Arc<PoolState>);
 
-struct Shared {
+struct PoolState {
     connect: Box<dyn Fn() -> Connecting + Send + Sync>,
     idle: Mutex<Vec<Pooled>>,
     application_name: String,
 }
 
-/// A connection whose socket is closed when it is dropped. The driver alone would wait for all open answers first.
+/// A connection whose socket is closed when it is dropped. The driver alone would first wait for pending responses.
 pub(crate) struct Pooled {
     pub(crate) client: Client,
     socket: AbortHandle,
@@ -101,15 +101,18 @@ impl Database {
     {
         let hosts = config.get_hosts().len().max(config.get_hostaddrs().len());
         if config.get_connect_timeout().is_none() {
-            config.connect_timeout(if hosts > 1 { CONNECT_TIMEOUT_WITH_CHOICE } else { CONNECT_TIMEOUT });
+            config.connect_timeout(if hosts > 1 { MULTI_HOST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
         }
         if config.get_tcp_user_timeout().is_none() {
-            config.tcp_user_timeout(SILENCE);
+            config.tcp_user_timeout(UNRESPONSIVE_TIMEOUT);
         }
-        // The guard tells by it whether there is a pooler.
+        // The commit guard uses the application name to detect a pooler.
         let application_name = config.get_application_name().unwrap_or("waljet-consumer").to_owned();
         config.application_name(&application_name);
-        config.keepalives_idle(SILENCE / 3).keepalives_interval(SILENCE / 3).keepalives_retries(3);
+        config
+            .keepalives_idle(UNRESPONSIVE_TIMEOUT / 3)
+            .keepalives_interval(UNRESPONSIVE_TIMEOUT / 3)
+            .keepalives_retries(3);
         // The driver would take the first host, even if it is a standby.
         let prefers_primary = hosts > 1 && config.get_target_session_attrs() == TargetSessionAttrs::Any;
         let connect = move || -> Connecting {
@@ -130,12 +133,12 @@ impl Database {
                 });
                 let pooled = Pooled { client, socket: socket.abort_handle() };
                 let name = config.get_application_name();
-                // The server may refuse. If the connection is lost, its next request says so.
+                // The server may reject the settings. If the connection is lost, its next request reports that.
                 let _ = pooled.client.query_typed(ASK_FOR_KEEPALIVES, &[(&name, Type::TEXT)]).await;
                 Ok(pooled)
             })
         };
-        Self(Arc::new(Shared { connect: Box::new(connect), idle: Mutex::default(), application_name }))
+        Self(Arc::new(PoolState { connect: Box::new(connect), idle: Mutex::default(), application_name }))
     }
 
     pub(crate) fn application_name(&self) -> &str {
