@@ -39,6 +39,7 @@
 mod authority;
 mod binaries;
 mod comparison;
+mod compat;
 mod evidence;
 mod folder;
 mod http;
@@ -60,6 +61,8 @@ mod workload;
 pub use authority::{Authority, Validity};
 pub use binaries::Pair;
 pub use comparison::{Comparison, Copied, committed_ids, copies, stored_ids};
+#[doc(hidden)]
+pub use compat::root::*;
 pub use http::{HttpResponse, http_get, http_send};
 pub use nats::{JetStream, Nats, NatsCluster, NatsOptions, NatsUser, Operator, addresses};
 pub use pooler::Pooler;
@@ -70,5 +73,5 @@ pub use proxy::{Direction, Mode, Proxy};
 pub use receiver::{Received, Receiver, Reply};
 pub use rig::{Rig, RigOptions, SLOT};
 pub use stream::{STREAM, stored};
-pub use wait::{Answer, wait_for};
+pub use wait::{ProbeResult, wait_for};
 pub use workload::{Counters, Workload, WorkloadOptions, connect, large_transaction};

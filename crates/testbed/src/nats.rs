@@ -12,7 +12,7 @@ use anyhow::Result;
 
 pub use self::cluster::NatsCluster;
 pub use self::operator::{NatsUser, Operator};
-use self::server::Server;
+use self::server::NatsProcess;
 use crate::Pair;
 use crate::log::read_log;
 use crate::process::lock;
@@ -79,7 +79,7 @@ pub struct Nats {
     store: PathBuf,
     log: PathBuf,
     pid: Arc<AtomicU32>,
-    server: Arc<Mutex<Server>>,
+    server: Arc<Mutex<NatsProcess>>,
 }
 
 impl Nats {
@@ -97,7 +97,7 @@ impl Nats {
     fn create(options: NatsOptions, member: Option<cluster::Member>) -> Result<Nats> {
         let pid = Arc::new(AtomicU32::new(0));
         let name = options.name.clone();
-        let server = Server::create(options, member, pid.clone())?;
+        let server = NatsProcess::create(options, member, pid.clone())?;
         let (port, monitor_port, store, log) = (server.port(), server.monitor_port(), server.store(), server.log());
         Ok(Nats { name, port, monitor_port, store, log, pid, server: Arc::new(Mutex::new(server)) })
     }
@@ -144,7 +144,7 @@ impl Nats {
 
     /// Starts the server again after a stop or a kill.
     pub async fn start_again(&self) -> Result<()> {
-        self.with(Server::start).await
+        self.with(NatsProcess::start).await
     }
 
     /// Stops the server and starts it again.
@@ -154,28 +154,28 @@ impl Nats {
 
     /// Stops the server normally.
     pub async fn stop(&self) -> Result<()> {
-        self.with(Server::stop).await
+        self.with(NatsProcess::stop).await
     }
 
     /// Kills the server with SIGKILL.
     pub async fn kill(&self) -> Result<()> {
-        self.with(Server::kill).await
+        self.with(NatsProcess::kill).await
     }
 
     /// Freezes the server: connections stay open, but it does not answer.
     pub async fn freeze(&self) -> Result<()> {
-        self.with(Server::freeze).await
+        self.with(NatsProcess::freeze).await
     }
 
     /// Lets a frozen server continue.
     pub async fn thaw(&self) -> Result<()> {
-        self.with(Server::thaw).await
+        self.with(NatsProcess::thaw).await
     }
 
     /// Starts the lame duck mode, in which the server disconnects its clients before it stops, as in a rolling upgrade.
     /// Returns at once.
     pub async fn lame_duck(&self) -> Result<()> {
-        self.with(Server::lame_duck).await
+        self.with(NatsProcess::lame_duck).await
     }
 
     /// Replaces the further configuration, for now and for later starts.
@@ -189,7 +189,10 @@ impl Nats {
         self.with(move |server| files.iter().try_for_each(|(name, content)| server.write_file(name, content))).await
     }
 
-    async fn with<T: Send + 'static>(&self, job: impl FnOnce(&mut Server) -> Result<T> + Send + 'static) -> Result<T> {
+    async fn with<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&mut NatsProcess) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let server = self.server.clone();
         off_thread(move || job(&mut lock(&server))).await
     }

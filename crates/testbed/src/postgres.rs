@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use self::server::Server;
+use self::server::PostgresProcess;
 use crate::Pair;
 use crate::log::read_log;
 use crate::process::lock;
@@ -86,7 +86,7 @@ pub struct Postgres {
     log: PathBuf,
     auth: Auth,
     pid: Arc<AtomicU32>,
-    server: Arc<Mutex<Server>>,
+    server: Arc<Mutex<PostgresProcess>>,
 }
 
 impl Postgres {
@@ -95,7 +95,7 @@ impl Postgres {
         off_thread(move || {
             let pid = Arc::new(AtomicU32::new(0));
             let auth = options.auth.clone();
-            let mut server = Server::create(options, pid.clone())?;
+            let mut server = PostgresProcess::create(options, pid.clone())?;
             server.start()?;
             let (port, data, log) = (server.port(), server.data(), server.log());
             Ok(Postgres { port, data, log, auth, pid, server: Arc::new(Mutex::new(server)) })
@@ -139,7 +139,7 @@ impl Postgres {
 
     /// Starts the server again after a stop or a kill.
     pub async fn start_again(&self) -> Result<()> {
-        self.with(Server::start).await
+        self.with(PostgresProcess::start).await
     }
 
     /// Stops the server normally, and starts it again.
@@ -152,27 +152,27 @@ impl Postgres {
     /// PostgreSQL waits for each walsender until its client has received and confirmed all WAL, so the time shows
     /// whether a relay releases its connection.
     pub async fn stop_fast(&self) -> Result<Duration> {
-        self.with(Server::stop_fast).await
+        self.with(PostgresProcess::stop_fast).await
     }
 
     /// Stops without a checkpoint; the next start recovers.
     pub async fn stop_immediate(&self) -> Result<()> {
-        self.with(Server::stop_immediate).await
+        self.with(PostgresProcess::stop_immediate).await
     }
 
     /// Kills the postmaster with SIGKILL, and waits until its backends have ended, too.
     pub async fn kill(&self) -> Result<()> {
-        self.with(Server::kill).await
+        self.with(PostgresProcess::kill).await
     }
 
     /// Freezes the postmaster and all backends: connections stay open, but the server does not answer.
     pub async fn freeze(&self) -> Result<()> {
-        self.with(Server::freeze).await
+        self.with(PostgresProcess::freeze).await
     }
 
     /// Lets a frozen server continue.
     pub async fn thaw(&self) -> Result<()> {
-        self.with(Server::thaw).await
+        self.with(PostgresProcess::thaw).await
     }
 
     /// Freezes one backend or walsender, by its process id in `pg_stat_activity`.
@@ -216,7 +216,10 @@ impl Postgres {
         self.with(move |server| server.upgrade(bin)).await
     }
 
-    async fn with<T: Send + 'static>(&self, job: impl FnOnce(&mut Server) -> Result<T> + Send + 'static) -> Result<T> {
+    async fn with<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&mut PostgresProcess) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let server = self.server.clone();
         off_thread(move || job(&mut lock(&server))).await
     }

@@ -13,11 +13,11 @@ use crate::spawn::ServerCommand;
 use crate::wait::poll;
 
 /// How long a process may take to stop after SIGSTOP.
-const FREEZE_LIMIT: Duration = Duration::from_secs(30);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server process. Dropping this kills it.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct ServerProcess {
     child: Child,
     /// Ends the server when this process ends, on systems whose kernel does not do it.
     _guard: Option<Guard>,
@@ -25,15 +25,15 @@ pub(crate) struct Process {
     thaw_guard: Option<Guard>,
 }
 
-impl Process {
+impl ServerProcess {
     /// Starts a server.
     ///
     /// `mark` is a text in its command line that is in no other command line.
-    pub(crate) fn start(command: ServerCommand, mark: &Path) -> Result<Process> {
+    pub(crate) fn start(command: ServerCommand, mark: &Path) -> Result<ServerProcess> {
         let signal = command.death_signal;
         let child = command.spawn()?;
         let guard = if cfg!(target_os = "linux") { None } else { Some(Guard::end(child.id(), mark, signal)?) };
-        Ok(Process { child, _guard: guard, thaw_guard: None })
+        Ok(ServerProcess { child, _guard: guard, thaw_guard: None })
     }
 
     /// Returns the process id.
@@ -86,7 +86,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         if !matches!(self.child.try_wait(), Ok(Some(_))) {
             let _ = self.kill();
@@ -137,7 +137,7 @@ pub(crate) fn send(pid: u32, signal: i32) -> io::Result<()> {
 pub(crate) fn freeze(pid: u32) -> Result<()> {
     send(pid, libc::SIGSTOP).with_context(|| format!("freeze process {pid}"))?;
     let is_stopped = || if cfg!(target_os = "linux") { !matches!(stat(pid), Some(('R' | 'S' | 'D', _))) } else { true };
-    poll("a process to stop", FREEZE_LIMIT, || Ok(is_stopped().then_some(())))
+    poll("a process to stop", FREEZE_TIMEOUT, || Ok(is_stopped().then_some(())))
 }
 
 /// Returns the children of a process that have not ended.

@@ -17,14 +17,14 @@ use crate::spawn::{die_with_parent, on_spawner};
 use crate::wait::pause_after;
 
 /// How long a killed program may take to end.
-const KILLED: Duration = Duration::from_secs(60);
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a program.
 #[derive(Debug, Clone)]
 pub struct ProgramOptions {
     /// The executable.
     pub program: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub args: Vec<OsString>,
     /// Environment variables in addition to those of this process.
     pub env: Vec<(OsString, OsString)>,
@@ -64,7 +64,7 @@ impl Program {
     pub fn kill(&mut self) -> Result<()> {
         if self.ended()?.is_none() {
             self.signal(libc::SIGKILL)?;
-            self.wait(KILLED)?;
+            self.wait(KILL_TIMEOUT)?;
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ use crate::PortLease;
 /// How many requests may wait; each caller waits for its own one.
 const REQUESTS: usize = 64;
 /// How long binding the port again may take.
-const BIND_LIMIT: Duration = Duration::from_secs(60);
+const BIND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The direction of the bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub enum Mode {
 
 /// The state that all connections watch.
 #[derive(Debug, Clone, Copy)]
-struct State {
+struct ProxyState {
     mode: Mode,
     /// Increased by each change of the mode; bytes are counted from there.
     generation: u64,
@@ -91,8 +91,8 @@ struct State {
 }
 
 /// A change of the state, with the channel to confirm it.
-struct Request {
-    change: Box<dyn FnOnce(&mut State) + Send>,
+struct ModeChange {
+    change: Box<dyn FnOnce(&mut ProxyState) + Send>,
     done: SyncSender<Result<()>>,
 }
 
@@ -101,14 +101,14 @@ struct Request {
 pub struct Proxy {
     port: u16,
     /// Closing the channel ends the thread. It is an option only so that `drop` can close it.
-    requests: Option<mpsc::Sender<Request>>,
-    counts: Arc<Counts>,
+    requests: Option<mpsc::Sender<ModeChange>>,
+    counts: Arc<ConnectionCounts>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// The numbers of connections.
 #[derive(Debug, Default)]
-struct Counts {
+struct ConnectionCounts {
     open: AtomicUsize,
     accepted: AtomicU64,
     held: AtomicU64,
@@ -128,8 +128,9 @@ impl Proxy {
             TcpListener::from_std(listener).context("bind the proxy")?
         };
         let (requests, queue) = mpsc::channel(REQUESTS);
-        let counts = Arc::new(Counts::default());
-        let state = State { mode: Mode::Pass, generation: 0, upstream, resets: 0, strands: 0, strands_silently: false };
+        let counts = Arc::new(ConnectionCounts::default());
+        let state =
+            ProxyState { mode: Mode::Pass, generation: 0, upstream, resets: 0, strands: 0, strands_silently: false };
         let accepting = Accepting { lease, listener: Some(listener), state, counts: counts.clone() };
         let thread = thread::Builder::new().name("proxy".to_owned());
         let thread = thread.spawn(move || runtime.block_on(accepting.run(queue))).context("start the proxy")?;
@@ -189,12 +190,12 @@ impl Proxy {
     }
 
     /// Sends a change, and waits for the proxy's thread to confirm it. That thread never waits for the caller.
-    fn request(&self, change: impl FnOnce(&mut State) + Send + 'static) -> Result<()> {
-        let (done, answer) = sync_channel(1);
+    fn request(&self, change: impl FnOnce(&mut ProxyState) + Send + 'static) -> Result<()> {
+        let (done, response) = sync_channel(1);
         let requests = self.requests.as_ref().context("the proxy has ended")?;
-        let request = Request { change: Box::new(change), done };
+        let request = ModeChange { change: Box::new(change), done };
         requests.try_send(request).map_err(|_| anyhow!("the proxy accepts no requests"))?;
-        answer.recv().context("the proxy has ended")?
+        response.recv().context("the proxy has ended")?
     }
 }
 
@@ -212,13 +213,13 @@ struct Accepting {
     lease: PortLease,
     /// `None` while connections are refused.
     listener: Option<TcpListener>,
-    state: State,
-    counts: Arc<Counts>,
+    state: ProxyState,
+    counts: Arc<ConnectionCounts>,
 }
 
 impl Accepting {
     /// Accepts connections and executes requests until the last sender is dropped.
-    async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
+    async fn run(mut self, mut requests: mpsc::Receiver<ModeChange>) {
         let (state, watching) = watch::channel(self.state);
         // Dropped at the end, which closes all connections.
         let mut connections = JoinSet::new();
@@ -227,7 +228,7 @@ impl Accepting {
                 biased;
                 // 1. Requests first, so that a new connection has the requested mode.
                 request = requests.recv() => {
-                    let Some(Request { change, done }) = request else { return };
+                    let Some(ModeChange { change, done }) = request else { return };
                     state.send_modify(change);
                     self.state = *state.borrow();
                     let _ = done.send(self.listen_or_not().await);
@@ -254,7 +255,7 @@ impl Accepting {
             self.listener = None;
             return Ok(());
         }
-        let end = Instant::now() + BIND_LIMIT;
+        let end = Instant::now() + BIND_TIMEOUT;
         while self.listener.is_none() {
             match TcpListener::bind(("127.0.0.1", self.lease.port())).await {
                 Ok(listener) => self.listener = Some(listener),
@@ -281,10 +282,10 @@ async fn accept(listener: Option<&TcpListener>) -> TcpStream {
 }
 
 /// Counts a connection while it exists, even if its task is aborted.
-struct Open(Arc<Counts>);
+struct Open(Arc<ConnectionCounts>);
 
 impl Open {
-    fn count(counts: Arc<Counts>) -> Open {
+    fn count(counts: Arc<ConnectionCounts>) -> Open {
         counts.open.fetch_add(1, Ordering::AcqRel);
         Open(counts)
     }

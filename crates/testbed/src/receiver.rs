@@ -53,22 +53,22 @@ impl Received {
 /// What the receiver does after it has read a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// It answers without a body.
+    /// Responds with this status, and without a body.
     Status(u16),
-    /// It answers with 200 after this time.
+    /// Responds with 200 after this delay.
     Late(Duration),
-    /// It sends these bytes.
+    /// Sends these bytes.
     Raw(String),
-    /// It sends the first text, and then the second one again and again, with this pause.
+    /// Sends the first text, and then repeats the second one at this interval.
     Endless(&'static str, String, Duration),
-    /// It waits until the client closes the connection.
+    /// Waits until the client closes the connection.
     Never,
-    /// It closes the connection.
+    /// Closes the connection.
     Close,
 }
 
 impl Reply {
-    /// Answers with one header and a body.
+    /// Responds with one header and a body.
     #[must_use]
     pub fn with(status: u16, header: &str, body: &str) -> Self {
         Self::Raw(format!("HTTP/1.1 {status} X\r\n{header}\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
@@ -83,7 +83,7 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Starts it.
+    /// Starts the receiver.
     pub fn start(reply: impl Fn(&Received) -> Reply + Send + Sync + 'static) -> Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(([127, 0, 0, 1], 0).into())?;
@@ -129,7 +129,7 @@ async fn serve(socket: TcpStream, connection: u64, reply: Arc<impl Fn(&Received)
         }
         request.body.resize(request.header("content-length").parse().unwrap_or(0), 0);
         socket.read_exact(&mut request.body).await?;
-        let answer = match reply(&request) {
+        let response = match reply(&request) {
             Reply::Status(status) => empty(status),
             Reply::Late(time) => {
                 sleep(time).await;
@@ -146,6 +146,6 @@ async fn serve(socket: TcpStream, connection: u64, reply: Arc<impl Fn(&Received)
             Reply::Never => continue,
             Reply::Close => return Ok(()),
         };
-        socket.write_all(answer.as_bytes()).await?;
+        socket.write_all(response.as_bytes()).await?;
     }
 }

@@ -24,10 +24,10 @@ use crate::{
 pub const SLOT: &str = "waljet";
 
 /// How long the relay may take to become ready on a busy machine.
-const READY: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A test may have frozen a server on purpose, so the last of these tries counts whatever it reports.
-const TRIES_OF_STATUS: u32 = 3;
+/// A test may have frozen a server on purpose, so the last attempt counts whatever it reports.
+const STATUS_ATTEMPTS: u32 = 3;
 
 /// The programs to start.
 #[derive(Debug, Clone)]
@@ -148,7 +148,7 @@ impl Rig {
     /// `status` gives each server 3 s, which a busy machine can exceed. It is repeated only if it reports that timeout.
     pub async fn waljet_with(&self, env: &[(&str, &str)], args: &[&str]) -> Result<Output> {
         let has_timed_out = |printed: &[u8]| String::from_utf8_lossy(printed).contains("no answer within 3 s");
-        for _ in 1..TRIES_OF_STATUS {
+        for _ in 1..STATUS_ATTEMPTS {
             let output = self.run_once(env, args).await?;
             if !args.contains(&"status") || !(has_timed_out(&output.stdout) || has_timed_out(&output.stderr)) {
                 return Ok(output);
@@ -243,9 +243,9 @@ impl Rig {
 
     /// Waits until the relay reports that it is ready.
     pub async fn ready(&self) -> Result<()> {
-        let ready = wait_for("waljet to be ready", READY, async || {
-            let answer = self.get("/readyz").await?;
-            ensure!(answer.status == 200, "{}", answer.body);
+        let ready = wait_for("waljet to be ready", READY_TIMEOUT, async || {
+            let response = self.get("/readyz").await?;
+            ensure!(response.status == 200, "{}", response.body);
             Ok::<_, anyhow::Error>(true)
         });
         ready.await.with_context(|| format!("its log:\n{}", self.log()))
@@ -254,9 +254,9 @@ impl Rig {
     /// Waits until the relay reports that it is not ready, and returns the reason.
     pub async fn not_ready(&self, limit: Duration) -> Result<String> {
         wait_for("waljet to be not ready", limit, async || {
-            let answer = self.get("/readyz").await?;
-            ensure!(answer.status == 503, "{}", answer.body);
-            Ok::<_, anyhow::Error>(Some(answer.body))
+            let response = self.get("/readyz").await?;
+            ensure!(response.status == 503, "{}", response.body);
+            Ok::<_, anyhow::Error>(Some(response.body))
         })
         .await
     }

@@ -81,7 +81,7 @@ fn look_up(name: &CStr) -> Option<Account> {
 pub(crate) struct ServerCommand {
     /// The executable.
     pub(crate) program: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub(crate) args: Vec<OsString>,
     /// The working folder, which the servers' user must be able to enter.
     pub(crate) dir: PathBuf,
@@ -163,8 +163,8 @@ pub(crate) fn on_spawner<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
         thread::spawn(move || queue.into_iter().for_each(|job| job()));
         jobs
     });
-    let (answer, result) = mpsc::sync_channel(1);
-    let job = Box::new(move || drop(answer.send(job())));
+    let (response, result) = mpsc::sync_channel(1);
+    let job = Box::new(move || drop(response.send(job())));
     spawner.send(job).map_err(|_| anyhow!("the thread that spawns servers is gone"))?;
     result.recv().context("the thread that spawns servers is gone")
 }
@@ -178,9 +178,9 @@ pub(crate) fn on_spawner<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
 ///
 /// The job continues even if the call is cancelled.
 pub(crate) async fn off_thread<T: Send + 'static>(job: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let (answer, result) = tokio::sync::oneshot::channel();
+    let (response, result) = tokio::sync::oneshot::channel();
     let thread = thread::Builder::new().name("testbed".to_owned());
-    thread.spawn(move || drop(answer.send(job()))).context("start a thread")?;
+    thread.spawn(move || drop(response.send(job()))).context("start a thread")?;
     result.await.context("the thread that did the job panicked")?
 }
 

@@ -13,8 +13,8 @@ use crate::process::lock;
 /// The configured stream.
 pub const STREAM: &str = "OUTBOX";
 
-/// How long an open connection may take to answer. After that, its server may be frozen, and another one may answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long an open connection may take to respond. After that, its server may be frozen, so a new one is opened.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns how many messages the configured stream contains.
 pub async fn stored(nats: &str) -> Result<u64> {
@@ -44,7 +44,7 @@ impl Counter {
     pub(crate) async fn count(&self) -> Result<u64> {
         let open = lock(&self.connection).take().filter(|client| client.connection_state() == State::Connected);
         if let Some(client) = open
-            && let Ok(Ok(count)) = tokio::time::timeout(PATIENCE, self.count_on(client)).await
+            && let Ok(Ok(count)) = tokio::time::timeout(RESPONSE_TIMEOUT, self.count_on(client)).await
         {
             return Ok(count);
         }

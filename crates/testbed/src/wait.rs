@@ -5,25 +5,25 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// The pause between the first attempts.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+/// The interval between the first attempts.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The pause of a wait that has lasted for seconds.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// The interval between attempts once a wait has lasted for seconds.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest pause after an attempt that took long itself, for example because it started a program.
-const LONGEST_REST: Duration = Duration::from_millis(500);
+/// The maximum delay after a slow attempt, such as one that started a program.
+const MAX_COOLDOWN: Duration = Duration::from_millis(500);
 
 /// Returns the pause before the next attempt: a tenth of the time that has passed.
 ///
 /// So a wait ends at most a tenth later than it could. With a short, fixed pause, the probes of waiting tests would
 /// take the cores from the servers that they wait for.
 pub(crate) fn pause_after(waited: Duration) -> Duration {
-    (waited / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+    (waited / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 /// The result of one attempt of [`wait_for`]: a value, or not yet, perhaps with a reason.
-pub trait Answer {
+pub trait ProbeResult {
     /// The value that is returned when the condition is true.
     type Value;
 
@@ -31,25 +31,25 @@ pub trait Answer {
     fn settle(self) -> std::result::Result<Self::Value, String>;
 }
 
-impl Answer for bool {
+impl ProbeResult for bool {
     type Value = ();
     fn settle(self) -> std::result::Result<(), String> {
         self.then_some(()).ok_or_else(String::new)
     }
 }
 
-impl<T> Answer for Option<T> {
+impl<T> ProbeResult for Option<T> {
     type Value = T;
     fn settle(self) -> std::result::Result<T, String> {
         self.ok_or_else(String::new)
     }
 }
 
-impl<A: Answer, E: std::fmt::Display> Answer for std::result::Result<A, E> {
+impl<A: ProbeResult, E: std::fmt::Display> ProbeResult for std::result::Result<A, E> {
     type Value = A::Value;
     fn settle(self) -> std::result::Result<A::Value, String> {
         match self {
-            Ok(answer) => answer.settle(),
+            Ok(response) => response.settle(),
             // The alternate form shows all causes of an `anyhow::Error`.
             Err(error) => Err(format!("{error:#}")),
         }
@@ -72,20 +72,24 @@ impl<A: Answer, E: std::fmt::Display> Answer for std::result::Result<A, E> {
 /// # Cancel safety
 ///
 /// As safe as `probe`, whose future is dropped when the time is over.
-pub async fn wait_for<A: Answer>(what: &str, limit: Duration, mut probe: impl AsyncFnMut() -> A) -> Result<A::Value> {
+pub async fn wait_for<A: ProbeResult>(
+    what: &str,
+    limit: Duration,
+    mut probe: impl AsyncFnMut() -> A,
+) -> Result<A::Value> {
     let start = tokio::time::Instant::now();
     let end = start + limit;
     let mut reason = String::new();
     loop {
         let attempt = tokio::time::Instant::now();
-        match tokio::time::timeout_at(end, probe()).await.map(Answer::settle) {
+        match tokio::time::timeout_at(end, probe()).await.map(ProbeResult::settle) {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(why)) => reason = why,
             Err(_) if reason.is_empty() => "no answer to the last attempt".clone_into(&mut reason),
             Err(_) => {}
         }
         // Without a rest, attempts that take long would keep a core busy.
-        let pause = pause_after(start.elapsed()).max(attempt.elapsed().min(LONGEST_REST));
+        let pause = pause_after(start.elapsed()).max(attempt.elapsed().min(MAX_COOLDOWN));
         if tokio::time::Instant::now() + pause >= end {
             bail!(overdue(what, limit, &reason));
         }
@@ -123,10 +127,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_value_of_the_first_answer_is_returned() {
-        let tries = Cell::new(0);
+        let attempts = Cell::new(0);
         let value = wait_for("three tries", Duration::from_secs(5), async || {
-            tries.set(tries.get() + 1);
-            if tries.get() < 3 { Err(anyhow::anyhow!("too early")) } else { Ok(Some(tries.get())) }
+            attempts.set(attempts.get() + 1);
+            if attempts.get() < 3 { Err(anyhow::anyhow!("too early")) } else { Ok(Some(attempts.get())) }
         });
         assert_eq!(value.await.unwrap(), 3);
     }

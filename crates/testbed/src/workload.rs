@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use tokio_postgres::{Client, NoTls, Statement};
 
 /// How long a worker waits before it reconnects.
-const RECONNECT: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// How often a worker looks whether the next phase has begun.
-const BETWEEN_PHASES: Duration = Duration::from_millis(10);
+/// How often a worker checks whether the next phase has begun.
+const PHASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The options of the service.
 #[derive(Debug, Clone)]
@@ -73,12 +73,12 @@ impl Counters {
 #[derive(Debug)]
 pub struct Workload {
     counters: Arc<Counters>,
-    shared: Arc<Shared>,
+    shared: Arc<WorkloadState>,
     workers: JoinSet<()>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct WorkloadState {
     options: WorkloadOptions,
     stop: AtomicBool,
     started: AtomicU64,
@@ -92,7 +92,7 @@ impl Workload {
         let client = connect(&options.url).await?;
         client.batch_execute(&orders_sql(options.keys)).await.context("create the table of orders")?;
         let counters = Arc::new(Counters::default());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WorkloadState {
             options,
             stop: AtomicBool::new(false),
             started: AtomicU64::new(0),
@@ -180,13 +180,13 @@ const PHANTOM: &str = "
     INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
     VALUES ('order', 'phantom', 'rolled-back', '{}')";
 
-impl Shared {
+impl WorkloadState {
     async fn work(&self, number: u64, counters: &Counters) {
         let mut random = fastrand::Rng::with_seed(self.options.seed.wrapping_mul(1_000_003).wrapping_add(number));
         let pause = self.options.rate.map(|rate| Duration::from_secs_f64(self.options.workers as f64 / rate));
         while !self.done() {
             let Ok((client, change)) = self.connect().await else {
-                tokio::time::sleep(RECONNECT).await;
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             };
             while self.may_continue().await && self.begin_next() {
@@ -220,7 +220,7 @@ impl Shared {
             if self.allowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
                 return true;
             }
-            tokio::time::sleep(BETWEEN_PHASES).await;
+            tokio::time::sleep(PHASE_POLL_INTERVAL).await;
         }
         false
     }

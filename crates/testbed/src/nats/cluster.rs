@@ -13,7 +13,7 @@ use crate::spawn::off_thread;
 use crate::wait::poll;
 
 /// How long the members may take to elect a leader and to catch up with it.
-const READY_LIMIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One server of a cluster.
 #[derive(Debug, Clone)]
@@ -84,10 +84,10 @@ impl NatsCluster {
             self.nodes.iter().map(|node| (node.name().to_owned(), node.monitor_port())).collect();
         off_thread(move || {
             let leads = |(name, port): &(String, u16)| {
-                http_get(*port, "/jsz").is_ok_and(|answer| is_ready_leader(&answer.body, name, ports.len()))
+                http_get(*port, "/jsz").is_ok_and(|response| is_ready_leader(&response.body, name, ports.len()))
             };
             let ready = || Ok(ports.iter().any(leads).then_some(()));
-            poll("the nats-servers to form a cluster", READY_LIMIT, ready)
+            poll("the nats-servers to form a cluster", READY_TIMEOUT, ready)
         })
         .await
     }

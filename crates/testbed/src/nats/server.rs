@@ -15,39 +15,39 @@ use crate::PortLease;
 use crate::folder::{Folder, give, make_private};
 use crate::http::http_get;
 use crate::log::{log_tail, read_log, show_log_if_failing};
-use crate::process::Process;
+use crate::process::ServerProcess;
 use crate::spawn::{ServerCommand, describe};
 use crate::wait::poll;
 
 /// How long a start may take. Recovering large streams takes some time.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a stop may take before the server is killed.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long it may take until the log shows a reload.
-const RELOAD_LIMIT: Duration = Duration::from_secs(60);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name of the configuration file in the server's folder.
 const CONFIG: &str = "nats.conf";
 
 /// The files of a server, and its process while it is running.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct NatsProcess {
     options: NatsOptions,
     member: Option<Member>,
     port: PortLease,
     monitor: PortLease,
-    process: Option<Process>,
+    process: Option<ServerProcess>,
     /// The process id for callers without the lock; 0 while the server is stopped.
     pid: Arc<AtomicU32>,
     /// This field must be the last one, so that the folder is removed after the process has ended.
     folder: Folder,
 }
 
-impl Server {
+impl NatsProcess {
     /// Creates the folder, without starting the server.
-    pub(super) fn create(options: NatsOptions, member: Option<Member>, pid: Arc<AtomicU32>) -> Result<Server> {
+    pub(super) fn create(options: NatsOptions, member: Option<Member>, pid: Arc<AtomicU32>) -> Result<NatsProcess> {
         let folder = Folder::create("nats")?;
         let (port, monitor) = (PortLease::take()?, PortLease::take()?);
-        let server = Server { options, member, port, monitor, process: None, pid, folder };
+        let server = NatsProcess { options, member, port, monitor, process: None, pid, folder };
         make_private(&server.store())?;
         for (name, content) in &server.options.files {
             server.write_file(name, content)?;
@@ -93,7 +93,7 @@ impl Server {
             log: self.log(),
             death_signal: libc::SIGTERM,
         };
-        let process = self.process.insert(Process::start(command, &config)?);
+        let process = self.process.insert(ServerProcess::start(command, &config)?);
         self.pid.store(process.pid(), Ordering::Release);
         Ok(())
     }
@@ -105,11 +105,11 @@ impl Server {
         let path = if self.member.is_some() { "/varz" } else { "/healthz?js-enabled-only=true" };
         let (log, monitor) = (self.log(), self.monitor.port());
         let process = running(&mut self.process)?;
-        poll("nats-server to start", START_LIMIT, || {
+        poll("nats-server to start", START_TIMEOUT, || {
             if let Some(status) = process.ended()? {
                 bail!("nats-server ended with {} while starting\n{}", describe(status), log_tail(&log));
             }
-            Ok(http_get(monitor, path).is_ok_and(|answer| answer.status == 200).then_some(()))
+            Ok(http_get(monitor, path).is_ok_and(|response| response.status == 200).then_some(()))
         })
     }
 
@@ -118,7 +118,7 @@ impl Server {
         self.thaw()?;
         let process = running(&mut self.process)?;
         process.signal(libc::SIGTERM)?;
-        if process.wait("nats-server to stop", STOP_LIMIT).is_err() {
+        if process.wait("nats-server to stop", STOP_TIMEOUT).is_err() {
             process.kill()?;
         }
         self.set_stopped();
@@ -154,7 +154,7 @@ impl Server {
         let log = self.log();
         let before = read_log(&log).len();
         running(&mut self.process)?.signal(libc::SIGHUP)?;
-        poll("nats-server to reload", RELOAD_LIMIT, || {
+        poll("nats-server to reload", RELOAD_TIMEOUT, || {
             let all = read_log(&log);
             let new = all.get(before..).unwrap_or_default();
             // Other errors at the same time come from clients.
@@ -192,14 +192,14 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for NatsProcess {
     fn drop(&mut self) {
         self.abandon();
         show_log_if_failing(&format!("nats-server {}", self.options.name), &self.log());
     }
 }
 
-fn running(process: &mut Option<Process>) -> Result<&mut Process> {
+fn running(process: &mut Option<ServerProcess>) -> Result<&mut ServerProcess> {
     process.as_mut().context("nats-server is not running")
 }
 

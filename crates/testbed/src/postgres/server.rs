@@ -16,33 +16,33 @@ use super::{PostgresOptions, config, template};
 use crate::PortLease;
 use crate::folder::{Folder, give};
 use crate::log::{log_tail, read_log, show_log_if_failing};
-use crate::process::{Process, children, freeze, send};
+use crate::process::{ServerProcess, children, freeze, send};
 use crate::spawn::{ServerCommand, describe};
 use crate::wait::poll;
 
 /// How long a start may take, including crash recovery.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a fast stop may take. Each walsender delays it until its client has answered.
-const FAST_LIMIT: Duration = Duration::from_secs(60);
+const FAST_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an immediate stop may take before the postmaster is killed.
-const IMMEDIATE_LIMIT: Duration = Duration::from_secs(10);
+const IMMEDIATE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long backends may take to detect that their postmaster was killed. After that, they are killed, too.
-const ORPHAN_LIMIT: Duration = Duration::from_secs(3);
+const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long killed backends may take to end.
-const KILLED_LIMIT: Duration = Duration::from_secs(60);
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it may take until the log shows a reload.
-const RELOAD_LIMIT: Duration = Duration::from_secs(60);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The request for TLS: the shortest message that PostgreSQL answers.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 /// A cluster, and its postmaster while it is running.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct PostgresProcess {
     options: PostgresOptions,
     /// Settings that were changed after the start; the next start keeps them.
     changed: Vec<(String, String)>,
     port: PortLease,
-    process: Option<Process>,
+    process: Option<ServerProcess>,
     /// The segment of the last postmaster, until it was removed.
     segment: Option<Segment>,
     /// The process id for callers without the lock; 0 while the server is stopped.
@@ -51,12 +51,12 @@ pub(super) struct Server {
     folder: Folder,
 }
 
-impl Server {
+impl PostgresProcess {
     /// Creates the cluster, without starting it.
-    pub(super) fn create(options: PostgresOptions, pid: Arc<AtomicU32>) -> Result<Server> {
+    pub(super) fn create(options: PostgresOptions, pid: Arc<AtomicU32>) -> Result<PostgresProcess> {
         let folder = Folder::create("postgres")?;
         let port = PortLease::take()?;
-        let server = Server { options, changed: Vec::new(), port, process: None, segment: None, pid, folder };
+        let server = PostgresProcess { options, changed: Vec::new(), port, process: None, segment: None, pid, folder };
         template::create(&server.options, &server.data())?;
         server.configure()?;
         Ok(server)
@@ -126,9 +126,9 @@ impl Server {
             death_signal: libc::SIGQUIT,
         };
         // Stored at once, so that the process is ended even if this function fails.
-        let process = self.process.insert(Process::start(command, &data)?);
+        let process = self.process.insert(ServerProcess::start(command, &data)?);
         let pid = process.pid();
-        self.segment = poll("PostgreSQL to start", START_LIMIT, || {
+        self.segment = poll("PostgreSQL to start", START_TIMEOUT, || {
             if let Some(status) = process.ended()? {
                 bail!("PostgreSQL ended with {} while starting\n{}", describe(status), log_tail(&log));
             }
@@ -145,7 +145,7 @@ impl Server {
         let started = Instant::now();
         let process = self.running()?;
         process.signal(libc::SIGINT)?;
-        process.wait("the fast shutdown of PostgreSQL", FAST_LIMIT)?;
+        process.wait("the fast shutdown of PostgreSQL", FAST_STOP_TIMEOUT)?;
         self.set_stopped();
         Ok(started.elapsed())
     }
@@ -155,7 +155,7 @@ impl Server {
         self.thaw()?;
         let process = self.running()?;
         process.signal(libc::SIGQUIT)?;
-        if process.wait("the immediate shutdown of PostgreSQL", IMMEDIATE_LIMIT).is_err() {
+        if process.wait("the immediate shutdown of PostgreSQL", IMMEDIATE_STOP_TIMEOUT).is_err() {
             return self.kill();
         }
         self.set_stopped();
@@ -173,10 +173,10 @@ impl Server {
         // Frozen backends would never detect it.
         orphans.iter().for_each(|pid| drop(send(*pid, libc::SIGCONT)));
         let released = || Ok((!segment.in_use()).then_some(()));
-        if poll("the backends to end", ORPHAN_LIMIT, released).is_err() {
+        if poll("the backends to end", ORPHAN_EXIT_TIMEOUT, released).is_err() {
             // These backends are executing a long query. While one of them is attached, no new server can start.
             orphans.iter().for_each(|pid| drop(send(*pid, libc::SIGKILL)));
-            poll("the killed backends to end", KILLED_LIMIT, released)?;
+            poll("the killed backends to end", KILL_TIMEOUT, released)?;
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Server {
         let count = || read_log(&log).matches("reloading configuration files").count();
         let before = count();
         process.signal(libc::SIGHUP)?;
-        poll("PostgreSQL to reload", RELOAD_LIMIT, || Ok((count() > before).then_some(())))?;
+        poll("PostgreSQL to reload", RELOAD_TIMEOUT, || Ok((count() > before).then_some(())))?;
         self.served().context("wait until PostgreSQL has read its settings")
     }
 
@@ -251,7 +251,7 @@ impl Server {
     /// that is answered after that log line uses the new settings.
     fn served(&self) -> Result<()> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port()))?;
-        stream.set_read_timeout(Some(RELOAD_LIMIT))?;
+        stream.set_read_timeout(Some(RELOAD_TIMEOUT))?;
         stream.write_all(&SSL_REQUEST)?;
         Ok(stream.read_exact(&mut [0])?)
     }
@@ -263,7 +263,7 @@ impl Server {
         Ok(backend)
     }
 
-    fn running(&mut self) -> Result<&mut Process> {
+    fn running(&mut self) -> Result<&mut ServerProcess> {
         self.process.as_mut().context("PostgreSQL is not running")
     }
 
@@ -275,7 +275,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for PostgresProcess {
     fn drop(&mut self) {
         self.abandon();
         show_log_if_failing("PostgreSQL", &self.log());

@@ -10,7 +10,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Duration, Instant, sleep_until};
 
-use super::{Direction, Mode, State};
+use super::{Direction, Mode, ProxyState};
 
 /// How many bytes are read at once.
 const CHUNK: usize = 16 * 1024;
@@ -44,7 +44,7 @@ impl From<io::Error> for Broken {
 }
 
 /// Connects a client to the server, and forwards the data until the connection ends.
-pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<State>, held: &AtomicU64) {
+pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<ProxyState>, held: &AtomicU64) {
     let first = *state.borrow_and_update();
     match first.mode {
         Mode::Reset | Mode::Refuse => return reset(client),
@@ -94,7 +94,7 @@ pub(super) async fn serve(mut client: TcpStream, mut state: watch::Receiver<Stat
 }
 
 /// Waits until the state requires the end of a connection that began under `first`.
-async fn decide(mut state: watch::Receiver<State>, first: State) -> Ending {
+async fn decide(mut state: watch::Receiver<ProxyState>, first: ProxyState) -> Ending {
     loop {
         let now = *state.borrow_and_update();
         if now.strands != first.strands {
@@ -119,7 +119,7 @@ async fn pump(
     way: Direction,
     passed: &Passed,
     held: &AtomicU64,
-    state: &watch::Receiver<State>,
+    state: &watch::Receiver<ProxyState>,
 ) -> Result<(), Broken> {
     let (queue, due) = mpsc::channel(CHUNKS);
     let reading = read(from, queue, way, held, state.clone());
@@ -133,7 +133,7 @@ async fn read(
     queue: mpsc::Sender<(Instant, Vec<u8>)>,
     way: Direction,
     held: &AtomicU64,
-    mut state: watch::Receiver<State>,
+    mut state: watch::Receiver<ProxyState>,
 ) -> Result<(), Broken> {
     let mut buffer = vec![0; CHUNK];
     loop {
@@ -159,7 +159,7 @@ async fn write(
     mut due: mpsc::Receiver<(Instant, Vec<u8>)>,
     way: Direction,
     passed: &Passed,
-    mut state: watch::Receiver<State>,
+    mut state: watch::Receiver<ProxyState>,
 ) -> Result<(), Broken> {
     while let Some((when, chunk)) = due.recv().await {
         sleep_until(when).await;
@@ -176,13 +176,13 @@ async fn write(
 }
 
 /// Waits while this direction is stalled.
-async fn until_flowing(state: &mut watch::Receiver<State>, way: Direction) -> Result<(), Broken> {
-    let flows = |state: &State| !matches!(state.mode, Mode::Stall(stalled) if stalled.covers(way));
+async fn until_flowing(state: &mut watch::Receiver<ProxyState>, way: Direction) -> Result<(), Broken> {
+    let flows = |state: &ProxyState| !matches!(state.mode, Mode::Stall(stalled) if stalled.covers(way));
     state.wait_for(flows).await.map(drop).map_err(|_| Broken::Socket)
 }
 
 /// Discards what a client sends and answers nothing, until it disconnects or the state changes.
-async fn swallow(mut client: TcpStream, mut state: watch::Receiver<State>, resets: u64) {
+async fn swallow(mut client: TcpStream, mut state: watch::Receiver<ProxyState>, resets: u64) {
     let mut buffer = vec![0; CHUNK];
     let reading = async { while matches!(client.read(&mut buffer).await, Ok(count) if count > 0) {} };
     let over = state.wait_for(|state| state.mode != Mode::HalfOpen || state.resets != resets);
@@ -223,7 +223,7 @@ struct Count {
 
 impl Passed {
     /// Returns how many of `wanted` bytes may be forwarded, and counts them.
-    fn allow(&self, state: State, way: Direction, wanted: usize) -> usize {
+    fn allow(&self, state: ProxyState, way: Direction, wanted: usize) -> usize {
         let Mode::Cut { direction, after } = state.mode else { return wanted };
         if !direction.covers(way) {
             return wanted;
@@ -238,7 +238,7 @@ impl Passed {
     }
 
     /// Returns whether no further byte may be forwarded.
-    fn is_used_up(&self, state: State, way: Direction) -> bool {
+    fn is_used_up(&self, state: ProxyState, way: Direction) -> bool {
         let count = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         matches!(state.mode, Mode::Cut { direction, after }
             if direction.covers(way) && count.generation == state.generation && count.bytes >= after)
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn bytes_are_counted_from_the_change_of_the_mode() {
         let mode = Mode::Cut { direction: Direction::ToClient, after: 10 };
-        let mut state = State { mode, generation: 1, upstream: 0, resets: 0, strands: 0, strands_silently: false };
+        let mut state = ProxyState { mode, generation: 1, upstream: 0, resets: 0, strands: 0, strands_silently: false };
         let passed = Passed::default();
         assert_eq!(passed.allow(state, Direction::ToServer, 100), 100);
         assert_eq!(passed.allow(state, Direction::ToClient, 7), 7);

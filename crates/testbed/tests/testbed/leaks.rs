@@ -11,7 +11,7 @@ use waljet_testbed::{Nats, NatsOptions, Pair, Postgres, PostgresOptions, wait_fo
 use crate::process::{is_alive, with_argument};
 
 /// How long servers may take to end, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tells the test below, in a separate process, how to end.
 const ENDING: &str = "WALJET_TESTBED_ENDING";
@@ -39,7 +39,7 @@ async fn start_servers_and_end_abnormally() {
             std::process::abort();
         }
         // It will be killed.
-        _ => tokio::time::sleep(LIMIT).await,
+        _ => tokio::time::sleep(WAIT_TIMEOUT).await,
     }
 }
 
@@ -66,10 +66,10 @@ async fn no_server_outlives_its_parent() {
         }
         child.wait().unwrap();
         let gone = async || !pids.iter().any(|pid| is_alive(*pid));
-        wait_for(&format!("the servers to end after {ending}"), LIMIT, gone).await.unwrap();
+        wait_for(&format!("the servers to end after {ending}"), WAIT_TIMEOUT, gone).await.unwrap();
         let mark = data.to_string_lossy();
         let none_left = async || with_argument(&mark).is_empty();
-        wait_for(&format!("all processes to end after {ending}"), LIMIT, none_left).await.unwrap();
+        wait_for(&format!("all processes to end after {ending}"), WAIT_TIMEOUT, none_left).await.unwrap();
         // The next process that creates a folder removes this one.
         let swept = data.parent().unwrap();
         assert!(ending != "panic" || !swept.exists(), "a panic unwinds, so the folder is removed at once");

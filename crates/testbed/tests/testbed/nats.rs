@@ -9,14 +9,14 @@ use waljet_testbed::{Nats, NatsCluster, NatsOptions, Pair, http_get, wait_for};
 use crate::process::{is_alive, state};
 
 /// How long a server may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait to be sure that nothing is sent.
-const SILENCE: Duration = Duration::from_millis(250);
+const QUIET_PERIOD: Duration = Duration::from_millis(250);
 
 /// Reads the first line that a server sends, and sends a request that it answers.
 fn pongs(port: u16) -> Option<String> {
-    pongs_within(port, LIMIT)
+    pongs_within(port, WAIT_TIMEOUT)
 }
 
 fn pongs_within(port: u16, limit: Duration) -> Option<String> {
@@ -57,7 +57,7 @@ async fn it_keeps_port_and_store_over_every_kind_of_end() {
 async fn a_frozen_server_does_not_answer_and_continues_when_thawed() {
     let nats = Nats::start(options()).await.unwrap();
     nats.freeze().await.unwrap();
-    assert_eq!((state(nats.pid().unwrap()), pongs_within(nats.port(), SILENCE)), (Some('T'), None));
+    assert_eq!((state(nats.pid().unwrap()), pongs_within(nats.port(), QUIET_PERIOD)), (Some('T'), None));
     nats.thaw().await.unwrap();
     assert!(pongs(nats.port()).is_some());
     nats.freeze().await.unwrap();
@@ -85,10 +85,10 @@ async fn three_servers_form_a_cluster_that_survives_its_leader() {
         let now = cluster.meta_leader().await?;
         anyhow::Ok(now.pid().is_some().then(|| now.name().to_owned()))
     };
-    let next = wait_for("another leader", LIMIT, elected).await.unwrap();
+    let next = wait_for("another leader", WAIT_TIMEOUT, elected).await.unwrap();
     assert_ne!(next, leader.name());
     leader.start_again().await.unwrap();
     cluster.wait_ready().await.unwrap();
-    let healthy = async || http_get(leader.monitor_port(), "/healthz").map(|answer| answer.status == 200);
-    wait_for("the old leader to be healthy", LIMIT, healthy).await.unwrap();
+    let healthy = async || http_get(leader.monitor_port(), "/healthz").map(|response| response.status == 200);
+    wait_for("the old leader to be healthy", WAIT_TIMEOUT, healthy).await.unwrap();
 }

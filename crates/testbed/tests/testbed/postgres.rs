@@ -13,14 +13,14 @@ use waljet_testbed::{Auth, Durability, Nats, NatsOptions, Pair, Postgres, Postgr
 use crate::process::{is_alive, state};
 
 /// How long a server may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait to be sure that nothing is sent.
-const SILENCE: Duration = Duration::from_millis(250);
+const QUIET_PERIOD: Duration = Duration::from_millis(250);
 
 /// Sends a startup message, and returns the type of the first answer: `R` is a request to log in.
 fn greets(port: u16) -> Option<char> {
-    greets_within(port, LIMIT)
+    greets_within(port, WAIT_TIMEOUT)
 }
 
 fn greets_within(port: u16, limit: Duration) -> Option<char> {
@@ -89,7 +89,7 @@ async fn a_frozen_server_does_not_answer_and_continues_when_thawed() {
     let postgres = Postgres::start(options()).await.unwrap();
     postgres.freeze().await.unwrap();
     assert_eq!(state(postgres.pid().unwrap()), Some('T'));
-    assert_eq!(greets_within(postgres.port(), SILENCE), None);
+    assert_eq!(greets_within(postgres.port(), QUIET_PERIOD), None);
     postgres.thaw().await.unwrap();
     assert_eq!(greets(postgres.port()), Some('R'));
     // A frozen server can be killed and dropped like any other one.
@@ -111,7 +111,7 @@ async fn only_its_own_backends_can_be_frozen() {
     postgres.thaw_backend(child).await.unwrap();
     postgres.kill_backend(child).await.unwrap();
     let recovered = async || postgres.log().contains("all server processes terminated; reinitializing");
-    wait_for("the postmaster to recover", LIMIT, recovered).await.unwrap();
+    wait_for("the postmaster to recover", WAIT_TIMEOUT, recovered).await.unwrap();
 }
 
 #[tokio::test]

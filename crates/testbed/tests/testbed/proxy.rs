@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use waljet_testbed::{Direction, Mode, PortLease, Proxy};
 
 /// How long an answer may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait to be sure that nothing is sent.
-const SILENCE: Duration = Duration::from_millis(80);
+const QUIET_PERIOD: Duration = Duration::from_millis(80);
 
 /// How a connection ended, from the server's view.
 #[derive(Debug, PartialEq)]
-enum End {
+enum SocketEnd {
     Closed,
     Reset,
 }
 
 /// Accepts connections, sends back what they send, and reports how each one ended.
-fn echo() -> (u16, mpsc::Receiver<End>) {
+fn echo() -> (u16, mpsc::Receiver<SocketEnd>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let (ends, seen) = mpsc::sync_channel(16);
@@ -33,9 +33,9 @@ fn echo() -> (u16, mpsc::Receiver<End>) {
                 let mut buffer = [0; 4096];
                 let end = loop {
                     match stream.read(&mut buffer) {
-                        Ok(0) => break End::Closed,
+                        Ok(0) => break SocketEnd::Closed,
                         Ok(count) => drop(stream.write_all(&buffer[..count])),
-                        Err(_) => break End::Reset,
+                        Err(_) => break SocketEnd::Reset,
                     }
                 };
                 let _ = ends.send(end);
@@ -47,26 +47,26 @@ fn echo() -> (u16, mpsc::Receiver<End>) {
 
 fn connect(proxy: &Proxy) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", proxy.port())).unwrap();
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream
 }
 
 /// Sends a text, and returns the answer of at least one byte.
 fn ask(stream: &mut TcpStream, text: &str) -> std::io::Result<String> {
     stream.write_all(text.as_bytes())?;
-    answer(stream)
+    response(stream)
 }
 
-fn answer(stream: &mut TcpStream) -> std::io::Result<String> {
+fn response(stream: &mut TcpStream) -> std::io::Result<String> {
     let mut buffer = [0; 4096];
     let count = stream.read(&mut buffer)?;
     Ok(String::from_utf8_lossy(&buffer[..count]).into_owned())
 }
 
 fn is_silent(stream: &mut TcpStream) -> bool {
-    stream.set_read_timeout(Some(SILENCE)).unwrap();
-    let error = answer(stream).err().map(|error| error.kind());
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_read_timeout(Some(QUIET_PERIOD)).unwrap();
+    let error = response(stream).err().map(|error| error.kind());
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     matches!(error, Some(ErrorKind::WouldBlock | ErrorKind::TimedOut))
 }
 
@@ -95,7 +95,7 @@ fn it_forwards_everything_and_counts() {
     assert_eq!(ask(&mut two, "two").unwrap(), "two");
     assert_eq!((proxy.connections(), proxy.accepted()), (2, 2));
     drop(two);
-    assert_eq!(ends.recv_timeout(LIMIT).unwrap(), End::Closed);
+    assert_eq!(ends.recv_timeout(WAIT_TIMEOUT).unwrap(), SocketEnd::Closed);
     assert_eq!(ask(&mut one, "one").unwrap(), "one");
 }
 
@@ -126,7 +126,7 @@ fn what_is_stalled_arrives_afterwards() {
         stream.write_all(b"later").unwrap();
         assert!(is_silent(&mut stream), "{direction:?}");
         proxy.set(Mode::Pass).unwrap();
-        assert_eq!(answer(&mut stream).unwrap(), "later");
+        assert_eq!(response(&mut stream).unwrap(), "later");
     }
 }
 
@@ -138,7 +138,7 @@ fn a_connection_is_cut_after_exactly_the_given_bytes() {
     proxy.set(Mode::Cut { direction: Direction::ToClient, after: 5 }).unwrap();
     assert_eq!(ask(&mut stream, "abc").unwrap(), "abc");
     assert_eq!(ask(&mut stream, "defg").unwrap(), "de");
-    assert!(matches!(answer(&mut stream).as_deref(), Ok("") | Err(_)));
+    assert!(matches!(response(&mut stream).as_deref(), Ok("") | Err(_)));
     let mut next = connect(&proxy);
     assert_eq!(ask(&mut next, "abcdefg").unwrap(), "abcde");
 }
@@ -151,7 +151,7 @@ fn resets_apply_once_or_while_the_mode_is_set() {
     ask(&mut stream, "x").unwrap();
     proxy.reset_connections().unwrap();
     assert!(is_reset(&mut stream));
-    assert_eq!(ends.recv_timeout(LIMIT).unwrap(), End::Reset);
+    assert_eq!(ends.recv_timeout(WAIT_TIMEOUT).unwrap(), SocketEnd::Reset);
     let mut stream = connect(&proxy);
     ask(&mut stream, "x").unwrap();
     proxy.set(Mode::Reset).unwrap();
@@ -183,13 +183,13 @@ fn half_open_clients_receive_nothing_and_the_server_has_disconnected_them() {
     let mut old = connect(&proxy);
     ask(&mut old, "x").unwrap();
     proxy.set(Mode::HalfOpen).unwrap();
-    ends.recv_timeout(LIMIT).unwrap();
+    ends.recv_timeout(WAIT_TIMEOUT).unwrap();
     let mut new = connect(&proxy);
     // The kernel completes a connection before the proxy sees it. The proxy serves clients in their order, so it has
     // taken `new` in this mode when it closes a later one.
     let mut later = connect(&proxy);
     later.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(answer(&mut later).unwrap(), "");
+    assert_eq!(response(&mut later).unwrap(), "");
     for stream in [&mut old, &mut new] {
         stream.write_all(b"anybody?").unwrap();
         assert!(is_silent(stream));
@@ -208,15 +208,15 @@ fn a_stranded_server_keeps_the_old_connection_beside_the_new() {
     proxy.strand_server().unwrap();
     assert!(is_reset(&mut old));
     assert_eq!(ask(&mut connect(&proxy), "x").unwrap(), "x");
-    assert_eq!(ends.recv_timeout(LIMIT).unwrap(), End::Closed, "the new one");
-    assert!(ends.recv_timeout(SILENCE).is_err(), "the old one looks alive to the server");
+    assert_eq!(ends.recv_timeout(WAIT_TIMEOUT).unwrap(), SocketEnd::Closed, "the new one");
+    assert!(ends.recv_timeout(QUIET_PERIOD).is_err(), "the old one looks alive to the server");
     let began = Instant::now();
     while proxy.connections() != 1 {
-        assert!(began.elapsed() < LIMIT, "{} connections are left", proxy.connections());
+        assert!(began.elapsed() < WAIT_TIMEOUT, "{} connections are left", proxy.connections());
         thread::sleep(Duration::from_millis(5));
     }
     proxy.reset_connections().unwrap();
-    assert_eq!(ends.recv_timeout(LIMIT).unwrap(), End::Reset);
+    assert_eq!(ends.recv_timeout(WAIT_TIMEOUT).unwrap(), SocketEnd::Reset);
 }
 
 #[test]
