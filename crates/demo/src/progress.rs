@@ -9,10 +9,10 @@ use tokio::task::JoinHandle;
 use waljet_testbed::{Counters, stored};
 
 /// How often the progress line is updated.
-const MOVE: Duration = Duration::from_millis(250);
+const PROGRESS_BAR_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a plain line is written.
-const WRITE: Duration = Duration::from_secs(2);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Writes a line to standard error. If that is closed, the error cannot be reported.
 pub(crate) fn note(text: &str) {
@@ -21,12 +21,12 @@ pub(crate) fn note(text: &str) {
 
 /// The output of the demo's messages.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct DemoProgress {
     /// The progress line; `None` if standard error is not a terminal.
     bar: Option<ProgressBar>,
 }
 
-impl Progress {
+impl DemoProgress {
     /// Creates the output on standard error.
     pub(crate) fn new() -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
@@ -34,7 +34,7 @@ impl Progress {
             if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed_precise} {msg}") {
                 bar.set_style(style);
             }
-            bar.enable_steady_tick(MOVE);
+            bar.enable_steady_tick(PROGRESS_BAR_INTERVAL);
             bar
         });
         Self { bar }
@@ -53,11 +53,12 @@ impl Progress {
         let progress = self.clone();
         tokio::spawn(async move {
             loop {
-                tokio::time::sleep(if progress.bar.is_some() { MOVE } else { WRITE }).await;
+                tokio::time::sleep(if progress.bar.is_some() { PROGRESS_BAR_INTERVAL } else { PROGRESS_LINE_INTERVAL })
+                    .await;
                 let committed = Counters::get(&counters.events);
-                // A broker that was killed does not answer; the next attempt will succeed.
-                let answer = tokio::time::timeout(WRITE, stored(&nats)).await;
-                let stored = match answer {
+                // A server that was killed does not respond; the next attempt will succeed.
+                let response = tokio::time::timeout(PROGRESS_LINE_INTERVAL, stored(&nats)).await;
+                let stored = match response {
                     Ok(Ok(stored)) => stored.to_string(),
                     _ => "broker not available".to_owned(),
                 };
@@ -71,7 +72,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for DemoProgress {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -11,7 +11,7 @@ use crate::workers::Receipts;
 
 /// The comparison of committed with stored events, and the faults that the demo caused.
 #[derive(Clone, Debug)]
-pub(crate) struct Report {
+pub(crate) struct DemoReport {
     /// The comparison.
     pub(crate) comparison: Comparison,
     /// What the workers have done.
@@ -34,7 +34,7 @@ pub(crate) struct Report {
     pub(crate) seconds: f64,
 }
 
-impl Report {
+impl DemoReport {
     /// Writes the result to standard output.
     pub(crate) fn print(&self, as_json: bool) -> Result<()> {
         let text = if as_json { self.json() } else { self.table() };
@@ -63,7 +63,7 @@ impl Report {
 
     fn table(&self) -> String {
         let Comparison { committed, stored, lost, duplicated, reordered, unexpected, .. } = self.comparison;
-        let verdict = if self.comparison.is_correct() {
+        let conclusion = if self.comparison.is_correct() {
             "Every committed event was stored once and in order."
         } else {
             "EVENTS WERE LOST, DUPLICATED OR REORDERED."
@@ -81,7 +81,7 @@ impl Report {
              receipts   {written:>9}   of {payments} payments, by workers, with {failed_attempts} failed attempts\n  \
              webhooks   {arrived:>9}   of {sent} arrived, in order, at an endpoint that had refused {refused} \
              requests\n\n  killed on the way: {killed}; the store of NATS was deleted\n  stopped cleanly in {:.1} s; largest transaction {} rows; {:.0} \
-             s in all\n  {verdict}\n",
+             s in all\n  {conclusion}\n",
             self.transactions,
             self.rolled_back,
             self.savepoints,

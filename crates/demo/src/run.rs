@@ -9,8 +9,8 @@ use waljet_testbed::{
     Counters, Durability, Pair, PostgresOptions, Rig, RigOptions, STREAM, Workload, WorkloadOptions, large_transaction,
 };
 
-use crate::progress::Progress;
-use crate::report::Report;
+use crate::progress::DemoProgress;
+use crate::report::DemoReport;
 use crate::{webhooks, workers};
 
 /// The options of the demo.
@@ -27,22 +27,22 @@ pub(crate) struct DemoOptions {
 }
 
 /// How long the relay may take to store the remaining events at the end.
-const SETTLE: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The number of transactions per second while everything keeps running.
 const IDLE_RATE: f64 = 4.0;
 
 /// How long a clean stop may take.
-const STOP: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the demo, and prints the result. Returns the report.
 ///
 /// # Errors
 ///
 /// A server cannot be started, or a step takes too long.
-pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
+pub(crate) async fn run(options: DemoOptions) -> Result<DemoReport> {
     let started = Instant::now();
-    let progress = Progress::new();
+    let progress = DemoProgress::new();
     progress.show("starting a private PostgreSQL and a private NATS server");
     let mut rig = rig().await?;
     progress.show(&describe(&rig));
@@ -65,7 +65,7 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
     let stop = cause_faults(&mut rig, &progress, options).await?;
     progress.show("the orders service stops; the relay stores what is left");
     workload.stop().await;
-    rig.settle(SETTLE).await?;
+    rig.settle(SETTLE_TIMEOUT).await?;
     watcher.abort();
 
     // It reads the stream during the comparison.
@@ -75,7 +75,7 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
     let comparison = rig.compare().await?;
     let receipts = Box::pin(workers::show(&rig, &progress)).await?;
     let (webhooks, _endpoint) = webhooks::show(&rig, &deliverer, &progress).await?;
-    let report = Report {
+    let report = DemoReport {
         receipts,
         webhooks,
         comparison,
@@ -100,10 +100,10 @@ pub(crate) async fn run(options: DemoOptions) -> Result<Report> {
 
 /// Lets the service write events, kills each part, deletes the store of NATS, and stops the relay normally once.
 /// Returns how long that stop took.
-async fn cause_faults(rig: &mut Rig, progress: &Progress, options: DemoOptions) -> Result<Duration> {
-    let flow = || tokio::time::sleep(options.phase);
+async fn cause_faults(rig: &mut Rig, progress: &DemoProgress, options: DemoOptions) -> Result<Duration> {
+    let run_for_a_phase = || tokio::time::sleep(options.phase);
     let outage = Duration::from_secs(1);
-    flow().await;
+    run_for_a_phase().await;
 
     progress.show(&format!("one transaction of {} rows", options.large));
     let url = rig.postgres.url();
@@ -115,19 +115,19 @@ async fn cause_faults(rig: &mut Rig, progress: &Progress, options: DemoOptions) 
     tokio::time::sleep(outage).await;
     rig.relay()?.start_again()?;
     progress.show("waljet is back");
-    flow().await;
+    run_for_a_phase().await;
     large.await.context("could not wait for the large transaction")??;
 
     progress.show("kill -TERM waljet, and start it again");
     let stop = clean_stop(rig).await.context("could not stop the relay and start it again")?;
-    flow().await;
+    run_for_a_phase().await;
 
     progress.show("kill -9 nats-server");
     rig.nats.kill().await?;
     tokio::time::sleep(outage).await;
     rig.nats.start_again().await?;
     progress.show("nats-server is back");
-    flow().await;
+    run_for_a_phase().await;
 
     progress.show("kill -9 nats-server, and delete its store");
     rig.nats.kill().await?;
@@ -136,21 +136,21 @@ async fn cause_faults(rig: &mut Rig, progress: &Progress, options: DemoOptions) 
     progress.show("waljet init: a new stream, which the relay refills from PostgreSQL");
     rig.init().await?;
     rig.ready().await?;
-    flow().await;
+    run_for_a_phase().await;
 
     progress.show("kill -9 postgres");
     rig.postgres.kill().await?;
     tokio::time::sleep(outage).await;
     rig.postgres.start_again().await?;
     progress.show("postgres is back");
-    flow().await;
+    run_for_a_phase().await;
     Ok(stop)
 }
 
 /// Stops the relay normally, starts it again, and returns how long the stop took. The final comparison shows whether
 /// events were sent again.
 async fn clean_stop(rig: &mut Rig) -> Result<Duration> {
-    let (status, took) = rig.relay()?.terminate(STOP)?;
+    let (status, took) = rig.relay()?.terminate(STOP_TIMEOUT)?;
     ensure!(status.success(), "expected exit code 0 after SIGTERM, found {status}");
     rig.relay()?.start_again()?;
     rig.ready().await?;

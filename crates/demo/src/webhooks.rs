@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use waljet_testbed::{Program, Received, Receiver, Reply, Rig, connect, wait_for};
 
-use crate::progress::Progress;
+use crate::progress::DemoProgress;
 
 /// The events before the outage, and as many during it.
 const EVENTS: usize = 100;
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What the endpoint has seen.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,7 +31,7 @@ struct Customer {
 }
 
 impl Customer {
-    fn answer(&mut self, request: &Received) -> Reply {
+    fn respond(&mut self, request: &Received) -> Reply {
         if self.is_down {
             self.seen.refused += 1;
             return Reply::Status(503);
@@ -50,11 +50,11 @@ fn lock(customer: &Mutex<Customer>) -> MutexGuard<'_, Customer> {
     customer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the result, and the endpoint, which answers until it is dropped.
-pub(crate) async fn show(rig: &Rig, deliverer: &Program, progress: &Progress) -> Result<(Webhooks, Receiver)> {
+/// Returns the result, and the endpoint, which responds until it is dropped.
+pub(crate) async fn show(rig: &Rig, deliverer: &Program, progress: &DemoProgress) -> Result<(Webhooks, Receiver)> {
     let customer = Arc::new(Mutex::new(Customer::default()));
-    let answering = customer.clone();
-    let endpoint = Receiver::start(move |request| lock(&answering).answer(request))?;
+    let shared_customer = customer.clone();
+    let endpoint = Receiver::start(move |request| lock(&shared_customer).respond(request))?;
     let client = connect(&rig.postgres.url()).await?;
     let commit = async |after: usize| {
         let sql = format!(
@@ -65,7 +65,7 @@ pub(crate) async fn show(rig: &Rig, deliverer: &Program, progress: &Progress) ->
     };
     let until = async |condition: &str| {
         let sql = format!("SELECT FROM waljet.target_status WHERE {condition}");
-        let waited = wait_for(condition, LIMIT, async || client.query_opt(&sql, &[]).await).await;
+        let waited = wait_for(condition, WAIT_TIMEOUT, async || client.query_opt(&sql, &[]).await).await;
         waited.map_err(|error| error.context(deliverer.log()))
     };
 

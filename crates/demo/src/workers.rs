@@ -9,15 +9,15 @@ use tokio_postgres::NoTls;
 use waljet_consumer::Database;
 use waljet_testbed::{Program, ProgramOptions, Rig, connect, wait_for};
 
-use crate::progress::Progress;
+use crate::progress::DemoProgress;
 
 const EVENTS: i64 = 400;
-/// One of so many calls of a handler fails after it has written.
+/// Every nth call of the handler fails after it has written its receipt.
 const FAILING_CALL: u32 = 40;
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 const TABLE: &str = "CREATE TABLE receipt (n bigint GENERATED ALWAYS AS IDENTITY, customer text, payment integer)";
-/// The receipts, and those that do not follow the customer's last one: a duplicate is one of them.
+/// Counts the receipts, and those that do not follow the customer's previous one, which includes duplicates.
 const COMPARISON: &str = "SELECT count(*), count(*) FILTER (WHERE payment <= last) FROM (
     SELECT payment, lag(payment) OVER (PARTITION BY customer ORDER BY n) AS last FROM receipt) r";
 
@@ -29,7 +29,7 @@ pub(crate) struct Receipts {
     pub(crate) failed_attempts: u32,
 }
 
-pub(crate) async fn show(rig: &Rig, progress: &Progress) -> Result<Receipts> {
+pub(crate) async fn show(rig: &Rig, progress: &DemoProgress) -> Result<Receipts> {
     progress.show("waljet init --consumer, waljet dispatch, and two workers");
     let init = rig.waljet(&["init", "--consumer"]).await?;
     ensure!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
@@ -44,7 +44,7 @@ pub(crate) async fn show(rig: &Rig, progress: &Progress) -> Result<Receipts> {
     let pay = async {
         let until = async |receipts: i64| {
             let sql = format!("SELECT WHERE (SELECT count(*) FROM receipt) >= {receipts}");
-            wait_for("the receipts", LIMIT, async || client.query_opt(&sql, &[]).await).await
+            wait_for("the receipts", WAIT_TIMEOUT, async || client.query_opt(&sql, &[]).await).await
         };
         let payments = format!(
             "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
