@@ -40,7 +40,7 @@ fn files(folder: &Path, extension: &str) -> Result<Vec<PathBuf>> {
 
 /// Returns all pages, wherever they are.
 fn pages() -> Result<Vec<PathBuf>> {
-    let mut pages = Vec::new();
+    let mut pages = vec![root().join("crates/README.md")];
     for folder in ["docs", "examples", "integration", "schema"] {
         pages.extend(files(&root().join(folder), "md")?);
     }
@@ -166,13 +166,21 @@ impl Tests {
 }
 
 #[test]
-fn the_architecture_lists_each_crate() -> Result<()> {
-    let page = read(&root().join("docs/contributing/architecture.md"))?;
+fn the_readme_of_the_crates_lists_each_one() -> Result<()> {
+    let page = read(&root().join("crates/README.md"))?;
     let listed: HashSet<String> =
-        page.lines().filter_map(|line| Some(line.strip_prefix("| `crates/")?.split_once('`')?.0.to_owned())).collect();
-    let folders = std::fs::read_dir(root().join("crates"))?;
-    let there = folders.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect::<Result<_>>()?;
-    ensure!(listed == there, "docs/contributing/architecture.md lists {listed:?}, and there are {there:?}");
+        page.lines().filter_map(|line| Some(line.strip_prefix("| `")?.split_once('`')?.0.to_owned())).collect();
+    let entries = std::fs::read_dir(root().join("crates"))?;
+    let mut there: HashSet<String> =
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect::<Result<_>>()?;
+    there.remove("README.md");
+    ensure!(listed == there, "crates/README.md lists {listed:?}, and there are {there:?}");
+    Ok(())
+}
+
+#[test]
+fn the_architecture_can_be_read_at_once() -> Result<()> {
+    let page = read(&root().join("docs/contributing/architecture.md"))?;
     ensure!(page.lines().count() < 200, "the page is too long to be read at once");
     Ok(())
 }
