@@ -1,4 +1,5 @@
-//! From configuration to a relay: source, pipeline and sink put together, and the views of them.
+//! Builds a relay from its configuration: wires the source, the pipeline and the JetStream sink together, and creates
+//! the views that report their status.
 
 mod reasons;
 mod views;
@@ -21,8 +22,10 @@ use waljet_postgres::{SharedConnection, SourceState};
 
 pub(crate) use self::reasons::Refilling;
 pub use self::reasons::{CatchingUp, FaultSummary, Idle};
-pub use self::views::{RelayStatus, Views};
-use crate::checkpoint::Store;
+pub use self::views::{RelayStatus, StatusViews};
+use crate::checkpoint::RelayCheckpointStore;
+#[doc(hidden)]
+pub use crate::compat::assemble::*;
 use crate::dead_letters::RelayDeadLetters;
 use crate::metrics::RelayMetrics;
 use crate::process_state::ProcessState;
@@ -30,11 +33,11 @@ use crate::source::{FiniteSource, RelaySource};
 use crate::{RelayOptions, journal};
 
 /// A relay that is ready to run.
-pub struct Relay<S = RelaySource> {
+pub struct AssembledRelay<S = RelaySource> {
     /// Moves the events.
-    pub pipeline: Pipeline<S, JetStreamSink, Store, RelayDeadLetters>,
-    /// Reports its state.
-    pub views: Arc<Views>,
+    pub pipeline: Pipeline<S, JetStreamSink, RelayCheckpointStore, RelayDeadLetters>,
+    /// Reports the relay's status and metrics.
+    pub views: Arc<StatusViews>,
 }
 
 /// Whether to start despite a detected gap.
@@ -46,36 +49,36 @@ pub enum Gap {
     Accept,
 }
 
-/// Puts a relay together; connects to nothing.
-pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<Relay, Fault> {
+/// Builds a relay without connecting to any server.
+pub fn assemble(config: &RelayOptions, gap: Gap, process: &ProcessState) -> Result<AssembledRelay, Fault> {
     let (source, watch, store) = RelaySource::new(config);
     let source = if gap == Gap::Accept { source.accepting_gap() } else { source };
     let shared = Some(source.shared_connection());
     let replays = source.replays().watch();
-    assemble_with(config, RelayParts { source, watch, store, shared, replays, run: Run::Endless }, gap, process)
+    assemble_with(config, RelayParts { source, watch, store, shared, replays, run: RunMode::Continuous }, gap, process)
 }
 
 /// Like [`assemble`], for a catch-up or a replay.
 pub(crate) fn assemble_finite(
     config: &RelayOptions,
     source: FiniteSource,
-    store: Store,
-    run: Run,
+    store: RelayCheckpointStore,
+    run: RunMode,
     process: &ProcessState,
-) -> Result<Relay<FiniteSource>, Fault> {
+) -> Result<AssembledRelay<FiniteSource>, Fault> {
     let watch = watch::channel(SourceState::default()).1;
     let replays = watch::channel(false).1;
     assemble_with(config, RelayParts { source, watch, store, shared: None, replays, run }, Gap::Refuse, process)
 }
 
 /// What a relay is started for.
-pub(crate) enum Run {
-    /// It follows the slot until it is stopped.
-    Endless,
-    /// It publishes what the stream lacks, and ends with its source. Events from a table have no position, so only ids
-    /// identify them.
-    UpToEnd,
-    /// It publishes copies of events, and ends with its source.
+pub(crate) enum RunMode {
+    /// Normal operation: follows the source until the relay is stopped.
+    Continuous,
+    /// A catch-up: publishes the events that are missing from the stream, and ends with its source. Events read from a
+    /// table have no WAL position, so they are matched by id only.
+    CatchUp,
+    /// A replay: publishes copies of earlier events, and ends with its source.
     Copy {
         /// Which events, and the name of the replay.
         republish: Box<Republish>,
@@ -84,12 +87,12 @@ pub(crate) enum Run {
     },
 }
 
-impl Run {
-    /// Returns how its messages are recognized in the stream.
+impl RunMode {
+    /// Returns how the sink recognizes this run's messages in the stream.
     fn matching(&self) -> Matching {
         match self {
-            Self::Endless => Matching::Position,
-            Self::UpToEnd => Matching::Id,
+            Self::Continuous => Matching::Position,
+            Self::CatchUp => Matching::Id,
             Self::Copy { continued: false, .. } => Matching::Copies,
             Self::Copy { continued: true, .. } => Matching::AllCopies,
         }
@@ -100,16 +103,16 @@ impl Run {
 struct RelayParts<S> {
     /// Where events come from.
     source: S,
-    /// The source's own snapshots.
+    /// The state that the source reports about itself.
     watch: watch::Receiver<SourceState>,
     /// Where checkpoints are kept.
-    store: Store,
+    store: RelayCheckpointStore,
     /// The connection that the journal shares with the checkpoint.
     shared: Option<SharedConnection>,
     /// Whether a replay publishes to the same stream.
     replays: watch::Receiver<bool>,
     /// The kind of run.
-    run: Run,
+    run: RunMode,
 }
 
 /// Builds a relay from its parts; connects to nothing.
@@ -118,7 +121,7 @@ fn assemble_with<S: Source>(
     parts: RelayParts<S>,
     gap: Gap,
     process: &ProcessState,
-) -> Result<Relay<S>, Fault> {
+) -> Result<AssembledRelay<S>, Fault> {
     let registry = Registry::new();
     let fault = |error| halt(START, "could not register the metrics").cause(error);
     let metrics = Metrics::register(&registry).and_then(|metrics| metrics.with_labels(&registry, config.labels));
@@ -131,19 +134,19 @@ fn assemble_with<S: Source>(
         changes: process.changes.clone(),
         clock: now,
     };
-    let monitor = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
+    let status_tracker = Arc::new(Monitor::new(metrics.map_err(fault)?, options));
     let lane = LaneOptions { matching: parts.run.matching(), ..config.lane };
     let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), lane).beside(parts.replays);
-    let (endless, by_id) = (matches!(parts.run, Run::Endless), matches!(parts.run, Run::UpToEnd));
-    // A replay writes no journal. The relay notes its copies.
+    let (endless, by_id) = (matches!(parts.run, RunMode::Continuous), matches!(parts.run, RunMode::CatchUp));
+    // A replay does not write the journal. The running relay records the replay's copies.
     let recorder = journal::recorder(config, parts.shared, sink.stream_of_journal()).filter(|_| endless || by_id);
     if let Some(cache) = recorder.as_ref().and_then(Recorder::cache) {
         cache.trust_clients_until(process.consumers_restored_at());
     }
-    let room = journal::capacity(config).filter(|_| !endless && !by_id);
-    let room = room.map(|capacity| ReplayRoom::new(sink.stream_of_journal(), capacity));
-    let views = Views {
-        monitor: Arc::clone(&monitor),
+    let replay_capacity = journal::capacity(config).filter(|_| !endless && !by_id);
+    let replay_capacity = replay_capacity.map(|capacity| ReplayRoom::new(sink.stream_of_journal(), capacity));
+    let views = StatusViews {
+        status_tracker: Arc::clone(&status_tracker),
         source: parts.watch,
         sink: sink.watch(),
         database,
@@ -151,7 +154,7 @@ fn assemble_with<S: Source>(
         catch_up: OnceLock::new(),
         refill: Mutex::new(None),
         idle: Mutex::new(None),
-        hold: Mutex::new(None),
+        cleanup_blocker: Mutex::new(None),
         clean_up_fault: Mutex::new(None),
         journal: recorder.as_ref().map(Recorder::mode),
         holes: recorder.as_ref().map(Recorder::holes),
@@ -165,8 +168,8 @@ fn assemble_with<S: Source>(
         has_timers: AtomicBool::new(false),
     };
     let (republish, dead_letters) = match parts.run {
-        Run::Copy { republish, .. } => (Some(*republish), RelayDeadLetters::None(NoDeadLetters)),
-        Run::Endless | Run::UpToEnd => (None, RelayDeadLetters::new(config)),
+        RunMode::Copy { republish, .. } => (Some(*republish), RelayDeadLetters::None(NoDeadLetters)),
+        RunMode::Continuous | RunMode::CatchUp => (None, RelayDeadLetters::new(config)),
     };
     let options = PipelineOptions {
         outbox: config.outbox.clone(),
@@ -186,12 +189,12 @@ fn assemble_with<S: Source>(
         clock: now,
     };
     let parts = waljet_pipeline::PipelineParts { source: parts.source, sink, checkpoints: parts.store, dead_letters };
-    let mut pipeline = Pipeline::new(parts, options, monitor, fastrand::u64(..));
+    let mut pipeline = Pipeline::new(parts, options, status_tracker, fastrand::u64(..));
     if let Some(recorder) = recorder {
         pipeline = pipeline.with_journal(recorder);
     }
-    if let Some(room) = room {
-        pipeline = pipeline.waiting_for_room(room);
+    if let Some(replay_capacity) = replay_capacity {
+        pipeline = pipeline.waiting_for_room(replay_capacity);
     }
-    Ok(Relay { pipeline, views: Arc::new(views) })
+    Ok(AssembledRelay { pipeline, views: Arc::new(views) })
 }

@@ -1,4 +1,7 @@
-//! Draws the [boundary](Boundary) of the journal whenever that is due.
+//! Background task that advances the journal's [`Boundary`] when it is due.
+//!
+//! The boundary is a watermark over the outbox's sequence and time columns. It lets a catch-up tell old rows from
+//! missing events after the journal has dropped its expired entries.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -12,42 +15,43 @@ use waljet_pipeline::journal::{Boundary, Journal, Survey, Surveyor};
 use waljet_pipeline::{Checkpoint, log_fault, next_beat};
 use waljet_postgres::{JournalTable, SharedConnection, survey_tables};
 
-use crate::assemble::Views;
+use crate::assemble::StatusViews;
 use crate::retention::{check_broker, dead_letter_ids};
 use crate::{DeadLetterStore, RelayOptions, checkpoint, journal};
 
-/// How often the relay's own count of its checkpoints is read.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often to poll the relay's in-memory count of checkpoint writes.
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after a boundary, as a multiple of the time that it took to read the tables.
-const REST: u32 = 100;
+/// The delay after recording a boundary, as a multiple of the time it took to scan the tables.
+const DELAY_FACTOR: u32 = 100;
 
-/// The most intervals of such a pause, which are an hour by default. That time includes the login, and the wait for
-/// open transactions.
-const MOST_REST: u32 = 360;
+/// Caps the delay after a boundary, in units of `retention.interval` (an hour by default). The measured scan time
+/// includes the login and the wait for open transactions, so it can be very long.
+const MAX_DELAY_INTERVALS: u32 = 360;
 
-/// The most intervals between two questions whether a boundary is due.
-const MOST_QUIET: u64 = 64;
+/// The maximum number of intervals between two checks of whether a boundary is due.
+const MAX_IDLE_INTERVALS: u64 = 64;
 
 /// How long a round of the cleanup may take before it counts as stuck.
-const ROUND: Duration = Duration::from_secs(30);
+const CLEANUP_ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Looks after the boundary while the relay runs.
+/// Keeps the boundary up to date while the relay runs.
 ///
-/// A boundary usually becomes due soon after the stream has changed. So the pauses double while the stream stays as it is.
-pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views) -> Infallible {
+/// A boundary usually becomes due soon after the stream changes, so the checks back off exponentially while the stream
+/// is unchanged.
+pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: &StatusViews) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
-    let servers = Servers { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
-    let (mut logged, mut seen, mut quiet) = (None, None, 0_u64);
+    let servers = ServerSurveyor { config, views, writes: AtomicU64::new(0), survey_millis: AtomicU64::new(0) };
+    let (mut logged, mut seen, mut unchanged_rounds) = (None, None, 0_u64);
     let mut settled = None;
     servers.checkpoint_changed().await;
     loop {
         let messages = views.sink.borrow().messages;
         let now = (views.is_reading(), views.checkpoint().stream_sequence, messages);
-        quiet = if seen.replace(now) == Some(now) { quiet + 1 } else { 1 };
-        let asks = quiet.is_power_of_two() || quiet.is_multiple_of(MOST_QUIET);
+        unchanged_rounds = if seen.replace(now) == Some(now) { unchanged_rounds + 1 } else { 1 };
+        let should_check = unchanged_rounds.is_power_of_two() || unchanged_rounds.is_multiple_of(MAX_IDLE_INTERVALS);
         let draw = async {
-            let is_due = asks && views.is_reading() && Boundary::is_due(&journal).await?;
+            let is_due = should_check && views.is_reading() && Boundary::is_due(&journal).await?;
             if is_due && !is_left_to_clean_up(config, &journal, &mut settled).await? {
                 Boundary::draw(&journal, &servers).await?;
             }
@@ -55,57 +59,62 @@ pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views:
         };
         let was_due = draw.await;
         if !matches!(was_due, Ok(false)) {
-            quiet = 0;
+            unchanged_rounds = 0;
         }
         match was_due {
             Ok(_) => logged = None,
-            // The relay reports a server that is away, and the checks report a journal that cannot be used.
+            // The relay already reports an unreachable server, and the startup checks report an unusable journal.
             Err(fault) if !views.is_reading() || fault.code == JOURNAL || logged == Some(fault.code) => {}
             Err(fault) => {
                 logged = Some(fault.code);
-                log_fault!(warn, fault, "the boundary is not drawn, so the journal keeps its expired entries");
+                log_fault!(
+                    warn,
+                    fault,
+                    "could not record which outbox rows are old, so the journal keeps its expired entries"
+                );
             }
         }
-        let rest = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * REST;
-        sleep(rest.clamp(config.retention.interval, config.retention.interval * MOST_REST)).await;
+        let delay = Duration::from_millis(servers.survey_millis.swap(0, Ordering::Relaxed)) * DELAY_FACTOR;
+        sleep(delay.clamp(config.retention.interval, config.retention.interval * MAX_DELAY_INTERVALS)).await;
     }
 }
 
-/// Returns whether the cleanup is about to delete the rows of the expired events, which makes a new boundary needless.
-/// `settled` remembers up to which sequence it has come, and since when.
+/// Returns whether the cleanup is about to delete the rows of the expired events, which makes a new boundary
+/// unnecessary. `settled` remembers the sequence that the cleanup has reached, and when that was first seen.
 async fn is_left_to_clean_up(
     config: &RelayOptions,
     journal: &JournalTable,
     settled: &mut Option<(u64, Instant)>,
 ) -> Result<bool, Fault> {
-    if !journal::is_swept(config) {
+    if !journal::deletes_expired_rows(config) {
         return Ok(false);
     }
     let Some((Boundary { limits: Some(_), settled_to, .. }, floor)) = journal.boundary().await? else {
         return Ok(false);
     };
     settled.take_if(|(known, _)| *known != settled_to);
-    let patience = journal::row_margin(config) + config.retention.interval + ROUND;
-    Ok(floor <= settled_to + 1 || settled.get_or_insert((settled_to, Instant::now())).1.elapsed() < patience)
+    let cleanup_timeout = journal::row_margin(config) + config.retention.interval + CLEANUP_ROUND_TIMEOUT;
+    Ok(floor <= settled_to + 1 || settled.get_or_insert((settled_to, Instant::now())).1.elapsed() < cleanup_timeout)
 }
 
-struct Servers<'a> {
+/// Gives [`Boundary::draw`] access to PostgreSQL and NATS.
+struct ServerSurveyor<'a> {
     config: &'a RelayOptions,
-    views: &'a Views,
+    views: &'a StatusViews,
     /// How many checkpoints the relay had stored at the end of the last wait.
     writes: AtomicU64,
     /// How long the last survey took.
     survey_millis: AtomicU64,
 }
 
-impl Surveyor for Servers<'_> {
+impl Surveyor for ServerSurveyor<'_> {
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, Fault> {
         checkpoint::load(self.config).await
     }
 
     async fn checkpoint_changed(&self) {
         loop {
-            sleep_until(next_beat(LOOK)).await;
+            sleep_until(next_beat(CHECKPOINT_POLL_INTERVAL)).await;
             let stored = self.views.checkpoint();
             if stored.stream_sequence.is_some() && self.writes.swap(stored.writes, Ordering::Relaxed) != stored.writes {
                 return;

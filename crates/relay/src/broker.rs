@@ -1,4 +1,4 @@
-//! The stream and the dead letters of a relay, as recovery and cleanup ask for them.
+//! Read access to the relay's stream and dead letters, for recovery and cleanup.
 
 use tokio::sync::OnceCell;
 use waljet_event::Position;
@@ -10,15 +10,15 @@ use waljet_pipeline::{BrokerView, DeadLetters, StreamMark};
 use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
 
-/// Asks over one connection, which it makes for the first question.
-pub(crate) struct Broker<'a> {
+/// Implements [`BrokerView`] over one NATS connection, which is opened on first use.
+pub(crate) struct NatsStreamView<'a> {
     config: &'a RelayOptions,
     /// What a polling relay found when it began a catch-up.
     claim: Option<&'a Claim>,
     client: OnceCell<Client>,
 }
 
-impl<'a> Broker<'a> {
+impl<'a> NatsStreamView<'a> {
     pub(crate) fn new(config: &'a RelayOptions, claim: Option<&'a Claim>) -> Self {
         Self { config, claim, client: OnceCell::new() }
     }
@@ -28,7 +28,7 @@ impl<'a> Broker<'a> {
     }
 }
 
-impl BrokerView for Broker<'_> {
+impl BrokerView for NatsStreamView<'_> {
     async fn stream(&self) -> Result<StreamMark, Fault> {
         let RelayOptions { nats, stream, .. } = self.config;
         let now = waljet_jetstream::mark(self.client().await?, nats, stream).await?;

@@ -1,13 +1,14 @@
-//! Catch-up: the rules of [`waljet_pipeline::recovery`] on real servers.
+//! Catch-up: after a lost slot, publishes the events that are missing from the stream by reading the outbox tables.
+//! The decisions are made in [`waljet_pipeline::recovery`]; this module runs them against the real servers.
 //!
-//! The steps use the relay's own parts: a snapshot of the tables becomes a source, and each pass is a separate relay
-//! that ends when its source ends.
+//! A catch-up reuses the relay's own components: a snapshot of the tables becomes a source, and each pass is a separate
+//! relay that ends when its source is exhausted.
 
+mod backend;
 mod forecast;
 pub(crate) mod owner;
 mod passes;
 mod rows;
-mod site;
 
 use std::sync::Arc;
 
@@ -21,24 +22,26 @@ use waljet_postgres::SharedControl;
 use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::installation::backfill;
 
+pub use self::backend::NewSlot;
+use self::backend::RecoveryServers;
 pub use self::forecast::{StreamFound, check_order, check_record, forecast};
-use self::owner::Owner;
-use self::passes::{OnPass, Publisher};
-pub use self::site::NewSlot;
-use self::site::Servers;
-use crate::assemble::{CatchingUp, Relay, Run, Views, assemble_finite};
-use crate::checkpoint::Store;
-use crate::drive::{Ended, OnConfigurationError};
+use self::owner::RecoveryLock;
+use self::passes::{OnPass, PassPublisher};
+use crate::assemble::{AssembledRelay, CatchingUp, RunMode, StatusViews, assemble_finite};
+use crate::checkpoint::RelayCheckpointStore;
+#[doc(hidden)]
+pub use crate::compat::catch_up::*;
+use crate::drive::{OnConfigurationError, RunOutcome};
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;
 use crate::{CheckpointStore, RelayOptions};
 
 /// A catch-up whose snapshot of the tables is taken, and which is ready to run.
-pub struct Prepared {
+pub struct PreparedCatchUp {
     recovery: Recovery,
-    servers: Servers,
+    servers: RecoveryServers,
     /// The relay that reads the tables.
-    tables: Relay<FiniteSource>,
+    tables: AssembledRelay<FiniteSource>,
     on_slot_pass: Option<OnPass>,
     on_error: OnConfigurationError,
 }
@@ -48,18 +51,22 @@ pub struct Prepared {
 ///
 /// # Errors
 ///
-/// The tables cannot be read as needed, the checkpoint store does not answer, or the stream no longer has all messages
-/// that it received. [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
+/// The tables cannot be read, the checkpoint store does not respond, or the stream no longer has all the messages it
+/// received. [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is catching up.
 pub fn prepare<'a>(
     config: &'a RelayOptions,
     new_slot: NewSlot,
-    terms: Terms,
+    options: Terms,
     process: &'a ProcessState,
-) -> Job<'a, Option<Prepared>, Fault> {
+) -> Job<'a, Option<PreparedCatchUp>, Fault> {
     Box::pin(async move {
         if config.checkpoint.store == CheckpointStore::None {
-            let what = "a catch-up needs a stored checkpoint, and checkpoint.store is \"none\"";
-            let hint = hint!("set checkpoint.store = \"postgres\" or \"nats\"; or give up the events: {}", AcceptGap);
+            let what =
+                "a catch-up needs a stored checkpoint to find the missing events, but checkpoint.store is \"none\"";
+            let hint = hint!(
+                "set checkpoint.store = \"postgres\" or \"nats\"; or, to continue without the missing events: {}",
+                AcceptGap
+            );
             return Err(halt(CATCH_UP, what).hint(hint).asking_for(AcceptGap));
         }
         if config.outbox.tables.is_empty() {
@@ -69,58 +76,69 @@ pub fn prepare<'a>(
                 .hint(hint!("to continue without them: {}", AcceptGap))
                 .asking_for(AcceptGap));
         }
-        if !matches!(terms.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
+        if !matches!(options.compare, Compare::Chosen | Compare::ChosenAfterExpiry) {
             backfill::obstacle(&config.source, &SharedControl::default(), None).await?.map_or(Ok(()), Err)?;
         }
-        let servers = Box::pin(Servers::read(config, terms.compare)).await?;
+        let servers = Box::pin(RecoveryServers::read(config, options.compare)).await?;
         // Everything is checked again: another relay may have published what was missing.
-        let owner = Arc::new(Box::pin(Owner::take(&servers.config)).await?);
-        let terms = Terms { compare: owner.compare(terms.compare).await?, ..terms };
+        let owner = Arc::new(Box::pin(RecoveryLock::acquire(&servers.config)).await?);
+        let options = Terms { compare: owner.compare(options.compare).await?, ..options };
         let mut servers = servers.owned_by(Arc::clone(&owner), new_slot);
         let recovery = tokio::select! {
             biased;
             fault = owner.lost() => return Err(fault),
-            recovery = Box::pin(Recovery::prepare(&mut servers, terms)) => recovery,
+            recovery = Box::pin(Recovery::prepare(&mut servers, options)) => recovery,
         };
         let Ok(Some(mut recovery)) = recovery else {
             owner.release().await;
             return recovery.map(|_| None);
         };
         let tables = servers.tables(&mut recovery, process)?;
-        Ok(Some(Prepared { recovery, servers, tables, on_slot_pass: None, on_error: OnConfigurationError::Wait }))
+        Ok(Some(PreparedCatchUp {
+            recovery,
+            servers,
+            tables,
+            on_slot_pass: None,
+            on_error: OnConfigurationError::Wait,
+        }))
     })
 }
 
-impl Servers {
-    /// Makes a relay of the snapshot that was taken.
-    fn tables(&mut self, recovery: &mut Recovery, process: &ProcessState) -> Result<Relay<FiniteSource>, Fault> {
-        let (source, store) = (FiniteSource::Table(Box::new(self.take_source()?)), Store::Pass(recovery.pass_store()));
-        let mut relay = assemble_finite(&self.config, source, store, Run::UpToEnd, process)?;
+impl RecoveryServers {
+    /// Builds the relay that publishes the rows of the table snapshot.
+    fn tables(
+        &mut self,
+        recovery: &mut Recovery,
+        process: &ProcessState,
+    ) -> Result<AssembledRelay<FiniteSource>, Fault> {
+        let (source, store) =
+            (FiniteSource::Table(Box::new(self.take_source()?)), RelayCheckpointStore::Pass(recovery.pass_store()));
+        let mut relay = assemble_finite(&self.config, source, store, RunMode::CatchUp, process)?;
         relay.pipeline = relay.pipeline.knowing(recovery.take_rows());
         let (stored, at) = recovery.since();
         let bytes = recovery.snapshot().at.lsn.bytes_since(stored);
-        relay.views.catches_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });
+        relay.views.set_catching_up(CatchingUp { first: None, bytes: Some(bytes), since: Some(at) });
         Ok(relay)
     }
 }
 
-impl Prepared {
-    /// Says that it publishes some events in an uncertain order, if it does.
+impl PreparedCatchUp {
+    /// Returns a warning if some events will be published in an uncertain order.
     pub fn uncertainty(&self) -> Option<&str> {
         self.recovery.uncertainty()
     }
 
-    /// Returns its state, for the admin endpoint.
-    pub fn views(&self) -> &Arc<Views> {
+    /// Returns the catch-up's status, for the admin endpoint.
+    pub fn views(&self) -> &Arc<StatusViews> {
         &self.tables.views
     }
 
-    /// Reports the state of each further relay that the catch-up starts to read the old slot.
-    pub(crate) fn on_slot_pass(&mut self, report: impl Fn(&Arc<Views>) + Send + Sync + 'static) {
+    /// Registers a callback that receives the status of each additional relay started to read the old slot.
+    pub(crate) fn on_slot_pass(&mut self, report: impl Fn(&Arc<StatusViews>) + Send + Sync + 'static) {
         self.on_slot_pass = Some(Box::new(report));
     }
 
-    /// Makes it fail if the configuration of waljet or NATS prevents publishing. By default, it waits for a fix.
+    /// Makes the catch-up fail if the waljet or NATS configuration prevents publishing. By default, it waits for a fix.
     #[must_use]
     pub fn stopping_at_configuration_errors(self) -> Self {
         Self { on_error: OnConfigurationError::Stop, ..self }
@@ -130,8 +148,8 @@ impl Prepared {
     ///
     /// # Errors
     ///
-    /// A fault that only a person can repair, or [`CATCH_UP`] if it has to start again.
-    pub fn run(self, shutdown: &mut Shutdown, progress: Box<dyn Progress>) -> Job<'_, Ended> {
+    /// A fault that needs an operator, or [`CATCH_UP`] if the catch-up must be restarted.
+    pub fn run(self, shutdown: &mut Shutdown, progress: Box<dyn Progress>) -> Job<'_, RunOutcome> {
         Box::pin(async move {
             let Self { recovery, servers, tables, on_slot_pass, on_error } = self;
             let snapshot = recovery.snapshot().clone();
@@ -139,19 +157,19 @@ impl Prepared {
             let views = Arc::clone(&tables.views);
             let (store, tables) = (recovery.pass_store(), Some((tables, snapshot.rows)));
             let mut publisher =
-                Publisher { servers: &servers, tables, store, shutdown, progress, views, on_slot_pass, on_error };
+                PassPublisher { servers: &servers, tables, store, shutdown, progress, views, on_slot_pass, on_error };
             let recovered = tokio::select! {
                 biased;
-                // What another relay publishes in the meantime is found by its ids when this starts again.
+                // The next attempt recognizes, by id, any events that another relay publishes in the meantime.
                 fault = servers.owner.lost() => return Err(fault.into()),
                 recovered = Box::pin(recovery.run(&servers, &mut publisher)) => recovered,
             };
             servers.owner.release().await;
             if recovered? == Recovered::Stopped {
-                return Ok(Ended::Stopped);
+                return Ok(RunOutcome::Stopped);
             }
             publisher.finish(snapshot.rows);
-            Ok(Ended::Done)
+            Ok(RunOutcome::Done)
         })
     }
 }

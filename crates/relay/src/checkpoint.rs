@@ -1,4 +1,4 @@
-//! Which store keeps the checkpoint, as `checkpoint.store` says.
+//! Selects the checkpoint store according to `checkpoint.store`, and dispatches calls to it.
 
 mod bucket;
 
@@ -9,30 +9,32 @@ use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, NoCheckpoints, Replace
 use waljet_postgres::{CheckpointTable, PolledDatabase, SharedControl};
 
 use self::bucket::NatsStore;
+#[doc(hidden)]
+pub use crate::compat::checkpoint::*;
 use crate::{Call, CheckpointStore, RelayOptions, boxed};
 
-/// One of the stores.
+/// The configured checkpoint store.
 #[derive(Debug)]
-pub enum Store {
+pub enum RelayCheckpointStore {
     /// A table of the source database.
     Postgres(Box<CheckpointTable>),
     /// A JetStream bucket.
     Nats(Box<NatsStore>),
-    /// The same table, for a polling relay while it has the lease.
+    /// The checkpoint table, written by a polling relay while it holds the lease.
     Poll(PollCheckpoints<PolledDatabase>),
     /// Memory, for a pass of a catch-up.
     Pass(PassStore),
-    /// None.
+    /// No checkpoint is stored.
     None(NoCheckpoints),
 }
 
-impl Store {
-    /// Takes the configured store; `control` is the source's connection, if there is one.
+impl RelayCheckpointStore {
+    /// Creates the configured store. `control` is the source's control connection, if there is one.
     pub fn new(config: &RelayOptions, control: SharedControl) -> Self {
         Self::named(config, &config.source.slot, control)
     }
 
-    /// Takes the place in the configured store that keeps the count of the dead letters in JetStream.
+    /// Returns the entry of the configured store that holds the count of the dead letters kept in JetStream.
     pub fn for_dead_letter_count(config: &RelayOptions) -> Self {
         // No slot has a slash in its name.
         Self::named(config, &format!("{}/dead-letters", config.source.slot), SharedControl::default())
@@ -69,18 +71,18 @@ impl Store {
 /// Reads the checkpoint outside a running relay.
 pub fn load(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
     Box::pin(async move {
-        match Store::new(config, SharedControl::default()) {
-            Store::Postgres(table) => table.look().await,
+        match RelayCheckpointStore::new(config, SharedControl::default()) {
+            RelayCheckpointStore::Postgres(table) => table.look().await,
             store => store.load().await,
         }
     })
 }
 
-/// The same for the steps of `waljet init`, which must not lend a superuser's privileges to the owner of the table.
+/// Like [`load`], but reads as the table's owner. `waljet init` must not lend a superuser's privileges to that owner.
 pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint>, Fault>> {
     Box::pin(async move {
-        match Store::new(config, SharedControl::default()) {
-            Store::Postgres(table) => table.load_as_owner().await,
+        match RelayCheckpointStore::new(config, SharedControl::default()) {
+            RelayCheckpointStore::Postgres(table) => table.load_as_owner().await,
             store => store.load().await,
         }
     })
@@ -89,7 +91,7 @@ pub fn load_as_owner(config: &RelayOptions) -> Call<'_, Result<Option<Checkpoint
 /// Records that the operator moved the slot. If there is no store, nothing is stored.
 pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {
-        let store = Store::new(config, SharedControl::default());
+        let store = RelayCheckpointStore::new(config, SharedControl::default());
         let stored = match store.load().await {
             Err(fault) if fault.action == Action::Halt => None,
             loaded => loaded?,
@@ -99,7 +101,7 @@ pub fn record_advance(config: &RelayOptions, to: Confirmed) -> Call<'_, Result<(
     })
 }
 
-impl Checkpoints for Store {
+impl Checkpoints for RelayCheckpointStore {
     fn name(&self) -> &'static str {
         forward!(self, [Postgres, Nats, Poll, Pass, None], store => store.name())
     }

@@ -1,4 +1,4 @@
-//! Which store keeps dead letters, as `dead_letter.store` says.
+//! Selects the dead-letter store according to `dead_letter.store`, and dispatches calls to it.
 
 use std::time::Duration;
 
@@ -11,22 +11,22 @@ use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntr
 use waljet_pipeline::{DeadLetter, DeadLetters, KnownDeadLetters, NoDeadLetters, OpenDeadLetter, StreamMark};
 use waljet_postgres::{DeadLetterTable, SharedControl};
 
-use crate::checkpoint::Store;
+use crate::checkpoint::RelayCheckpointStore;
 use crate::{Call, DeadLetterStore, RelayOptions, boxed};
 
-/// One of the stores.
+/// The configured dead-letter store.
 #[derive(Debug)]
 pub enum RelayDeadLetters {
     /// Tables of the source database.
     Postgres(Box<DeadLetterTable>),
     /// A JetStream bucket.
-    Nats(Box<LossChecked<DeadLetterBucket, Store>>),
-    /// None: a replay leaves out what cannot be published.
+    Nats(Box<LossChecked<DeadLetterBucket, RelayCheckpointStore>>),
+    /// No store: a replay skips events that cannot be published.
     None(NoDeadLetters),
 }
 
 impl RelayDeadLetters {
-    /// Takes the configured store.
+    /// Creates the configured store.
     pub fn new(config: &RelayOptions) -> Self {
         match config.dead_letter_store {
             DeadLetterStore::Postgres => {
@@ -35,12 +35,17 @@ impl RelayDeadLetters {
             DeadLetterStore::Nats => {
                 let (nats, stream) = (config.nats.clone(), &config.stream.stream);
                 let bucket = DeadLetterBucket::new(nats, stream, &config.source.slot, now);
-                Self::Nats(Box::new(LossChecked::new(bucket, Store::for_dead_letter_count(config), stream, now)))
+                Self::Nats(Box::new(LossChecked::new(
+                    bucket,
+                    RelayCheckpointStore::for_dead_letter_count(config),
+                    stream,
+                    now,
+                )))
             }
         }
     }
 
-    /// Checks whether it can be used. Tables are read over the `shared` connection, if that is open.
+    /// Checks that the store is usable. Tables are read over the `shared` connection, if it is open.
     pub(crate) async fn check(&self, shared: &SharedControl) -> Option<Check> {
         match self {
             Self::Postgres(table) => Some(table.check(shared).await),

@@ -1,4 +1,4 @@
-//! A relay whose source comes to an end: a catch-up, a backfill, a replay.
+//! Runs a relay with a finite source to completion. Catch-ups, backfills and replays use this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +10,14 @@ use waljet_job::{Failure, Shutdown, halt};
 use waljet_pipeline::error::{DEAD_LETTERS_FULL, DEAD_LETTERS_MISSING};
 use waljet_pipeline::{ConnectionState, Status};
 
-use crate::assemble::{Relay, Views};
+use crate::assemble::{AssembledRelay, StatusViews};
+#[doc(hidden)]
+pub use crate::compat::drive::*;
 use crate::source::FiniteSource;
 use waljet_job::error::ABORTED;
 
 /// How often the progress is reported.
-const PROGRESS: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a configuration error must last before a command stops. A NATS server that is starting or reloading can
 /// briefly report some of them.
@@ -47,32 +49,32 @@ pub(crate) enum OnConfigurationError {
     Stop,
 }
 
-/// How it ended.
+/// How a run with a finite source ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// All of it is stored.
+pub enum RunOutcome {
+    /// All events are stored.
     Done,
-    /// It was stopped before that.
+    /// The run was stopped before all events were stored.
     Stopped,
 }
 
-/// Runs a relay until its source is done. `on_progress` is called now and then with its state.
+/// Runs a relay until its source is exhausted. `on_progress` is called periodically with the relay's status.
 ///
 /// # Errors
 ///
-/// A fault that only a person can fix, or a second signal.
+/// A fault that needs an operator, or a second shutdown signal.
 pub(crate) async fn drive(
-    relay: Relay<FiniteSource>,
+    relay: AssembledRelay<FiniteSource>,
     on_error: OnConfigurationError,
     shutdown: &mut Shutdown,
-    on_progress: &mut dyn FnMut(&Views),
-) -> Result<(Ended, Arc<Views>), Failure> {
+    on_progress: &mut dyn FnMut(&StatusViews),
+) -> Result<(RunOutcome, Arc<StatusViews>), Failure> {
     let mut done = relay.pipeline.source().done();
     let finished = done.clone();
     let (stop, stopped) = watch::channel(false);
     let mut running = Box::pin(relay.pipeline.run(stopped));
     let mut aborting = shutdown.clone();
-    let mut ticks = tokio::time::interval(PROGRESS);
+    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
             biased;
@@ -92,7 +94,7 @@ pub(crate) async fn drive(
             }
             ended = &mut running => {
                 ended?;
-                let ended = if *finished.borrow() { Ended::Done } else { Ended::Stopped };
+                let ended = if *finished.borrow() { RunOutcome::Done } else { RunOutcome::Stopped };
                 return Ok((ended, relay.views));
             }
         }
@@ -101,7 +103,7 @@ pub(crate) async fn drive(
 
 /// Returns the fault that keeps the relay from publishing, if further retries cannot help.
 fn lasting_configuration_error(status: Status) -> Option<Fault> {
-    // The store of dead letters can have a fault for which no event waits.
+    // The dead-letter store can have a fault that blocks no event, so use only the fault that the status reports.
     let mut faults = status.sink.fault.into_iter().chain(status.dead_letters.fault);
     let fault = faults.find(|fault| status.code.as_deref() == Some(fault.code))?;
     // While the stream is being read back, the last fault may already be fixed.

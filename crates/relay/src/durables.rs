@@ -21,7 +21,7 @@ pub fn recorded(config: &RelayOptions) -> Call<'_, Result<Option<ConsumerRecord>
     Box::pin(async move {
         match journal::table(config, None) {
             Some(journal) => read(&journal).await,
-            None => Err(Fault::acting(JOURNAL, Action::Halt, config.against_journal().unwrap_or_default())),
+            None => Err(Fault::acting(JOURNAL, Action::Halt, config.why_no_journal().unwrap_or_default())),
         }
     })
 }

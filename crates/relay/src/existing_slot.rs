@@ -1,4 +1,5 @@
-//! Decides what a slot that exists already needs, so that it keeps its unread events.
+//! Decides how `waljet init` adopts a replication slot that already exists, without losing its unread events. A slot
+//! can only decode changes with a publication that existed when they were written.
 
 use waljet_event::Lsn;
 use waljet_fault::Remedy::{CatchUp, Init};
@@ -9,34 +10,38 @@ use waljet_postgres::error::PUBLICATION_MISSING;
 use waljet_postgres::existing_slot::{Configured, ExistingSlot, inspect};
 use waljet_postgres::{SourceOptions, unread_events};
 
+#[doc(hidden)]
+pub use crate::compat::existing_slot::*;
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint, gap};
 
-/// Returns the way out if a slot cannot send its events.
-pub fn start_anew() -> Hint {
+/// Returns the hint for a slot that cannot send its events: recreate it, and backfill from the table.
+pub fn recreate_slot_hint() -> Hint {
     let [drop, init] = ["slot drop --yes", "init --backfill"].map(command);
     hint!("replace the slot ({DROP_SLOT_WARNING}), and publish all rows of the outbox: {}, then {}", drop, init)
 }
 
 /// What `waljet init` does about the slot.
 #[derive(Debug)]
-pub enum Verdict {
-    /// Nothing.
+pub enum SlotDecision {
+    /// The slot can be used as it is.
     Ready,
-    /// It continues with this warning.
+    /// Continue, and print this warning.
     Warn(Hint),
-    /// It creates the publication, and moves the slot there. The slot has no event to lose.
+    /// Create the publication, and advance the slot past its creation. The slot has no events to lose.
     Skip,
-    /// It stops, since the slot needs the publication with this name.
+    /// Stop, because the slot needs the publication with this name.
     Use(String),
-    /// It stops, since no publication can send what the slot has.
+    /// Stop, because no publication can send the slot's unread events.
     Refuse(Fault),
 }
 
 /// Compares the slot with the publications, and changes nothing.
-pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
+pub fn assess_slot(relay: &RelayOptions) -> Call<'_, Result<SlotDecision, Fault>> {
     Box::pin(async move {
         let found = if relay.polls() { None } else { inspect(&relay.source).await? };
-        let Some(found) = found.filter(|found| found.configured != Configured::Fits) else { return Ok(Verdict::Ready) };
+        let Some(found) = found.filter(|found| found.configured != Configured::Fits) else {
+            return Ok(SlotDecision::Ready);
+        };
         let (has_run, known) = match checkpoint::load_as_owner(relay).await {
             Ok(Some(stored)) => (true, stored.publication),
             Ok(None) if relay.checkpoint.store == CheckpointStore::None => {
@@ -49,74 +54,79 @@ pub fn judge(relay: &RelayOptions) -> Call<'_, Result<Verdict, Fault>> {
         if !has_run {
             return Ok(before_first_run(relay, &found).await);
         }
-        // A relay knows where it was, so it can catch up after its own publication was dropped.
+        // A relay that has run knows its position, so it can catch up after its own publication was dropped.
         let earlier = found.others.into_iter().find(|other| Some(&other.fingerprint) == known.as_ref());
         Ok(match (found.configured, earlier) {
-            (Configured::Missing, Some(earlier)) => Verdict::Use(earlier.name),
+            (Configured::Missing, Some(earlier)) => SlotDecision::Use(earlier.name),
             (Configured::Missing, None) => {
                 let slot = &relay.source.slot;
-                Verdict::Warn(hint!(
-                    "slot {slot:?} cannot send what was written while its publication was missing; these rows are \
-                     published by: {}",
+                SlotDecision::Warn(hint!(
+                    "slot {slot:?} cannot send what was written while its publication was missing; to publish these \
+                     rows from the table, run: {}",
                     CatchUp
                 ))
             }
-            _ => Verdict::Ready,
+            _ => SlotDecision::Ready,
         })
     })
 }
 
-async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> Verdict {
+async fn before_first_run(relay: &RelayOptions, found: &ExistingSlot) -> SlotDecision {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let may_have_events = found.has_had_rows || relay.outbox.message_prefix.is_some();
     let sent = match found.configured {
-        Configured::MaybeNewer if !may_have_events && found.others.is_empty() => return Verdict::Ready,
+        Configured::MaybeNewer if !may_have_events && found.others.is_empty() => return SlotDecision::Ready,
         Configured::MaybeNewer => match count(relay, publication).await {
             Ok(sent) => sent,
             // The relay will report it if the slot fails.
-            Err(_) => return Verdict::Ready,
+            Err(_) => return SlotDecision::Ready,
         },
         _ => None,
     };
     if let Some(name) = better_publication(relay, found, sent).await {
-        return Verdict::Use(name);
+        return SlotDecision::Use(name);
     }
     let may_serve_another = found.reader.is_some() || !found.unrelated.is_empty() || !found.others.is_empty();
     match found.configured {
-        Configured::Missing if may_have_events || may_serve_another => Verdict::Refuse(no_publication(relay, found)),
-        Configured::Missing => Verdict::Skip,
-        Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => Verdict::Warn(hint!(
+        Configured::Missing if may_have_events || may_serve_another => {
+            SlotDecision::Refuse(no_publication(relay, found))
+        }
+        Configured::Missing => SlotDecision::Skip,
+        Configured::MaybeNewer if may_have_events && sent.unwrap_or(0) == 0 => SlotDecision::Warn(hint!(
             "slot {slot:?} sends no events through publication {publication:?}, which may be newer than they are; if \
              events are unread, {}",
-            start_anew()
+            recreate_slot_hint()
         )),
-        _ => Verdict::Ready,
+        _ => SlotDecision::Ready,
     }
 }
 
 fn no_publication(relay: &RelayOptions, found: &ExistingSlot) -> Fault {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let what = format!(
-        "publication {publication:?} does not exist, and slot {slot:?} cannot send what it has through a new one"
+        "publication {publication:?} does not exist, and slot {slot:?} cannot send its unread changes through a \
+         publication that is created later"
     );
     let other_table = if found.unrelated.is_empty() {
         String::new()
     } else {
         format!("if one of the publications {:?} has your outbox, set outbox.table to that table; ", found.unrelated)
     };
-    Fault::new(PUBLICATION_MISSING, what)
-        .hint(hint!("{other_table}if another program needs the slot, choose another name; otherwise {}", start_anew()))
+    Fault::new(PUBLICATION_MISSING, what).hint(hint!(
+        "{other_table}if another program needs the slot, choose another name; otherwise {}",
+        recreate_slot_hint()
+    ))
 }
 
-/// Returns the publication with which the slot sends the most events, if these are more than `most`. The catalogue does
-/// not say since when a publication has had a table, so the slot is asked.
-async fn better_publication(relay: &RelayOptions, found: &ExistingSlot, mut most: Option<u64>) -> Option<String> {
+/// Returns the publication through which the slot sends the most events, if that is more than `max_events`. The catalog
+/// does not record when a table was added to a publication, so this reads the slot with each candidate.
+async fn better_publication(relay: &RelayOptions, found: &ExistingSlot, mut max_events: Option<u64>) -> Option<String> {
     let mut best = None;
     for other in &found.others {
-        // A slot cannot be counted while somebody reads it, or if it has much WAL.
+        // Counting fails while another client reads the slot, or if the slot has too much WAL.
         let events = count(relay, &other.name).await.unwrap_or(Some(0));
-        if events > most {
-            (best, most) = (Some(other.name.clone()), events);
+        if events > max_events {
+            (best, max_events) = (Some(other.name.clone()), events);
         }
     }
     best
@@ -131,7 +141,7 @@ async fn count(relay: &RelayOptions, publication: &str) -> Result<Option<u64>, F
     }
 }
 
-/// Returns the fault for [`Verdict::Use`]. `command` makes a command line with the flags that it gets.
+/// Returns the fault for [`SlotDecision::Use`]. The hint is `command` with the slot and publication flags added.
 pub fn needs_publication(relay: &RelayOptions, name: &str, command: Hint) -> Fault {
     let SourceOptions { slot, publication, .. } = &relay.source;
     let what = format!(
@@ -143,20 +153,20 @@ pub fn needs_publication(relay: &RelayOptions, name: &str, command: Hint) -> Fau
         .hint(hint!("name that publication for this and each later command: {}", command))
 }
 
-/// Replaces the advice to create a missing publication, if the slot could not use that.
+/// Replaces the advice to create a missing publication if the slot could not use a newly created one.
 pub(crate) async fn correct_advice(relay: &RelayOptions, checks: &mut [Check]) {
     let missing = checks.iter_mut().find_map(|check| match &mut check.finding {
         Finding::Fault(fault) if fault.code == PUBLICATION_MISSING => Some(fault),
         _ => None,
     });
     let Some(fault) = missing else { return };
-    match judge(relay).await {
-        Ok(Verdict::Use(name)) => *fault = needs_publication(relay, &name, Init.into()),
-        Ok(Verdict::Refuse(refusal)) => {
+    match assess_slot(relay).await {
+        Ok(SlotDecision::Use(name)) => *fault = needs_publication(relay, &name, Init.into()),
+        Ok(SlotDecision::Refuse(refusal)) => {
             fault.message = refusal.message;
             fault.set_advice(refusal.advice);
         }
-        Ok(Verdict::Skip) => {
+        Ok(SlotDecision::Skip) => {
             let statement = fault.advice.take().unwrap_or_default();
             fault.set_advice(Some(hint!(
                 "use {}, which moves the empty slot past this statement: {}",

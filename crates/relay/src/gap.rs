@@ -1,4 +1,5 @@
-//! Finds gaps without running a relay. A lost slot leaves one if the stream shows that a relay has read from the slot.
+//! Detects gaps (situations in which events may be missing from the stream) without running a relay. For example, a
+//! lost slot is a gap if the stream shows that a relay had been reading that slot.
 
 use waljet_event::{Lsn, Position};
 use waljet_fault::Remedy::{AcceptGap, CatchUp};
@@ -14,8 +15,8 @@ use waljet_postgres::error::{SLOT_INVALIDATED, SLOT_MISSING, WAL_REMOVED};
 use waljet_postgres::installation::Relays;
 use waljet_postgres::{SharedControl, SqlSession};
 
-use crate::broker::Broker;
-use crate::checkpoint::{self, Store};
+use crate::broker::NatsStreamView;
+use crate::checkpoint::{self, RelayCheckpointStore};
 use crate::{Call, CheckpointStore, RelayOptions};
 
 /// Changes the fault of a lost slot, or of the lost checkpoint of a polling relay, into a gap if the stream holds an
@@ -30,7 +31,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
     });
     let Some(fault) = gone else { return };
     hint_at_catch_up(fault);
-    // If the broker does not answer, another check reports that.
+    // If NATS does not respond, another check reports it.
     if let Ok(Some(last)) = last_stored(config).await {
         if config.polls() {
             // With a cause, the tables are not set up for polling yet: the checkpoint may well exist.
@@ -58,7 +59,7 @@ pub async fn mark_lost_slot(config: &RelayOptions, checks: &mut [Check]) {
         gap::add_time(fault, &stored);
         ask_for_catch_up(fault);
     }
-    // A slot does not move with its database.
+    // Slots are not carried over when a database moves to another cluster.
     if fault.action == Action::Gap
         && let Ok(Some(stored)) = checkpoint::load(config).await
         && let Ok(now) = waljet_postgres::identify(&config.source.connect).await
@@ -97,7 +98,8 @@ pub(crate) async fn mark_lost_stream(config: &RelayOptions, checks: &mut [Check]
     }
 }
 
-/// Without a checkpoint, the stream's `last` event may be another service's. Its position shows only the cluster.
+/// Adds the advice to use a separate stream. Without a checkpoint, the stream's `last` event may belong to another
+/// service, and its position identifies only the cluster, not the database.
 async fn offer_own_stream(config: &RelayOptions, fault: &mut Fault, last: Position) {
     let advice = match waljet_postgres::identify(&config.source.connect).await {
         Ok(own) if own.system_id != last.history.system_id => other_databases_stream(),
@@ -109,19 +111,20 @@ async fn offer_own_stream(config: &RelayOptions, fault: &mut Fault, last: Positi
     fault.set_advice(Some(advice));
 }
 
-/// Explains a missing slot that was never that of the stream's relay. It looks lost, but a repair would create a second one.
+/// Detects a wrong slot name: the stream's relay uses a different slot. The configured slot looks lost, but a repair
+/// would create a second one.
 pub fn wrong_slot(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         let (slot, stream) = (&config.source.slot, &config.stream.stream);
         let Relays { own, others } = Relays::read(&config.source, stream).await.ok()?;
         let other =
             &others.first().filter(|_| own.is_none() && config.checkpoint.store == CheckpointStore::Postgres)?.slot;
-        let what = format!("no relay has used slot {slot:?}: that of stream {stream:?} has slot {other:?}");
+        let what = format!("no relay has used slot {slot:?}: the relay of stream {stream:?} uses slot {other:?}");
         Some(Fault::acting(SLOT_MISSING, Action::Halt, what).hint(format!("repeat the command with --slot {other}")))
     })
 }
 
-/// Names the repair in the fault of a slot that lacks WAL. The source only knows that the slot is useless.
+/// Adds the catch-up hint to the fault of a slot whose WAL is gone. The source only knows that the slot is unusable.
 pub(crate) fn hint_at_catch_up(fault: &mut Fault) {
     if [SLOT_INVALIDATED, WAL_REMOVED].contains(&fault.code) {
         ask_for_catch_up(fault);
@@ -133,7 +136,7 @@ fn ask_for_catch_up(fault: &mut Fault) {
     fault.remedy = CatchUp;
 }
 
-/// Returns the gap at which a relay has ended, or would end at its start. `None` also if the servers do not say.
+/// Returns the gap that stopped a relay, or would stop it at startup. Also `None` if the servers cannot be queried.
 pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         if let Some(fault) = crate::takeover::unfinished_backfill(config).await {
@@ -168,13 +171,13 @@ pub fn pending(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     })
 }
 
-/// Detects that the stream has lost messages which the checkpoint counts as stored. No relay need have noticed that yet.
-/// `None` also if the servers do not say.
+/// Detects that the stream has lost messages which the checkpoint counts as stored, even if no relay has noticed yet.
+/// Also `None` if the servers cannot be queried.
 pub fn stream_loss(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
-        // The checkpoint first: a relay that runs stores it only after the stream has the events.
+        // Read the checkpoint first: a running relay saves it only after the stream has the events.
         let seen = checkpoint::load(config).await.ok()??.stream?;
-        match compare_stream(&Broker::new(config, None), Some(&seen)).await.ok()? {
+        match compare_stream(&NatsStreamView::new(config, None), Some(&seen)).await.ok()? {
             (now, None) => crate::journal::lost_end(config, &seen, &now).await.ok()?,
             (_, loss) => loss,
         }
@@ -205,7 +208,7 @@ async fn stream_ahead(config: &RelayOptions, stored: Option<Checkpoint>) -> Opti
 }
 
 /// Detects that the last event on the relay's subjects comes from another PostgreSQL cluster. This also works before
-/// `waljet init`. `None` also if the servers do not say.
+/// `waljet init`. Also `None` if the servers cannot be queried.
 pub fn other_clusters_events(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
         let client = waljet_jetstream::connect(&config.nats).await.ok()?;
@@ -223,33 +226,34 @@ pub fn other_clusters_events(config: &RelayOptions) -> Call<'_, Option<Fault>> {
             _ => {}
         }
         let what = format!(
-            "stream {:?} has events of another PostgreSQL cluster on the subjects {:?}: the last one is at {}, and this \
-             database's history is {history}",
+            "stream {:?} has events of another PostgreSQL cluster on the subjects {:?}: the last one is at {}, and \
+             this database's history is {history}",
             now.stream, config.stream.subject_space, last.position
         );
         Some(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap))
     })
 }
 
-/// What the servers have beyond the checkpoint of a relay that does not run, and has no [`pending`] gap.
+/// Whether the servers are ahead of the checkpoint of a stopped relay that has no [`pending`] gap.
 #[derive(Debug)]
 pub enum Unconfirmed {
-    /// The checkpoint knows the database's history and the stream's last event.
+    /// The checkpoint matches the database's cluster and timeline, and includes the stream's last event.
     Nothing,
-    /// Only a relay can tell whether this is from a crash, or from a restore.
+    /// The servers differ from the checkpoint, and only a running relay can tell whether a crash or a restore is the
+    /// cause.
     Unproven,
     /// The database may have lost what was published.
     Gap(Fault),
 }
 
-/// Looks for the signs of a failover or a restore that no relay has stored.
+/// Looks for signs of a failover or a restore that no relay has recorded yet.
 pub fn unconfirmed<'a>(
     config: &'a RelayOptions,
     stored: Option<&'a Checkpoint>,
 ) -> Call<'a, Result<Unconfirmed, Fault>> {
     Box::pin(async move {
         let Some(stored) = stored else { return Ok(Unconfirmed::Unproven) };
-        let (connect, now) = (&config.source.connect, Broker::new(config, None).stream().await?);
+        let (connect, now) = (&config.source.connect, NatsStreamView::new(config, None).stream().await?);
         let history = waljet_postgres::identify(connect).await?;
         let is_known = |last| stored.stream.as_ref().is_some_and(|known| known.includes(&now.created, last));
         let Some(last) = now.event.filter(|last| !is_known(*last)).map(|last| last.position) else {
@@ -286,7 +290,7 @@ pub fn last_stored(config: &RelayOptions) -> Call<'_, Result<Option<Position>, F
 }
 
 /// Detects a slot that is past the stored checkpoint, a checkpoint of another cluster, a gap that was found earlier,
-/// and a changed publication. `None` if there is none of these, or if a server does not answer, which another check
+/// and a changed publication. `None` if there is none of these, or if a server does not respond, which another check
 /// reports.
 pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move {
@@ -296,9 +300,9 @@ pub fn find(config: &RelayOptions) -> Call<'_, Option<Fault>> {
         if config.polls() {
             return waljet_postgres::polling_gap(&config.source).await.ok()?;
         }
-        // The slot first: a relay that runs stores a position before it moves the slot.
+        // Read the slot first: a running relay saves a position before it advances the slot.
         let slot = waljet_postgres::slot::show(&config.source.connect, &config.source.slot).await.ok()?;
-        let store = Store::new(config, SharedControl::default());
+        let store = RelayCheckpointStore::new(config, SharedControl::default());
         let stored = checkpoint::load_as_owner(config).await.ok()??;
         let history = waljet_postgres::identify_preferring_sql(&config.source.connect).await.ok()?;
         // Another check reports a publication that does not send the rows at all.

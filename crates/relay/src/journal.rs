@@ -1,4 +1,6 @@
-//! The journal of a relay, on real servers. Its rules are in [`waljet_pipeline::journal`].
+//! Connects the journal to PostgreSQL and NATS. The journal is the relay's record, in PostgreSQL, of the events it has
+//! published and their stream sequences. If NATS loses messages, a refill uses it to store them again at the same
+//! sequences. The logic itself is in [`waljet_pipeline::journal`].
 
 mod archive;
 mod cache;
@@ -25,26 +27,31 @@ pub(crate) use self::checks::check_access;
 pub use self::checks::checks;
 pub use self::loss::{Restore, how_to_restore, is_stream_replaced};
 pub(crate) use self::loss::{count_lost_events, lost_end};
-pub(crate) use self::originals::Outbox;
+pub(crate) use self::originals::OriginalMessages;
 pub(crate) use self::rows::Tables;
-pub use self::spare::{Filled, Spare};
+pub use self::spare::{Filled, StandbyStream};
+#[doc(hidden)]
+pub use crate::compat::journal::*;
 use crate::{Call, RelayOptions, RetentionMode, checkpoint};
 
-/// For how long a row can have been written before its commit, and still stay as long as its event.
-const LONGEST_TRANSACTION: Duration = Duration::from_secs(60);
+/// The longest time between a row's insert and its commit for which the row is still kept as long as its event.
+const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(60);
 
-/// Returns the store of the journal, unless the configuration allows none.
+/// Returns the journal table, unless the configuration disables the journal.
 pub(crate) fn table(config: &RelayOptions, shared: Option<SharedConnection>) -> Option<JournalTable> {
     let (connect, slot) = (&config.source.connect, &config.source.slot);
-    config.against_journal().is_none().then(|| JournalTable::new(connect.clone(), slot, shared).swept(is_swept(config)))
+    config
+        .why_no_journal()
+        .is_none()
+        .then(|| JournalTable::new(connect.clone(), slot, shared).swept(deletes_expired_rows(config)))
 }
 
 /// Returns whether the relay deletes the rows of the events that expire.
-pub(crate) fn is_swept(config: &RelayOptions) -> bool {
+pub(crate) fn deletes_expired_rows(config: &RelayOptions) -> bool {
     config.retention.stream && config.retention.mode == Some(RetentionMode::Delete)
 }
 
-/// Returns what writes the journal of a stream, unless the configuration allows none.
+/// Returns the journal writer for a stream, unless the configuration disables the journal.
 pub(crate) fn recorder(
     config: &RelayOptions,
     shared: Option<SharedConnection>,
@@ -62,7 +69,7 @@ pub(crate) async fn usable_head(journal: &JournalTable) -> Result<Option<Head>, 
     journal.head().await.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
 }
 
-/// Returns whether the relay has a journal that only records the published events.
+/// Returns whether the journal only records published events, and cannot be used for a refill.
 pub fn is_record_only(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(false) };
@@ -76,8 +83,8 @@ async fn id_rules(config: &RelayOptions) -> Result<Vec<IdRule>, Fault> {
     Ok(usable_head(&journal).await?.unwrap_or_default().id_rules)
 }
 
-/// Returns what the stream gets, if `waljet init` has to create it now. If the journal has all of a lost stream, the
-/// new one says that it continues that.
+/// Returns the settings and metadata that `waljet init` gives the stream if it has to create it now. If the journal
+/// covers a lost stream completely, the metadata marks the new stream as its continuation.
 pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None).map(JournalTable::reading_as_owner) else { return Ok(None) };
@@ -88,7 +95,7 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
             .and_then(|stored| stored.stream)
             .map_or(0, |mark| mark.last_sequence);
         let mut inherited = Inherited::default();
-        // The settings of a built-in server are ours alone. A journal that was left behind has not followed them.
+        // Only waljet sets the built-in server's settings. A journal that is behind the checkpoint has outdated ones.
         if !config.has_own_broker && head.end >= until {
             inherited.settings = head.settings;
         }
@@ -99,7 +106,7 @@ pub fn for_new_stream(config: &RelayOptions) -> Call<'_, Result<Option<Inherited
     })
 }
 
-/// Asks both servers for the events that the stream lacks without a known reason.
+/// Queries both servers for holes: events that are missing from the stream for no known reason.
 pub fn holes(config: &RelayOptions) -> Call<'_, Result<Option<Holes>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None).filter(|_| !config.has_own_broker) else { return Ok(None) };
@@ -112,7 +119,7 @@ pub fn holes(config: &RelayOptions) -> Call<'_, Result<Option<Holes>, Fault>> {
     })
 }
 
-/// Gives up the events of the holes that the stream has now.
+/// Accepts the stream's current holes, giving up their events.
 pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {
         let Some((journal, holes)) = table(config, None).zip(holes(config).await?) else { return Ok(()) };
@@ -120,7 +127,8 @@ pub fn accept_holes(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     })
 }
 
-/// Counts the events after a sequence for which a repair would find no row. `None` if the journal does not have them all.
+/// Counts the events after a sequence for which a repair would find no row. `None` if the journal does not have them
+/// all.
 pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option<u64>, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(None) };
@@ -138,13 +146,13 @@ pub fn without_rows(config: &RelayOptions, after: u64) -> Call<'_, Result<Option
     })
 }
 
-/// Notes what `--accept-gap` is about to accept: the `gap` at which the relay would end, or else the holes. Without a
-/// journal, only the log has it.
+/// Records what `--accept-gap` is about to accept: the `gap` that would stop the relay, or else the holes. Without a
+/// journal, it appears only in the log.
 pub(crate) async fn note_accepted(config: &RelayOptions, gap: Call<'_, Option<Fault>>) -> Result<(), Fault> {
     let Some(journal) = table(config, None) else { return Ok(()) };
-    // First, since servers that do not answer seem to have no other gap.
+    // Query the holes first: with unresponsive servers, `gap` would wrongly find nothing.
     let holes = holes(config).await;
-    // The operator means that gap, and may never have seen the holes.
+    // If there is a gap, the operator is accepting that, and may never have seen the holes.
     let Some(gap) = gap.await else {
         let Some(holes) = holes? else { return Ok(()) };
         return waljet_pipeline::journal::accept_holes(&journal, holes).await;
@@ -166,7 +174,7 @@ pub fn trim(config: &RelayOptions, last: u64) -> Call<'_, Result<bool, Fault>> {
     Box::pin(trim_with(config, Tables::new(config), last))
 }
 
-/// The same with tables that may have a connection already.
+/// Like [`trim`], but reuses `tables`, which may already have a connection.
 pub(crate) async fn trim_with(config: &RelayOptions, mut tables: Tables<'_>, last: u64) -> Result<bool, Fault> {
     if let Some(journal) = table(config, None)
         && usable_head(&journal).await?.is_some()
@@ -180,9 +188,9 @@ pub(crate) async fn trim_with(config: &RelayOptions, mut tables: Tables<'_>, las
 ///
 /// # Errors
 ///
-/// Any fault of the database. A journal that cannot be used is none.
+/// Any database fault. An unusable journal is not an error.
 pub async fn release_pages(config: &RelayOptions, last: u64) -> Result<(), Fault> {
-    let Some(journal) = table(config, None).filter(|_| is_swept(config)) else { return Ok(()) };
+    let Some(journal) = table(config, None).filter(|_| deletes_expired_rows(config)) else { return Ok(()) };
     journal.release_pages(last).await.or_else(|fault| if fault.action == Action::Halt { Ok(()) } else { Err(fault) })
 }
 
@@ -200,10 +208,11 @@ pub async fn expire(config: &RelayOptions, last: u64) -> Result<(), Fault> {
     upkeep::expire(&journal, &stream, (config.retention.keep, waljet_job::now()), last).await
 }
 
-/// With `retention.stream`, returns a time before the rows of all events up to the sequence `last` that have not expired.
+/// With `retention.stream`, returns a time before the rows of all events up to the sequence `last` that have not
+/// expired.
 ///
-/// Rows are not written in the order of their commits. Removing them by their own age would leave holes among the oldest
-/// events, at which a new consumer stops.
+/// Rows are not written in the order of their commits. Removing them by their own age would leave holes among the
+/// oldest events, at which a new consumer stops.
 ///
 /// # Errors
 ///
@@ -216,12 +225,12 @@ pub async fn before_kept_rows(config: &RelayOptions, last: u64) -> Result<Option
     Ok(first.map(|committed| Timestamp(committed.0.saturating_sub(margin))))
 }
 
-/// Returns how much longer than its event a row may stay for that reason.
+/// Returns how much longer than its event a row may be kept. See [`before_kept_rows`] for the reason.
 pub(crate) fn row_margin(config: &RelayOptions) -> Duration {
-    LONGEST_TRANSACTION.min(config.retention.keep)
+    MAX_TRANSACTION_AGE.min(config.retention.keep)
 }
 
-/// Adds the last events of a stream that is about to be discarded, as far as the database has them.
+/// Adds the last events of a stream that is about to be discarded to the journal, if the database has their rows.
 pub fn complete(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(()) };
@@ -231,7 +240,7 @@ pub fn complete(config: &RelayOptions) -> Call<'_, Result<(), Fault>> {
     })
 }
 
-/// Returns whether a refill can bring back all that the stream of the checkpoint had.
+/// Returns whether a refill can restore every message of the stream that the checkpoint refers to.
 pub fn covers_stream(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Some(journal) = table(config, None) else { return Ok(checkpointed_sequence(config).await? == 0) };

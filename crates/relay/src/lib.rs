@@ -1,11 +1,12 @@
-//! The running relay: source, pipeline and sink put together, and the tasks around them.
+//! The running relay: wires the source, the pipeline and the sink together, and runs the tasks around them (recovery,
+//! replay, outbox cleanup, timers and traces).
 //!
 //! This crate must not print, serve HTTP, read the configuration or know webhooks.
 
 #![forbid(unsafe_code)]
 
-/// Calls the same method of whichever store or source an enum has. Their traits have `async` methods without boxes, so
-/// they cannot be trait objects.
+/// Static dispatch: calls the same method on whichever store or source an enum holds. Their traits have unboxed `async`
+/// methods, so they cannot be trait objects.
 macro_rules! forward {
     ($value:expr, [$($variant:ident),+], $inner:ident => $call:expr) => {
         match $value {
@@ -19,6 +20,7 @@ mod boundary;
 mod broker;
 pub mod catch_up;
 pub mod checkpoint;
+mod compat;
 pub mod dead_letters;
 pub mod drive;
 pub mod durables;
@@ -26,7 +28,6 @@ pub mod error;
 pub mod existing_slot;
 pub mod gap;
 pub mod journal;
-pub mod make_way;
 mod metrics;
 pub mod new_slot;
 mod options;
@@ -34,6 +35,7 @@ pub mod preflight;
 pub mod process_state;
 pub mod readers;
 pub mod replay;
+pub mod replay_handshake;
 pub mod retention;
 pub mod service;
 pub mod source;
@@ -42,17 +44,19 @@ mod standby;
 pub mod takeover;
 mod timers;
 
+#[doc(hidden)]
+pub use crate::compat::root::*;
 pub use options::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
     TracingOptions,
 };
 pub use standby::is_outage;
 
-/// Like a [`Job`](waljet_job::Job), it is compiled once, in this crate. Any thread may run it.
+/// A boxed `Send` future. Like a [`Job`](waljet_job::Job), its code is compiled once, in this crate.
 pub type Call<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Boxes a call that does not run for each event. Its code is then generated once, beside this function, and not again
-/// with each future that awaits it.
+/// Boxes a future that is not on the per-event path. Its code is then generated once, here, instead of being inlined
+/// into every future that awaits it.
 #[inline(never)]
 fn boxed<'a, F: Future + Send + 'a>(call: F) -> Call<'a, F::Output> {
     Box::pin(call)

@@ -5,9 +5,9 @@ use waljet_pipeline::KnownGauge;
 use waljet_postgres::SlotState;
 
 use crate::RelayOptions;
-use crate::readers::Hold;
+use crate::readers::CleanupBlocker;
 
-/// Gauges of the slot, of the build, and of which relay it is.
+/// Metrics for the slot, the cleanup, the build and the relay's identity.
 #[derive(Debug)]
 pub(crate) struct RelayMetrics {
     retained: KnownGauge,
@@ -29,20 +29,28 @@ impl RelayMetrics {
             info.with_label_values(&values).set(1);
             registry.register(Box::new(info))
         };
-        info("waljet_build_info", "The version, always 1.", &[("version", env!("CARGO_PKG_VERSION"))])?;
+        info(
+            "waljet_build_info",
+            "The waljet version, as a label. Always 1.",
+            &[("version", env!("CARGO_PKG_VERSION"))],
+        )?;
         let database = format!("{}/{}", config.source.connect.addresses(), config.source.connect.dbname());
         info(
             "waljet_relay_info",
-            "What the relay reads and writes, always 1; the same for relays that can replace each other.",
+            "The relay's database, slot and stream, as labels. Always 1. Relays that can replace each other have the \
+             same labels.",
             &[("database", &database), ("slot", &config.source.slot), ("stream", &config.stream.stream)],
         )?;
         let deleted =
             IntCounter::new("waljet_outbox_deleted_total", "Rows that the cleanup has deleted from outbox tables.")?;
         registry.register(Box::new(deleted.clone()))?;
-        let missing =
-            IntGauge::new("waljet_stream_missing_events", "Events that the stream lacks without a known reason.")?;
+        let missing = IntGauge::new(
+            "waljet_stream_missing_events",
+            "Events that are missing from the stream for no known reason.",
+        )?;
         registry.register(Box::new(missing.clone()))?;
-        let help = "The age of the oldest event that a consumer or a target keeps beyond the retention.";
+        let help =
+            "The age of the oldest event that is kept past retention.keep because a consumer or target needs it.";
         let held = IntGaugeVec::new(Opts::new("waljet_cleanup_held_seconds", help), &["kind", "name"])?;
         registry.register(Box::new(held.clone()))?;
         let gauge = |name, help| KnownGauge::register(registry, name, help);
@@ -50,14 +58,14 @@ impl RelayMetrics {
             deleted,
             missing,
             held,
-            retained: gauge("waljet_slot_retained_bytes", "WAL that the server keeps for the slot.")?,
+            retained: gauge("waljet_slot_retained_bytes", "WAL that PostgreSQL retains for the slot.")?,
             catalog_age: gauge(
                 "waljet_slot_catalog_age",
-                "Transactions since the oldest state of the system catalogue that the slot still needs.",
+                "The age, in transactions, of the oldest system catalog rows that the slot still needs.",
             )?,
             safe: gauge(
                 "waljet_slot_safe_bytes",
-                "WAL that may still be written before the slot loses some; infinite without max_slot_wal_keep_size.",
+                "WAL that can be written before the slot loses WAL it needs; infinite without max_slot_wal_keep_size.",
             )?,
         })
     }
@@ -69,11 +77,11 @@ impl RelayMetrics {
         self.safe.set(slot.map(safe_bytes));
     }
 
-    /// Gives a series to each reader that holds the cleanup back, and to no other.
-    pub(crate) fn set_hold(&self, hold: Option<&Hold>) {
+    /// Exports one series for each reader that blocks the cleanup, and removes all other series.
+    pub(crate) fn set_cleanup_blocker(&self, blocker: Option<&CleanupBlocker>) {
         self.held.reset();
-        let Some(slowest) = hold else { return };
-        for Hold { kind, name, age_seconds, .. } in slowest.others.iter().chain([slowest]) {
+        let Some(slowest) = blocker else { return };
+        for CleanupBlocker { kind, name, age_seconds, .. } in slowest.others.iter().chain([slowest]) {
             self.held.with_label_values(&[kind.as_str(), name.as_str()]).set(age_seconds.cast_signed());
         }
     }

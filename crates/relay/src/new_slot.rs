@@ -1,5 +1,5 @@
-//! Compares a slot that a command creates with the checkpoint in JetStream: it may show that the database has gone
-//! back.
+//! Compares a newly created slot with a checkpoint stored in JetStream, to detect that the database was restored to an
+//! earlier state.
 
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::hint::command;
@@ -9,10 +9,11 @@ use waljet_pipeline::recovery::after_new_slot;
 use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace};
 use waljet_postgres::{SharedControl, identify, slot};
 
-use crate::checkpoint::Store;
+use crate::checkpoint::RelayCheckpointStore;
 use crate::{Call, RelayOptions};
 
-/// The checkpoint from before the slot exists. A later one may be that of a relay that already reads the new slot.
+/// The checkpoint as read before the slot is created. One read later could come from a relay that already uses the new
+/// slot.
 #[derive(Debug)]
 pub struct BeforeNewSlot(Result<Option<Checkpoint>, Fault>);
 
@@ -21,7 +22,10 @@ impl BeforeNewSlot {
     pub fn read(config: &RelayOptions) -> Call<'_, Self> {
         Box::pin(async move {
             let read = async {
-                let store @ Store::Nats(_) = Store::new(config, SharedControl::default()) else { return Ok(None) };
+                let store @ RelayCheckpointStore::Nats(_) = RelayCheckpointStore::new(config, SharedControl::default())
+                else {
+                    return Ok(None);
+                };
                 if slot::show(&config.source.connect, &config.source.slot).await?.is_some() {
                     return Ok(None);
                 }
@@ -31,13 +35,13 @@ impl BeforeNewSlot {
         })
     }
 
-    /// Stores a gap if the new slot shows one. That needs NATS, which the user may not have: then it returns a warning.
+    /// Stores a gap if the new slot reveals one. Returns a warning if that fails, for example without access to NATS.
     pub fn compare(self, config: &RelayOptions) -> Call<'_, Option<Hint>> {
         Box::pin(async move {
             let fault = self.store_gap(config).await.err()?;
             Some(hint!(
-                "the checkpoint could not be compared ({}); if the database was restored, replace the slot \
-                 ({DROP_SLOT_WARNING}): run {}, then {}",
+                "the checkpoint in NATS could not be compared with the new slot ({}); if the database was restored, \
+                 replace the slot ({DROP_SLOT_WARNING}): run {}, then {}",
                 fault.summary(),
                 command("slot drop --yes"),
                 CatchUp
@@ -51,6 +55,6 @@ impl BeforeNewSlot {
         let history = identify(&config.source.connect).await?;
         let slot = slot.and_then(|slot| slot.confirmed_flush).map(|lsn| Confirmed { history, lsn });
         let Some(gap) = slot.and_then(|slot| after_new_slot(stored, slot)) else { return Ok(()) };
-        Store::new(config, SharedControl::default()).save(&gap, Replace::Anything).await
+        RelayCheckpointStore::new(config, SharedControl::default()).save(&gap, Replace::Anything).await
     }
 }

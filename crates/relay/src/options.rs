@@ -22,7 +22,7 @@ use crate::Call;
 /// Everything that a relay needs to know.
 #[derive(Clone, Debug)]
 pub struct RelayOptions {
-    /// How the commands of this installation are typed. No key sets this, only the command line.
+    /// How to write this installation's commands in hints. Set by the command line, not by a configuration key.
     pub invocation: Invocation,
     /// `[postgres]`, and the table and columns of `[outbox]`.
     pub source: SourceOptions,
@@ -30,7 +30,7 @@ pub struct RelayOptions {
     pub poll: PollOptions,
     /// `[outbox]`.
     pub outbox: OutboxOptions,
-    /// The optional columns of each outbox table that only its preset names.
+    /// For each outbox table, the optional columns that come only from its preset, and so may not exist.
     pub assumed: Vec<Vec<String>>,
     /// `outbox.timers`.
     pub timer_mode: TimerMode,
@@ -40,11 +40,12 @@ pub struct RelayOptions {
     pub headers: HeaderOptions,
     /// `[nats]`: the servers.
     pub nats: NatsOptions,
-    /// Whether that server belongs to `waljet serve`. No other relay publishes there, and it need not keep anything.
+    /// Whether NATS is the built-in server of `waljet serve`. No other relay publishes there, and its data is
+    /// disposable.
     pub has_own_broker: bool,
-    /// `serve.max_store`: the most bytes in the folder of that server. `None` if it has all kept events.
+    /// `serve.max_store`: the size limit of the built-in server's directory. `None` if it holds all retained events.
     pub max_store: Option<u64>,
-    /// `deliver.replays`: the replays whose copies it keeps for targets.
+    /// `deliver.replays`: the replays whose copies are retained for webhook targets.
     pub target_replays: Vec<String>,
     /// `[nats]`: the stream.
     pub stream: StreamOptions,
@@ -56,13 +57,13 @@ pub struct RelayOptions {
     pub checkpoint: CheckpointOptions,
     /// Whether missing events are published from the table after a slot was lost.
     pub catches_up: bool,
-    /// What a catch-up does with rows of which nothing shows whether they were published.
+    /// What a catch-up does with rows that may or may not have been published.
     pub in_doubt: InDoubt,
     /// `[replay]`.
     pub replay_window: ReplayWindow,
     /// `[retention]`.
     pub retention: Retention,
-    /// `dispatch.databases` and `consumers.databases`: where the stream has consumers, beside the relay's own database.
+    /// `dispatch.databases` and `consumers.databases`: other databases that have consumers of the stream.
     pub reader_databases: Vec<ConnectOptions>,
     /// `[retry]`.
     pub retry: RetryOptions,
@@ -86,8 +87,8 @@ impl RelayOptions {
         self.source.polled.is_some()
     }
 
-    /// Returns the setting because of which the relay has no journal, if there is one.
-    pub fn against_journal(&self) -> Option<&'static str> {
+    /// Returns the setting that disables the journal, if any.
+    pub fn why_no_journal(&self) -> Option<&'static str> {
         match self.checkpoint.store {
             _ if !self.checkpoint.journal => Some("checkpoint.journal is false"),
             CheckpointStore::Nats | CheckpointStore::None => Some("checkpoint.store is not \"postgres\""),
@@ -96,8 +97,8 @@ impl RelayOptions {
     }
 
     /// Returns the setting that rules out a refill on any stream, if there is one.
-    pub fn against_refill(&self) -> Option<&'static str> {
-        self.against_journal().or((self.lane.mode == ModeChoice::Lanes).then_some("publisher.mode is \"lanes\""))
+    pub fn why_no_refill(&self) -> Option<&'static str> {
+        self.why_no_journal().or((self.lane.mode == ModeChoice::Lanes).then_some("publisher.mode is \"lanes\""))
     }
 
     /// Returns how events become messages.
@@ -105,9 +106,9 @@ impl RelayOptions {
         MessageOptions { outbox: self.outbox.clone(), route: self.route.clone(), headers: self.headers.clone() }
     }
 
-    /// Returns the configuration for SQL queries: without optional columns that the preset names but the table does not
-    /// have.
-    pub fn fitted(&self) -> Call<'_, Result<Self, Fault>> {
+    /// Returns the options to use for SQL queries: drops the optional columns that the preset names but the table does
+    /// not have.
+    pub fn with_existing_columns(&self) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let mut options = self.clone();
             for (table, (source, assumed)) in
@@ -134,8 +135,8 @@ impl RelayOptions {
         self.outbox.tables.iter().zip(self.source.tables.iter().map(|table| &table.name))
     }
 
-    /// Returns where due timers go: into the table that the libraries write to, or else into the first one. `None` if
-    /// this relay leaves timers alone.
+    /// Returns where due timers are inserted: the outbox table that the client libraries write to, or else the first
+    /// one. `None` if this relay does not fire timers.
     pub fn timers(&self) -> Option<TimerOptions> {
         let default = self.tables().find(|(_, name)| **name == TimerOptions::default_outbox());
         let outbox = default.or_else(|| self.tables().next());
@@ -152,14 +153,14 @@ impl RelayOptions {
     }
 }
 
-/// Whether a relay moves the timers of its database.
+/// Whether a relay moves the due timers of its database into the outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimerMode {
-    /// It does, unless another relay reads `public.outbox`.
+    /// Moves timers, unless another relay reads `public.outbox`.
     Auto,
-    /// It does.
+    /// Always moves timers.
     On,
-    /// It does not.
+    /// Never moves timers.
     Off,
 }
 
@@ -176,7 +177,7 @@ pub struct Retention {
     pub partition: Duration,
     /// Whether old partitions are detached instead of dropped.
     pub detach: bool,
-    /// Whether old events are also removed from the stream and the journal, and all that a reader needs is kept.
+    /// Whether old events are also removed from the stream and the journal. Events that a reader still needs are kept.
     pub stream: bool,
     /// Rows that were written before this time stay. No key sets this, only `waljet serve`.
     pub rows_since: Option<Timestamp>,
@@ -194,7 +195,7 @@ pub enum RetentionMode {
 /// How the relay's position is stored for the next start.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointOptions {
-    /// Where.
+    /// Where the checkpoint is stored.
     pub store: CheckpointStore,
     /// The shortest time between two writes.
     pub interval: Duration,
@@ -225,19 +226,19 @@ pub enum DeadLetterStore {
 /// Where traces are sent, and which events are traced.
 #[derive(Clone, Debug)]
 pub struct TracingOptions {
-    /// Where they are sent to.
+    /// The collector's URL.
     pub endpoint: Uri,
-    /// Sent with them; the values are marked as sensitive.
+    /// HTTP headers for each request. The values are marked as sensitive.
     pub headers: HeaderMap,
-    /// The file that they are from. It is read again for each request.
+    /// The file that contains the headers. It is read again for each request.
     pub headers_file: Option<PathBuf>,
     /// The resource attributes that describe the relay.
     pub resource: BTreeMap<String, String>,
-    /// The share of events without a context that are traced.
+    /// The fraction of events without a trace context that are traced.
     pub sample_ratio: f64,
     /// How long a request may take.
     pub timeout: Duration,
-    /// The authorities that the collector's certificate may come from, instead of the system's.
+    /// The CA certificates for verifying the collector, instead of the system's.
     pub ca_file: Option<PathBuf>,
     /// The stream, which spans are named after.
     pub stream: String,

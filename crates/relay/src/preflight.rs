@@ -1,4 +1,4 @@
-//! The checks of both servers: made by `check`, and by `run` before it starts.
+//! Preflight checks of PostgreSQL and NATS. `waljet check` prints them, and `waljet run` runs them before it starts.
 
 use waljet_fault::{Action, Check, Code, Fault, Finding, Hint, Remedy, hint};
 use waljet_jetstream::error::STREAM_MISSING;
@@ -6,7 +6,7 @@ use waljet_pipeline::error::{CHECKPOINT_MISSING, DEAD_LETTERS_MISSING, SAME_ID};
 use waljet_postgres::error::{PRIVILEGE, PUBLICATION_MISSING, SLOT_MISSING, TABLE_MISSING};
 use waljet_postgres::{CLEAN_UP, SharedConnection, SharedControl, TableName, check_clean_up};
 
-use crate::checkpoint::Store;
+use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
 use crate::retention::cleans_up;
 use crate::{Call, CheckpointStore, DeadLetterStore, RelayOptions};
@@ -21,7 +21,7 @@ const MADE_BY_INIT: [Code; 6] =
 pub struct Preflight {
     /// The checks of the database.
     pub postgres: Vec<Check>,
-    /// The checks of the broker.
+    /// The checks of NATS.
     pub nats: Vec<Check>,
     /// The checks of webhooks, which a relay does not make.
     pub deliver: Vec<Check>,
@@ -36,14 +36,14 @@ impl Preflight {
             let postgres = waljet_postgres::check_with(&config.source, control, |shared| in_database(config, shared));
             let nats = waljet_jetstream::check_with_lane(&config.nats, &config.stream, config.lane);
             let in_broker = async {
-                let (checkpoint, letters) = check_stores(config, End::Broker, control).await;
+                let (checkpoint, letters) = check_stores(config, ServerKind::Nats, control).await;
                 checkpoint.into_iter().chain(letters)
             };
             let tables: Vec<TableName> = config.tables().map(|(_, name)| name.clone()).collect();
             let clean_up = check_clean_up(&config.source.connect, None, &tables, cleans_up(config));
             let (mut postgres, mut nats, in_broker, clean_up) =
                 tokio::join!(Box::pin(postgres), nats, Box::pin(in_broker), clean_up);
-            // If a server does not answer, its first check has already reported that.
+            // If a server does not respond, its first check has already reported that.
             let reached = |checks: &[Check]| checks.len() > 1;
             if reached(&nats) {
                 nats.extend(in_broker);
@@ -51,13 +51,13 @@ impl Preflight {
             if reached(&postgres) {
                 postgres.extend(clean_up);
             }
-            // Nobody can change the settings of that server.
+            // Users cannot change the built-in server's settings, so warnings about them are useless.
             nats.retain(|check| !config.has_own_broker || !matches!(check.finding, Finding::Warning { .. }));
             existing_slot::correct_advice(config, &mut postgres).await;
             hint_at_init(&mut postgres);
             gap::mark_lost_slot(config, &mut postgres).await;
             gap::mark_lost_stream(config, &mut nats).await;
-            let strict = soften(&mut postgres);
+            let strict = downgrade_to_warnings(&mut postgres);
             Self { postgres, nats, deliver: Vec::new(), strict }
         })
     }
@@ -103,8 +103,8 @@ impl Preflight {
         faults.partition(|fault| fault.action != Action::Retry)
     }
 
-    /// Says how many faults there are, and what to type next; `runs` says whether a relay is running.
-    /// `command` makes the command line of `init`, `check` or `run` for the parts that were checked.
+    /// Summarizes the faults and names the command to run next. `runs` is whether a relay is running.
+    /// `command` builds the command line of `init`, `check` or `run` for the parts that were checked.
     pub fn summary(&self, runs: bool, command: impl Fn(&str) -> Hint) -> Hint {
         let (mut faults, mut made_by_init, mut warnings, mut init) = (0, 0, 0, false);
         for (_, check) in self.checks() {
@@ -116,7 +116,7 @@ impl Preflight {
                 }
                 Finding::Fault(fault) => {
                     faults += 1;
-                    // Where events may be missing, a new slot would only hide it.
+                    // If events may be missing, creating a new slot would only hide the loss.
                     let is_lost = fault.action == Action::Gap || fault.remedy == Remedy::CatchUp;
                     made_by_init += usize::from(MADE_BY_INIT.contains(&fault.code) && !is_lost);
                 }
@@ -141,7 +141,7 @@ impl Preflight {
 /// Checks the stores that are in the database, over the `shared` connection.
 async fn in_database(config: &RelayOptions, shared: SharedControl) -> Vec<Check> {
     let ((checkpoint, letters), journal) = tokio::join!(
-        Box::pin(check_stores(config, End::Database, &shared)),
+        Box::pin(check_stores(config, ServerKind::Database, &shared)),
         Box::pin(journal::check_access(config, Some(SharedConnection::Control(shared.clone())))),
     );
     // The journal is created and granted with the checkpoint. One cause gives one message.
@@ -150,16 +150,20 @@ async fn in_database(config: &RelayOptions, shared: SharedControl) -> Vec<Check>
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ServerKind {
     Database,
-    Broker,
+    Nats,
 }
 
-/// Checks the checkpoint and the dead letters, as far as they are stored at this end.
-async fn check_stores(config: &RelayOptions, end: End, shared: &SharedControl) -> (Option<Check>, Option<Check>) {
-    let is_here = |is_in_broker: bool| is_in_broker == (end == End::Broker);
+/// Checks the checkpoint store and the dead-letter store, if they are on the given server.
+async fn check_stores(
+    config: &RelayOptions,
+    end: ServerKind,
+    shared: &SharedControl,
+) -> (Option<Check>, Option<Check>) {
+    let is_here = |is_in_broker: bool| is_in_broker == (end == ServerKind::Nats);
     let checkpoint = async {
-        let store = Store::new(config, shared.clone());
+        let store = RelayCheckpointStore::new(config, shared.clone());
         if is_here(config.checkpoint.store == CheckpointStore::Nats) { Some(store.check().await) } else { None }
     };
     let letters = async {
@@ -186,7 +190,7 @@ fn hint_at_init(checks: &mut [Check]) {
 
 /// Changes faults that do not prevent publishing into warnings, and returns the original faults. Ids can be unique
 /// without a unique index, and a relay that may not clean up can still publish.
-fn soften(checks: &mut [Check]) -> Vec<Check> {
+fn downgrade_to_warnings(checks: &mut [Check]) -> Vec<Check> {
     let mut strict = Vec::new();
     for check in checks {
         if let Finding::Fault(fault) = &check.finding
@@ -257,7 +261,7 @@ mod tests {
     fn ids_that_may_repeat_are_a_fault_to_check_and_keep_no_relay_from_starting() {
         let mut checks =
             vec![Check::good("a", "b"), Check::fault("ids", Fault::new(SAME_ID, "may repeat").hint("fix it"))];
-        let strict = soften(&mut checks);
+        let strict = downgrade_to_warnings(&mut checks);
         assert!(matches!(&checks[1].finding, Finding::Warning { hint, .. } if hint == "fix it"));
         assert!(matches!(&strict[..], [Check { finding: Finding::Fault(_), .. }]));
     }

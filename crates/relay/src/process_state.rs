@@ -13,13 +13,15 @@ use waljet_event::Timestamp;
 use waljet_job::now;
 use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
 
+#[doc(hidden)]
+pub use crate::compat::process_state::*;
 use crate::standby::StandbyReadiness;
 
 /// The time between two samples.
-pub const EVERY: Duration = Duration::from_secs(2);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How many samples are kept: those of five minutes.
-const KEPT: usize = 150;
+/// How many samples are kept: five minutes' worth.
+const MAX_SAMPLES: usize = 150;
 
 /// Shared by all relays of a process, the admin endpoint and its actions. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -31,7 +33,7 @@ pub struct ProcessState {
     /// Whether the relay could take over from another one.
     pub(crate) standby: StandbyReadiness,
     /// Recent samples.
-    samples: Arc<Mutex<VecDeque<Sample>>>,
+    samples: Arc<Mutex<VecDeque<StatusSample>>>,
     started: Timestamp,
     /// When a refill last restored durable consumers.
     consumers_restored_at: Arc<AtomicI64>,
@@ -52,8 +54,8 @@ impl Default for ProcessState {
 
 /// The state of a relay at one moment.
 #[derive(Clone, Copy, Debug)]
-pub struct Sample {
-    /// When.
+pub struct StatusSample {
+    /// When the sample was taken.
     pub at: Timestamp,
     /// Events that were in the stream by then, by this relay's count.
     pub events: u64,
@@ -96,15 +98,15 @@ impl ProcessState {
     }
 
     /// Remembers a sample.
-    pub fn sample(&self, sample: Sample) {
+    pub fn sample(&self, sample: StatusSample) {
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        if samples.len() == KEPT {
+        if samples.len() == MAX_SAMPLES {
             samples.pop_front();
         }
         samples.push_back(sample);
     }
 
-    /// Notes something that happened to the process, or that somebody asked of it.
+    /// Adds an entry to the recent changes: something that happened to the process, or an operator's action.
     pub fn note(&self, what: impl Into<String>) {
         self.changes.note(Part::Relay, None, what);
     }
@@ -113,7 +115,7 @@ impl ProcessState {
     pub fn history(&self) -> ProcessHistory {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let samples = Samples {
-            every_seconds: EVERY.as_secs(),
+            every_seconds: SAMPLE_INTERVAL.as_secs(),
             unix_seconds: samples.iter().map(|sample| tenths(sample.at.unix_micros() as f64 / 1e6)).collect(),
             events: samples.iter().map(|sample| sample.events).collect(),
             in_flight: samples.iter().map(|sample| sample.in_flight).collect(),
@@ -143,7 +145,7 @@ mod tests {
         let process = ProcessState::default();
         for second in 0..400 {
             let at = Timestamp::from_unix_micros(second * 1_000_000);
-            process.sample(Sample {
+            process.sample(StatusSample {
                 at,
                 events: second as u64,
                 in_flight: 1,
@@ -152,8 +154,8 @@ mod tests {
             });
         }
         let ProcessHistory { samples, paused, .. } = process.history();
-        assert_eq!((samples.unix_seconds.len(), samples.unix_seconds[0]), (KEPT, 250.0));
-        assert_eq!((samples.lag_seconds.len(), samples.lag_seconds[0]), (KEPT, Some(0.3)));
+        assert_eq!((samples.unix_seconds.len(), samples.unix_seconds[0]), (MAX_SAMPLES, 250.0));
+        assert_eq!((samples.lag_seconds.len(), samples.lag_seconds[0]), (MAX_SAMPLES, Some(0.3)));
         assert_eq!(paused, None);
     }
 }

@@ -1,4 +1,5 @@
-//! With `retention.stream`, the slowest consumer or target holds the cleanup back.
+//! Tracks how far the stream's readers (consumers and webhook targets) have progressed. With `retention.stream`, the
+//! slowest reader's position is the low watermark for the cleanup: newer events are never removed.
 
 use std::time::Duration;
 
@@ -10,24 +11,26 @@ use waljet_pipeline::Checkpoint;
 use waljet_pipeline::journal::ReaderPosition;
 use waljet_postgres::{CleanUpLock, JournalTable, NAMED_READERS, ReadTargets, reader_positions};
 
+#[doc(hidden)]
+pub use crate::compat::readers::*;
 use crate::{Call, RelayOptions, journal};
 
-/// A reader that holds the cleanup back. Scripts rely on the member names.
+/// A reader that blocks the cleanup. Scripts rely on the member names.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct Hold {
+pub struct CleanupBlocker {
     /// `consumer` or `target`.
     pub kind: String,
-    /// Its name.
+    /// The name of the consumer or target.
     pub name: String,
-    /// The age of the oldest event that it needs.
+    /// The age of the oldest event that the reader still needs.
     pub age_seconds: u64,
-    /// The next slowest readers that hold it back, too.
+    /// The next slowest readers, which also block the cleanup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub others: Vec<Hold>,
+    pub others: Vec<CleanupBlocker>,
 }
 
-impl Hold {
-    /// Says who holds events back.
+impl CleanupBlocker {
+    /// Describes which readers block the cleanup.
     #[must_use]
     pub fn describe(&self) -> String {
         let age = format_duration(Duration::from_secs(self.age_seconds));
@@ -39,7 +42,7 @@ impl Hold {
         )
     }
 
-    /// Says how to end that.
+    /// Returns how to unblock the cleanup.
     #[must_use]
     pub fn hint(&self) -> Hint {
         let (kind, name) = (&self.kind, shell_operand(&self.name));
@@ -48,19 +51,19 @@ impl Hold {
     }
 }
 
-/// How far all readers have come.
+/// The combined progress of all readers.
 #[derive(Clone, Debug)]
 pub struct Readers {
-    /// None of them needs an event up to this sequence.
+    /// The low watermark: no reader needs an event up to this sequence.
     pub(crate) done_to: u64,
-    /// The slowest one, if it still needs events that are older than `retention.keep`.
-    pub hold: Option<Hold>,
+    /// The slowest reader, if it still needs events that are older than `retention.keep`.
+    pub hold: Option<CleanupBlocker>,
 }
 
 impl Readers {
     const NOBODY: Self = Self { done_to: u64::MAX, hold: None };
 
-    /// Reads their positions for a preview. Without `retention.stream`, no reader counts.
+    /// Reads the readers' positions for a dry run. Without `retention.stream`, readers are ignored.
     pub fn read(config: &RelayOptions) -> Call<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let Some(journal) = Self::journal(config) else { return Ok(Self::NOBODY) };
@@ -73,9 +76,9 @@ impl Readers {
         })
     }
 
-    /// Reads them in order to remove events. While the lock is held, no consumer gets an earlier position.
+    /// Reads the readers' positions in order to remove events. While the lock is held, no consumer can be moved back.
     ///
-    /// It takes new connections, since an old one could lead to a server that was replaced.
+    /// Opens new connections, since an old one could lead to a server that was replaced.
     pub fn lock(config: &RelayOptions) -> Call<'_, Result<(Self, CleanUpLock), Fault>> {
         Box::pin(async move {
             let Some(journal) = Self::journal(config) else { return Ok((Self::NOBODY, CleanUpLock::default())) };
@@ -93,17 +96,25 @@ impl Readers {
     async fn of(mut all: Vec<ReaderPosition>, journal: &JournalTable, keep: Duration) -> Result<Self, Fault> {
         all.sort();
         let Some(done_to) = all.first().map(|slowest| slowest.done_to) else { return Ok(Self::NOBODY) };
-        let mut holds = Vec::new();
+        let mut blockers = Vec::new();
         for reader in all.into_iter().take(NAMED_READERS) {
             let Some(age) = journal.age_after(reader.done_to).await?.filter(|age| *age > keep) else { break };
-            holds.push(Hold { kind: reader.kind, name: reader.name, age_seconds: age.as_secs(), others: Vec::new() });
+            blockers.push(CleanupBlocker {
+                kind: reader.kind,
+                name: reader.name,
+                age_seconds: age.as_secs(),
+                others: Vec::new(),
+            });
         }
-        let mut holds = holds.into_iter();
-        Ok(Self { done_to, hold: holds.next().map(|slowest| Hold { others: holds.collect(), ..slowest }) })
+        let mut blockers = blockers.into_iter();
+        Ok(Self {
+            done_to,
+            hold: blockers.next().map(|slowest| CleanupBlocker { others: blockers.collect(), ..slowest }),
+        })
     }
 
-    /// Returns whether no reader needs an event that a checkpoint counts as stored. Then none needs one of the rows that
-    /// its snapshot shows. Times could not prove that: a row may be much older than its place in the stream.
+    /// Returns whether all readers have passed every event that `checkpoint` counts as stored. If so, no reader needs a
+    /// row visible in its snapshot. Timestamps could not prove this: a row may be much older than its stream position.
     #[must_use]
     pub fn have_passed(&self, checkpoint: &Checkpoint) -> bool {
         sequence(checkpoint) <= self.done_to
@@ -112,14 +123,14 @@ impl Readers {
 
 /// Finds the checkpoints that all readers have passed. Under load, they may never have passed the latest one.
 #[derive(Debug, Default)]
-pub(crate) struct Passed {
-    /// The last sequence of the last such checkpoint.
+pub(crate) struct PassedCheckpoints {
+    /// The last sequence of the newest checkpoint that all readers have passed.
     pub(crate) sequence: u64,
-    /// The checkpoint that is waited for.
+    /// The next checkpoint that the readers have yet to pass.
     next: Option<Checkpoint>,
 }
 
-impl Passed {
+impl PassedCheckpoints {
     /// Takes the latest checkpoint, and returns one that the readers have passed since the last call.
     pub(crate) fn advance(&mut self, latest: &Checkpoint, readers: &Readers) -> Option<Checkpoint> {
         let awaited = self.next.take().filter(|next| {
@@ -150,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_counts_when_all_readers_have_passed_it_also_if_they_never_reach_the_latest() {
-        let mut passed = Passed::default();
+        let mut passed = PassedCheckpoints::default();
         let mut advance = |last_sequence, done_to| {
             let confirmed = Confirmed { history: History { system_id: 1, timeline: 1 }, lsn: Lsn(9) };
             let mark = StreamMark { stream: "OUTBOX".into(), created: "then".into(), last_sequence, event: None };

@@ -1,4 +1,4 @@
-//! Replay: events are published again, as marked copies, while the relay runs.
+//! Replay: publishes earlier events again, as marked copies, while the relay keeps running.
 //!
 //! ```text
 //!  range ──► WAL, as far as the slot holds it ──┬─► count ──► once more, as copies ──► stream
@@ -36,19 +36,21 @@ use self::published::CandidateEvent;
 pub use self::removed::Removed;
 pub use self::request::{CopyIds, From, ReplayRequest};
 use self::request::{checked_run, new_run};
-use self::search::Search;
+use self::search::SourceSearch;
 use self::wal::SlotCoverage;
-use crate::assemble::{Run, Views, assemble_finite};
-use crate::checkpoint::Store;
-use crate::drive::{Ended, OnConfigurationError, drive};
+use crate::assemble::{RunMode, StatusViews, assemble_finite};
+use crate::checkpoint::RelayCheckpointStore;
+#[doc(hidden)]
+pub use crate::compat::replay::*;
+use crate::drive::{OnConfigurationError, RunOutcome, drive};
 use crate::error::REPLAY;
 use crate::process_state::ProcessState;
 use crate::source::FiniteSource;
 use crate::{Call, RelayOptions};
 
 /// A range whose events are counted, and that can be published.
-pub struct Prepared {
-    /// With the replay's own route, stream and lane.
+pub struct PreparedReplay {
+    /// The relay's options, with the replay's own route, stream and publisher mode.
     config: RelayOptions,
     run: String,
     /// Whether the user named an earlier run.
@@ -65,18 +67,18 @@ pub struct Prepared {
     pub conflict: Option<Fault>,
 }
 
-/// The events of a request in one source.
+/// The events that match a request, in the source that was chosen for it.
 pub struct Found {
     /// The request, with all missing values filled in.
     request: ReplayRequest,
     events: Events,
-    /// Their number and extent. Of the table only the number is known.
+    /// The number of events and their range. For the table, only the number is known.
     pub survey: Survey,
-    /// Whether the survey has their size.
+    /// Whether `survey` includes the size of the payloads.
     pub has_size: bool,
     /// The events of the range whose rows were removed from the table.
     pub removed: Option<Removed>,
-    /// What else it does not include.
+    /// Other events of the range that the replay leaves out.
     pub omitted: Omitted,
     /// Whether the request begins before the first event that the stream has ever had.
     pub precedes_stream: bool,
@@ -101,11 +103,11 @@ enum Events {
 
 /// How a replay has ended.
 pub struct Published {
-    /// Whether it was stopped.
-    pub ended: Ended,
-    /// Its counts.
-    pub views: Arc<Views>,
-    /// The events of the journal whose rows were gone when it came to them.
+    /// Whether the replay finished or was stopped.
+    pub ended: RunOutcome,
+    /// The replay's status, with its event counts.
+    pub views: Arc<StatusViews>,
+    /// The number of journal events whose rows were already deleted when the replay reached them.
     pub gone: u64,
 }
 
@@ -146,7 +148,7 @@ pub fn prepare<'a>(
     given: &'a RelayOptions,
     request: ReplayRequest,
     reporter: &'a dyn Reporter,
-) -> Call<'a, Result<Prepared, Fault>> {
+) -> Call<'a, Result<PreparedReplay, Fault>> {
     prepare_with_ids(given, request, CopyIds::New, reporter)
 }
 
@@ -160,7 +162,7 @@ pub fn prepare_with_ids<'a>(
     request: ReplayRequest,
     ids: CopyIds,
     reporter: &'a dyn Reporter,
-) -> Call<'a, Result<Prepared, Fault>> {
+) -> Call<'a, Result<PreparedReplay, Fault>> {
     Box::pin(async move {
         let continued = request.run.is_some();
         let run = request.run.clone().map_or_else(|| Ok(new_run()), checked_run)?;
@@ -168,7 +170,8 @@ pub fn prepare_with_ids<'a>(
         request.check()?;
         let relay = &Box::pin(relay::find(given, request.has_lsns())).await?;
         let mut config = destination(relay, &request).await?;
-        let mut found = Box::pin(Search { relay, config: &config, request: &request, ids, reporter }.run()).await?;
+        let mut found =
+            Box::pin(SourceSearch { relay, config: &config, request: &request, ids, reporter }.run()).await?;
         if let Some(named) = request.named_events() {
             let known = found.survey.events + found.removed.and_then(|removed| removed.events).unwrap_or(0);
             found.omitted.ids = named.saturating_sub(known);
@@ -176,8 +179,11 @@ pub fn prepare_with_ids<'a>(
             let (removed, has_compared_all) = removed::count(relay, &found.request, found.survey.events).await;
             (found.removed, found.omitted.unchecked) = (removed, !has_compared_all);
         }
-        // Without batches, copies would keep only the order of each aggregate. The table knows no more than that.
-        if found.source() != From::Table && relay.lane.mode != ModeChoice::Lanes && relay::chains(&config).await? {
+        // Without atomic batches, copies would keep only per-aggregate order. The table gives no more than that anyway.
+        if found.source() != From::Table
+            && relay.lane.mode != ModeChoice::Lanes
+            && relay::needs_exclusive_stream(&config).await?
+        {
             config.lane.mode = ModeChoice::Serial;
         }
         let (mut published, mut duplicate_window) = (None, None);
@@ -199,16 +205,16 @@ pub fn prepare_with_ids<'a>(
         let (mut lock, mut conflict) = (None, None);
         if config.stream.stream == relay.stream.stream && found.survey.events > 0 {
             if request.publish {
-                lock = relay::enter(relay).await?;
+                lock = relay::acquire_replay_lock(relay).await?;
             } else {
                 conflict = relay::conflict(relay).await?;
             }
         }
-        Ok(Prepared { config, run, continued, lock, published, duplicate_window, found, conflict })
+        Ok(PreparedReplay { config, run, continued, lock, published, duplicate_window, found, conflict })
     })
 }
 
-/// Finds a place in the relay's stream.
+/// Finds a position in the relay's stream.
 fn seek(relay: &RelayOptions, target: SeekTarget) -> Call<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
         let client = waljet_jetstream::connect(&relay.nats).await?;
@@ -216,7 +222,7 @@ fn seek(relay: &RelayOptions, target: SeekTarget) -> Call<'_, Result<SeekResult,
     })
 }
 
-/// Returns what is read of each table. For `one` event, the order of the rows does not matter.
+/// Returns the columns to read from each table. If only `one` event is selected, no order column is required.
 pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable>, Fault> {
     if config.outbox.tables.is_empty() {
         let what = "there is no table to read from: events are logical messages";
@@ -246,7 +252,7 @@ pub fn replay_tables(config: &RelayOptions, one: bool) -> Result<Vec<ReplayTable
     config.tables().map(read).collect()
 }
 
-/// Returns the configuration with the replay's own route, stream and lane.
+/// Returns the options with the replay's own route, stream and publisher mode.
 async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<RelayOptions, Fault> {
     let mut config = relay.clone();
     if let Some(template) = &request.subject {
@@ -256,10 +262,10 @@ async fn destination(relay: &RelayOptions, request: &ReplayRequest) -> Result<Re
         let space = config.stream.subject_space.single_filter().unwrap_or_default();
         let stream = waljet_jetstream::stream_of(&client, &config.nats, space).await?;
         if let Some(named) = request.stream.as_ref().filter(|named| **named != stream) {
-            let what = format!("stream {named:?} does not take subjects of {space:?}: {stream:?} does");
+            let what = format!("the subjects {space:?} belong to stream {stream:?}, not to stream {named:?}");
             return Err(halt(REPLAY, what).hint("choose another --subject, or omit --stream"));
         }
-        // No relay makes room in another stream.
+        // The relay evicts messages only from its own stream.
         config.has_own_broker &= stream == relay.stream.stream;
         config.stream.stream = stream;
     }
@@ -278,13 +284,13 @@ pub fn routed(mut config: RelayOptions, template: &str) -> Result<RelayOptions, 
     Ok(config)
 }
 
-impl Prepared {
+impl PreparedReplay {
     /// The name of the run.
     pub fn run(&self) -> &str {
         &self.run
     }
 
-    /// The arguments that continue this run at any time.
+    /// The command-line arguments that resume this run later.
     pub fn again(&self) -> String {
         self.found.request.arguments() + if self.published.is_some() { " --keep-ids" } else { "" }
     }
@@ -299,12 +305,16 @@ impl Prepared {
         self.found.request.rate
     }
 
-    /// Publishes the range. `on_progress` is called now and then with its state.
+    /// Publishes the range. `on_progress` is called periodically with the replay's status.
     ///
     /// # Errors
     ///
-    /// A fault that only a person can fix.
-    pub fn publish<'a>(self, shutdown: &'a mut Shutdown, on_progress: &'a mut dyn FnMut(&Views)) -> Job<'a, Published> {
+    /// A fault that needs an operator.
+    pub fn publish<'a>(
+        self,
+        shutdown: &'a mut Shutdown,
+        on_progress: &'a mut dyn FnMut(&StatusViews),
+    ) -> Job<'a, Published> {
         Box::pin(async move {
             let Self { config, run, continued, lock, published, found: Found { request, events, .. }, .. } = self;
             let gone = Arc::<AtomicU64>::default();
@@ -319,9 +329,14 @@ impl Prepared {
                 Events::Table(source) => (FiniteSource::Table(source), Selection::default(), Places::Unknown, None),
             };
             let republish = Box::new(Republish { run, selection, places, rate: request.rate });
-            let run = Run::Copy { republish, continued };
-            let mut relay =
-                assemble_finite(&config, source, Store::None(NoCheckpoints), run, &ProcessState::default())?;
+            let run = RunMode::Copy { republish, continued };
+            let mut relay = assemble_finite(
+                &config,
+                source,
+                RelayCheckpointStore::None(NoCheckpoints),
+                run,
+                &ProcessState::default(),
+            )?;
             if let Some(published) = published {
                 relay.pipeline = relay.pipeline.keeping_ids(published);
             }

@@ -19,31 +19,31 @@ use waljet_postgres::error::STANDBY;
 use waljet_postgres::{CleanUp, Cleaner, CleansUp, Deletes, OldPartitions, PartitionChanges, ServerError, TableName};
 
 use self::large::{LargeTables, count};
-use self::schedule::Schedule;
-use crate::assemble::{FaultSummary, Views};
-use crate::broker::Broker;
+use self::schedule::CleanupSchedule;
+use crate::assemble::{FaultSummary, StatusViews};
+use crate::broker::NatsStreamView;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::RETENTION;
 use crate::journal::Tables;
-use crate::readers::{Passed, Readers};
+use crate::readers::{PassedCheckpoints, Readers};
 use crate::standby::is_outage;
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
 
 const FOREIGN_KEY_VIOLATION: &str = "23503";
 
-/// The longest pause between two looks for rows that others have deleted.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// The maximum interval between two checks for rows that something other than waljet has deleted.
+const MAX_TRIM_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The pause after a look that has read a whole table, or whose fault only an operator can fix.
-const RARELY: Duration = Duration::from_secs(3600);
+/// The delay before trimming the journal again after a full table scan, or after a fault that needs an operator.
+const SLOW_TRIM_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// If only a walk finds the old rows of a large table, it is read this often within `retention.keep`. So the cost for each
-/// row is the same for any retention, and the table grows by only a hundredth.
-const WALKS: u32 = 100;
+/// If old rows of a large table can only be found by a full scan, the table is scanned this many times per
+/// `retention.keep`. The cost per row is then the same for any retention, and the table grows by only 1 %.
+const SCANS_PER_RETENTION: u32 = 100;
 
 /// When the steps that can read whole tables are due.
-struct Due {
+struct NextScans {
     trim: Instant,
     walk: Instant,
 }
@@ -63,29 +63,29 @@ pub fn old_partitions(config: &RelayOptions) -> OldPartitions {
 }
 
 /// Cleans up at each interval, if `retention.mode` or `retention.stream` is set.
-pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
+pub(crate) async fn run(config: &RelayOptions, views: &StatusViews) -> Infallible {
     if !config.retention.stream && (config.retention.mode.is_none() || config.outbox.tables.is_empty()) {
         return follow_deletions(config, views).await;
     }
     let (mut cleaner, mut deletes) = (None, Deletes::default());
-    let (mut stored, mut passed) = (Snapshots::default(), Passed::default());
-    let mut due = Due { trim: Instant::now(), walk: Instant::now() };
-    let mut schedule = Schedule::new(config);
+    let (mut stored, mut passed) = (Snapshots::default(), PassedCheckpoints::default());
+    let mut due = NextScans { trim: Instant::now(), walk: Instant::now() };
+    let mut schedule = CleanupSchedule::new(config);
     let mut logged: Option<Code> = None;
     loop {
         sleep(config.retention.interval).await;
-        // A checkpoint in JetStream does not go back with the database. Only a relay that reads notices a restore.
+        // A checkpoint in JetStream is not rolled back with the database. Only an active relay notices a restore.
         if (config.polls() || config.checkpoint.store == CheckpointStore::Nats) && !views.is_reading() {
             cleaner = None;
             continue;
         }
-        if !Box::pin(schedule.begins_round()).await {
+        if !Box::pin(schedule.should_run_round()).await {
             continue;
         }
         match clean(config, (&mut cleaner, &mut deletes), (&mut stored, &mut passed), &mut due, views).await {
             Ok(()) => {
                 logged = None;
-                views.show_clean_up_fault(None);
+                views.set_cleanup_fault(None);
                 close(config, (&mut cleaner, &mut deletes));
             }
             Err(fault) => {
@@ -94,7 +94,7 @@ pub(crate) async fn keep(config: &RelayOptions, views: &Views) -> Infallible {
                 let fault = explain_foreign_key(fault);
                 // The relay's readiness already reports an outage.
                 if !is_outage(fault.code.name()) {
-                    views.show_clean_up_fault(Some(without_row_values(&fault)));
+                    views.set_cleanup_fault(Some(without_row_values(&fault)));
                 }
                 // The cleanup is retried at each interval, but the same fault is logged only once.
                 if logged.replace(fault.code) != Some(fault.code) {
@@ -115,7 +115,7 @@ fn explain_foreign_key(fault: Fault) -> Fault {
     fault.hint("drop that foreign key, give it ON DELETE CASCADE or ON DELETE SET NULL, or unset retention.mode")
 }
 
-/// The status needs no token, and the detail of a server error can quote a row.
+/// Omits the detail of a server error. It can quote a row, and the status is readable without a token.
 fn without_row_values(fault: &Fault) -> FaultSummary {
     let mut summary = FaultSummary::from(fault);
     if let Some(error) = ServerError::of(fault) {
@@ -124,9 +124,9 @@ fn without_row_values(fault: &Fault) -> FaultSummary {
     summary
 }
 
-/// Keeps the journal from growing without a bound if the service, or a job of its own, deletes the rows.
-async fn follow_deletions(config: &RelayOptions, views: &Views) -> Infallible {
-    if config.against_journal().is_some() {
+/// Trims the journal when the service, or its own cleanup job, deletes the rows. Otherwise it would grow forever.
+async fn follow_deletions(config: &RelayOptions, views: &StatusViews) -> Infallible {
+    if config.why_no_journal().is_some() {
         return pending().await;
     }
     let trim = async || {
@@ -135,35 +135,35 @@ async fn follow_deletions(config: &RelayOptions, views: &Views) -> Infallible {
         journal::trim(config, mark.last_sequence).await
     };
     loop {
-        sleep(config.retention.keep.min(LONGEST_PAUSE).max(config.retention.interval)).await;
+        sleep(config.retention.keep.min(MAX_TRIM_INTERVAL).max(config.retention.interval)).await;
         if !views.is_reading() || views.holes().is_some() {
             continue;
         }
         match trim().await {
-            Ok(true) => sleep(RARELY).await,
+            Ok(true) => sleep(SLOW_TRIM_INTERVAL).await,
             Ok(false) => {}
-            // The relay reports a server that is away, and `waljet check` a table that the role may not read.
+            // The relay reports an unreachable server, and `waljet check` reports a table that the role may not read.
             Err(fault) => debug!(code = %fault.code, error = fault.summary(), "the journal is not trimmed"),
         }
     }
 }
 
-/// Cleans up once.
+/// Runs one round of the cleanup.
 async fn clean(
     config: &RelayOptions,
     (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes),
-    (stored, passed): (&mut Snapshots, &mut Passed),
-    due: &mut Due,
-    views: &Views,
+    (stored, passed): (&mut Snapshots, &mut PassedCheckpoints),
+    due: &mut NextScans,
+    views: &StatusViews,
 ) -> Result<(), Fault> {
     if cleaner.is_none() {
         // If another relay has the lock, that one cleans up.
         let Some(found) = Cleaner::connect(&config.source.connect, &config.source.slot).await? else { return Ok(()) };
-        *cleaner = Some((found.after(std::mem::take(deletes)), config.fitted().await?));
+        *cleaner = Some((found.after(std::mem::take(deletes)), config.with_existing_columns().await?));
     }
     let Some((open, fitted)) = cleaner else { return Ok(()) };
     let config = &Box::new(fitted.clone());
-    // Producers need their partitions also while the broker is away.
+    // Producers need their partitions even while NATS is down.
     if config.retention.mode == Some(RetentionMode::Partitions) {
         for (_, name) in config.tables() {
             let created = open.create_partitions(name, config.retention.partition, config.polls()).await?;
@@ -189,15 +189,15 @@ async fn clean(
     };
     let dead = checked.await;
     let (readers, lock) = Readers::lock(config).await?;
-    views.show_hold(readers.hold.clone());
+    views.set_cleanup_blocker(readers.hold.clone());
     let round = async {
         if !passed.advance(&checkpoint, &readers).is_some_and(|passed| stored.add(&passed, Instant::now())) {
             return Ok(());
         }
         let (dead, last) = (dead?, passed.sequence);
         let tables = config.tables().filter_map(|table| clean_up(config, table, stored, &dead)).collect();
-        // Events expire before their rows go, so a round that is interrupted leaves no holes among the kept ones. A
-        // stream that refuses the purge does not keep the rows.
+        // Expire events before deleting their rows, so that an interrupted round leaves no holes among the retained
+        // events. The rows are deleted even if the stream rejects the purge.
         let expired = Box::pin(journal::expire(config, last)).await;
         let Some((open, _)) = cleaner.as_mut().filter(|_| config.retention.mode.is_some()) else { return expired };
         let mut outbox = Tables::new(config);
@@ -209,7 +209,8 @@ async fn clean(
     lock.during(Box::pin(round)).await
 }
 
-/// Closes the cleaner if the process saves connections. Its lock and its settings do not fit into the common one.
+/// Closes the cleaner's connection if the process minimizes connections. The cleaner cannot use the common connection,
+/// because it holds a lock and changes session settings.
 fn close(config: &RelayOptions, (cleaner, deletes): (&mut Option<(Cleaner, RelayOptions)>, &mut Deletes)) {
     if let Some((idle, _)) = cleaner.take_if(|_| config.source.connect.has_common_connection()) {
         *deletes = idle.close();
@@ -225,7 +226,7 @@ async fn trim(config: &RelayOptions, outbox: Tables<'_>, last: u64, next_trim: &
         fault.action != Action::Retry
     });
     if pauses {
-        *next_trim = Instant::now() + RARELY;
+        *next_trim = Instant::now() + SLOW_TRIM_INTERVAL;
     }
 }
 
@@ -236,7 +237,7 @@ async fn remove(
     (cleaner, outbox): (&mut Cleaner, &mut Tables<'_>),
     (tables, last): (Vec<CleanUp<'_>>, u64),
     next_walk: &mut Instant,
-    views: &Views,
+    views: &StatusViews,
 ) -> Result<u64, Fault> {
     let (until, mut large) = (journal::before_kept_rows(config, last).await?, Vec::new());
     let (is_walk_due, mut has_walked) = (Instant::now() >= *next_walk, false);
@@ -252,7 +253,7 @@ async fn remove(
             }
         } else if !cleaner.is_large(&clean_up).await? {
             count(views, name, cleaner.delete(&clean_up).await?);
-        } else if journal::is_swept(config) {
+        } else if journal::deletes_expired_rows(config) {
             large.push(clean_up);
         } else if is_walk_due {
             count(views, name, cleaner.delete(&clean_up).await?);
@@ -260,7 +261,7 @@ async fn remove(
         }
     }
     if has_walked {
-        *next_walk = Instant::now() + config.retention.keep / WALKS;
+        *next_walk = Instant::now() + config.retention.keep / SCANS_PER_RETENTION;
     }
     let by_journal = LargeTables { config, cleaner, tables: &large, views };
     if let Some(swept_to) = Box::pin(by_journal.delete(outbox, last, until)).await? {
@@ -272,10 +273,10 @@ async fn remove(
     Ok(u64::MAX)
 }
 
-/// Checks that the broker still has what the checkpoint counts as stored. Otherwise a repair needs the rows.
+/// Checks that NATS still has everything that the checkpoint counts as stored. If not, a repair will need the rows.
 pub fn check_broker<'a>(config: &'a RelayOptions, checkpoint: &'a Checkpoint) -> Call<'a, Result<(), Fault>> {
     Box::pin(async move {
-        clean_up::check_broker(&Broker::new(config, None), &config.stream.stream, checkpoint).await?;
+        clean_up::check_broker(&NatsStreamView::new(config, None), &config.stream.stream, checkpoint).await?;
         let Some(holes) = journal::holes(config).await? else { return Ok(()) };
         let what = format!("no row is removed, since {}", holes.describe());
         Err(halt(RETENTION, what).hint(holes.hint))

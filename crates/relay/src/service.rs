@@ -1,5 +1,5 @@
-//! A relay for the life of a process: it publishes events, and if it finds a gap that may be closed, it refills the
-//! stream or catches up, and begins again.
+//! The relay's main loop, for the lifetime of a process. It publishes events, and when it finds a gap that it is
+//! allowed to repair, it refills the stream or catches up from the table, and then resumes.
 
 mod catching_up;
 mod notify;
@@ -18,12 +18,14 @@ use waljet_pipeline::beats;
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::recovery::{CatchUps, Policy};
 
-pub use self::publishing::unreached;
-use self::refilling::Refilled;
-use self::repairing::Goal;
+pub use self::publishing::stopped_before_connecting;
+use self::refilling::RefillOutcome;
+use self::repairing::RepairTarget;
 pub use self::repairing::repair;
-use crate::assemble::{Gap, Views, assemble};
-use crate::drive::Ended;
+use crate::assemble::{Gap, StatusViews, assemble};
+#[doc(hidden)]
+pub use crate::compat::service::*;
+use crate::drive::RunOutcome;
 use crate::process_state::{self, ProcessState};
 use crate::spans::Traces;
 use crate::{CheckpointStore, RelayOptions};
@@ -40,22 +42,22 @@ pub enum OnGap {
     CatchUp,
 }
 
-/// Shows the relay that runs now. A catch-up and the run after it are relays of their own.
+/// A shared handle to the status of the current relay. A catch-up and the run that follows it are separate relays.
 #[derive(Clone)]
-pub struct RelayHandle(Arc<Mutex<Arc<Views>>>);
+pub struct RelayHandle(Arc<Mutex<Arc<StatusViews>>>);
 
 impl RelayHandle {
-    /// Returns its state.
-    pub fn views(&self) -> Arc<Views> {
+    /// Returns the current relay's status views.
+    pub fn views(&self) -> Arc<StatusViews> {
         Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn show(&self, views: &Arc<Views>) {
+    fn set_current(&self, views: &Arc<StatusViews>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(views);
     }
 
     async fn take_samples(&self) -> Infallible {
-        let mut ticks = beats(process_state::EVERY);
+        let mut ticks = beats(process_state::SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             self.views().sample();
@@ -64,40 +66,40 @@ impl RelayHandle {
 }
 
 /// A relay that has not connected to anything yet.
-pub struct Service<'a> {
+pub struct RelayService<'a> {
     config: &'a RelayOptions,
     on_gap: OnGap,
     /// Whether `on_gap` was used for accepting a gap, which it does only once.
     has_started: AtomicBool,
-    /// Where it ends, if it is the relay of a repair.
-    goal: Option<Goal>,
+    /// The position at which to stop, if this relay runs for `waljet repair`.
+    repair_target: Option<RepairTarget>,
     process: ProcessState,
     handle: RelayHandle,
 }
 
-impl<'a> Service<'a> {
-    /// Puts it together.
+impl<'a> RelayService<'a> {
+    /// Creates the service without connecting.
     pub fn new(config: &'a RelayOptions, on_gap: OnGap) -> Result<Self, Fault> {
         let process = ProcessState::default();
         process.note(format!("waljet {} started", env!("CARGO_PKG_VERSION")));
         let handle = RelayHandle(Arc::new(Mutex::new(assemble(config, Gap::Refuse, &process)?.views)));
-        Ok(Self { config, on_gap, has_started: AtomicBool::new(false), goal: None, process, handle })
+        Ok(Self { config, on_gap, has_started: AtomicBool::new(false), repair_target: None, process, handle })
     }
 
-    /// Shows that it does not run while it waits for `other`, which says why through [`Views::show_idle`].
-    pub async fn idle<T>(&self, other: impl AsyncFnOnce(&Views) -> T) -> Result<T, Fault> {
+    /// Reports the relay as idle while `other` runs. `other` gives the reason through [`StatusViews::set_idle`].
+    pub async fn idle<T>(&self, other: impl AsyncFnOnce(&StatusViews) -> T) -> Result<T, Fault> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
-        self.handle.show(&views);
+        self.handle.set_current(&views);
         let _notifier = notify::start(&self.handle, &self.config.invocation);
-        Ok(staying_alive(&views, other(&views)).await)
+        Ok(with_heartbeat(&views, other(&views)).await)
     }
 
-    /// Returns what shows its state, from any thread.
+    /// Returns a handle for reading the relay's status from any thread.
     pub fn handle(&self) -> RelayHandle {
         self.handle.clone()
     }
 
-    /// Runs until it is stopped, or until a person has to act.
+    /// Runs until shutdown, or until a fault needs an operator.
     pub fn run<'b>(
         &'b self,
         mut shutdown: Shutdown,
@@ -137,16 +139,16 @@ impl<'a> Service<'a> {
                 continue;
             }
             let mut refusal = None;
-            if self.config.against_journal().is_none() && catch_ups.needs_refill(&failure.faults) {
+            if self.config.why_no_journal().is_none() && catch_ups.needs_refill(&failure.faults) {
                 match Box::pin(self.refill(shutdown, reporter)).await? {
-                    Refilled::Completely if !CatchUps::is_closed_by_refill(&failure.faults) => {}
-                    Refilled::Completely | Refilled::ByAnother => continue,
-                    Refilled::Not(why) => refusal = why,
-                    Refilled::Undecidable(fault) => {
+                    RefillOutcome::Completely if !CatchUps::is_closed_by_refill(&failure.faults) => {}
+                    RefillOutcome::Completely | RefillOutcome::ByAnother => continue,
+                    RefillOutcome::Not(why) => refusal = why,
+                    RefillOutcome::Undecidable(fault) => {
                         failure.faults.push(fault);
                         return Err(failure);
                     }
-                    Refilled::Stopped => return Err(stopped_during("refill")),
+                    RefillOutcome::Stopped => return Err(stopped_during("refill")),
                 }
             }
             let begins = catch_ups.begins(&failure.faults);
@@ -154,14 +156,15 @@ impl<'a> Service<'a> {
             if !begins {
                 return Err(failure);
             }
-            if Box::pin(self.catch_up(failure.faults, &mut catch_ups, shutdown, reporter)).await? == Ended::Stopped {
+            if Box::pin(self.catch_up(failure.faults, &mut catch_ups, shutdown, reporter)).await? == RunOutcome::Stopped
+            {
                 return Err(stopped_during("catch-up"));
             }
         }
     }
 
-    /// Returns whether a catch-up follows the database to another cluster. Only a checkpoint that has moved with it shows
-    /// that it is the same database.
+    /// Returns whether a catch-up may follow the database to another cluster. Only a checkpoint that moved with the
+    /// database proves that it is the same one.
     fn accepts_move(&self) -> bool {
         self.on_gap == OnGap::CatchUp && self.config.checkpoint.store == CheckpointStore::Postgres
     }
@@ -176,8 +179,8 @@ fn stopped_during(repair: &str) -> Failure {
     Fault::new(NOT_DRAINED, what).hint(format!("nothing is lost: the next start repeats the {repair}")).into()
 }
 
-/// Reports that the process is alive while it waits for `other`, such as a server that does not answer.
-async fn staying_alive<F: Future>(views: &Views, other: F) -> F::Output {
+/// Keeps the liveness heartbeat going while waiting for `other`, which may block on an unresponsive server.
+async fn with_heartbeat<F: Future>(views: &StatusViews, other: F) -> F::Output {
     let mut ticks = tokio::time::interval(Duration::from_secs(1));
     tokio::pin!(other);
     loop {

@@ -1,4 +1,4 @@
-//! Which source a relay reads, as `postgres.source` says.
+//! Selects the relay's source according to `postgres.source` (replication slot or polling), and dispatches calls to it.
 
 pub(crate) mod events;
 
@@ -15,33 +15,35 @@ use waljet_postgres::{
 };
 
 use self::events::EventSource;
-use crate::checkpoint::Store;
-use crate::make_way::Replays;
+use crate::checkpoint::RelayCheckpointStore;
+#[doc(hidden)]
+pub use crate::compat::source::*;
+use crate::replay_handshake::ReplayHandshake;
 use crate::{Call, RelayOptions};
 
-/// One of the endless sources.
+/// The source of a normal, continuously running relay.
 #[derive(Debug)]
 pub enum RelaySource {
     /// A replication slot.
-    Wal(Box<ReplicationSource>, Replays),
+    Wal(Box<ReplicationSource>, ReplayHandshake),
     /// The outbox tables.
-    Poll(Box<PollSource<PolledDatabase, Stream>>, Replays),
+    Poll(Box<PollSource<PolledDatabase, RelayStream>>, ReplayHandshake),
 }
 
 impl RelaySource {
     /// Makes the configured source, with its state and the store of its checkpoint.
-    pub fn new(config: &RelayOptions) -> (Self, watch::Receiver<SourceState>, Store) {
+    pub fn new(config: &RelayOptions) -> (Self, watch::Receiver<SourceState>, RelayCheckpointStore) {
         if !config.polls() {
             let source = ReplicationSource::new(config.source.clone());
-            let (watch, store) = (source.watch(), Store::new(config, source.control()));
-            let replays = Replays::new(config, SharedConnection::Control(source.control()));
+            let (watch, store) = (source.watch(), RelayCheckpointStore::new(config, source.control()));
+            let replays = ReplayHandshake::new(config, SharedConnection::Control(source.control()));
             return (Self::Wal(Box::new(source), replays), watch, store);
         }
         let database = Arc::new(PolledDatabase::new(config.source.clone()));
         let watch = database.watch();
-        let source = PollSource::new(database, Stream(config.nats.clone(), config.stream.clone()), config.poll);
-        let store = Store::Poll(source.checkpoints());
-        let replays = Replays::new(config, SharedConnection::Lease(source.database()));
+        let source = PollSource::new(database, RelayStream(config.nats.clone(), config.stream.clone()), config.poll);
+        let store = RelayCheckpointStore::Poll(source.checkpoints());
+        let replays = ReplayHandshake::new(config, SharedConnection::Lease(source.database()));
         (Self::Poll(Box::new(source), replays), watch, store)
     }
 
@@ -61,13 +63,13 @@ impl RelaySource {
         }
     }
 
-    /// Returns what the relay knows about replays.
-    pub(crate) fn replays(&self) -> &Replays {
+    /// Returns the relay's side of the handshake with replays.
+    pub(crate) fn replays(&self) -> &ReplayHandshake {
         let (Self::Wal(_, replays) | Self::Poll(_, replays)) = self;
         replays
     }
 
-    /// Returns where the checks leave their connection.
+    /// Returns the shared control connection, in which the preflight checks leave their session for reuse.
     pub fn control(&self) -> SharedControl {
         match self {
             Self::Wal(source, _) => source.control(),
@@ -92,8 +94,8 @@ impl Source for RelaySource {
             Self::Wal(source, _) => source.connect(resume).await,
             Self::Poll(source, _) => Box::pin(source.connect(resume)).await,
         }?;
-        // A replay that began while nobody read the source has waited for no answer.
-        self.replays().look().await;
+        // A replay that started while no relay was reading did not wait for an acknowledgement, so check for one now.
+        self.replays().poll_request().await;
         Ok(identity)
     }
 
@@ -130,7 +132,7 @@ impl Source for RelaySource {
     }
 }
 
-/// One of the sources that come to an end. They are one type, so that their pipeline is compiled once.
+/// The source of a catch-up or a replay. One enum covers all of them, so that their pipeline is compiled only once.
 #[derive(Debug)]
 pub(crate) enum FiniteSource {
     /// A part of the WAL.
@@ -173,9 +175,9 @@ impl Source for FiniteSource {
 
 /// The relay's stream.
 #[derive(Debug)]
-pub struct Stream(NatsOptions, StreamOptions);
+pub struct RelayStream(NatsOptions, StreamOptions);
 
-impl StreamState for Stream {
+impl StreamState for RelayStream {
     async fn mark(&self) -> Result<StreamMark, Fault> {
         let Self(nats, stream) = self;
         let client = Box::pin(waljet_jetstream::connect(nats)).await?;

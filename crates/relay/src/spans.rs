@@ -26,17 +26,19 @@ use self::collector::Collector;
 use self::context::TraceContext;
 use self::export::Exporter;
 pub use self::headers::parse_headers;
-use self::record::{Queued, Record, Requests};
-pub use self::request::Request;
-use crate::assemble::Relay;
+use self::record::{EventSpanData, Queued, Requests};
+pub use self::request::WebhookRequest;
+use crate::assemble::AssembledRelay;
+#[doc(hidden)]
+pub use crate::compat::spans::*;
 use crate::{RelayOptions, TracingOptions};
 use waljet_job::error::START;
 
 /// The size of the queue: two seconds of spans at 1,000 events a second, or about a megabyte.
-const QUEUE: usize = 2048;
+const QUEUE_CAPACITY: usize = 2048;
 
 /// How long the exit waits for the last spans. Together with the drain, this is less than process managers wait.
-const FINISH: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The running export of traces.
 #[derive(Debug)]
@@ -66,11 +68,11 @@ impl Traces {
     /// The certificates cannot be read, or the thread cannot be started.
     fn start(options: &TracingOptions) -> Result<Self, Fault> {
         let fault = |error: std::io::Error| halt(START, "could not start the thread that sends traces").cause(error);
-        let metric = Opts::new("waljet_trace_spans_total", "Spans of traces, by whether the collector took them.");
+        let metric = Opts::new("waljet_trace_spans_total", "Trace spans, by whether they were exported or dropped.");
         let spans = IntCounterVec::new(metric, &["outcome"])
             .map_err(|error| halt(START, "could not make a metric").cause(error))?;
         let [exported, dropped] = ["exported", "dropped"].map(|outcome| spans.with_label_values(&[outcome]));
-        let (queue, records) = mpsc::channel(QUEUE);
+        let (queue, records) = mpsc::channel(QUEUE_CAPACITY);
         let (open, still_open) = watch::channel(());
         let (ending, ended) = oneshot::channel::<()>();
         let collector = Collector::new(options)?;
@@ -90,13 +92,13 @@ impl Traces {
         Ok(Self { recorder, spans, open, ended })
     }
 
-    /// Makes traces of what a relay does.
-    pub fn follow(&self, relay: Relay) -> Result<Relay, Fault> {
+    /// Attaches tracing to a relay's pipeline.
+    pub fn follow(&self, relay: AssembledRelay) -> Result<AssembledRelay, Fault> {
         let recorder = self.recorder(&relay.views.registry)?;
-        Ok(Relay { pipeline: relay.pipeline.observed_by(recorder), ..relay })
+        Ok(AssembledRelay { pipeline: relay.pipeline.observed_by(recorder), ..relay })
     }
 
-    /// Registers the metric, and returns what records spans.
+    /// Registers the span metric, and returns the span recorder.
     pub fn recorder(&self, registry: &Registry) -> Result<Arc<Recorder>, Fault> {
         registry
             .register(Box::new(self.spans.clone()))
@@ -111,12 +113,12 @@ impl Traces {
         tokio::select! {
             _ = ended => {}
             () = shutdown.aborting() => {}
-            () = tokio::time::sleep(FINISH) => warn!("exiting before the collector has accepted the last traces"),
+            () = tokio::time::sleep(FLUSH_TIMEOUT) => warn!("exiting before the collector has accepted the last traces"),
         }
     }
 }
 
-/// Takes note of events that are sampled.
+/// Samples finished events, and queues them for export.
 #[derive(Debug)]
 pub struct Recorder {
     sample_ratio: f64,
@@ -130,8 +132,8 @@ impl Recorder {
         request::child(traceparent)
     }
 
-    /// Records the span of such a request.
-    pub fn end_request(&self, ended: Request<'_>) {
+    /// Records the span of a finished webhook request.
+    pub fn end_request(&self, ended: WebhookRequest<'_>) {
         if request::span(ended).is_some_and(|span| self.queue.try_send(Queued::Span(span)).is_err()) {
             self.dropped.inc();
         }
@@ -149,7 +151,7 @@ impl Observer for Recorder {
             return;
         }
         match self.queue.try_reserve() {
-            Ok(place) => place.send(Queued::Event(Record::new(delivery, parent))),
+            Ok(permit) => permit.send(Queued::Event(EventSpanData::new(delivery, parent))),
             Err(_) => self.dropped.inc(),
         }
     }

@@ -58,25 +58,25 @@ impl StandbyReadiness {
         self.lock().clone()
     }
 
-    /// Records the checks of a start, and returns the fault that would prevent a takeover.
+    /// Records the result of the preflight checks, and returns the fault that would prevent a takeover.
     pub(crate) fn record_preflight<'a>(&self, preflight: &'a Preflight) -> Option<&'a Fault> {
         // A standby expects the slot to be in use, and only the active relay can close a gap.
-        let obstacle = preflight.checks().find_map(|(_, check)| match &check.finding {
+        let blocking_fault = preflight.checks().find_map(|(_, check)| match &check.finding {
             Finding::Fault(fault) if fault.code != postgres::SLOT_ACTIVE && fault.action != Action::Gap => Some(fault),
             _ => None,
         });
-        self.record(obstacle);
-        obstacle
+        self.record(blocking_fault);
+        blocking_fault
     }
 
-    fn record(&self, obstacle: Option<&Fault>) {
-        *self.lock() =
-            obstacle.map_or_else(|| CheckResult::Passed(Instant::now()), |fault| CheckResult::Failed(fault.into()));
+    fn record(&self, blocking_fault: Option<&Fault>) {
+        *self.lock() = blocking_fault
+            .map_or_else(|| CheckResult::Passed(Instant::now()), |fault| CheckResult::Failed(fault.into()));
     }
 
     /// While the relay stands by, repeats all checks until they pass, and from then on only the logins.
     pub(crate) async fn keep_checking(&self, config: &RelayOptions, relay: &RelayHandle) -> Infallible {
-        let (mut ticks, mut backoff) = (beats(process_state::EVERY), process_state::EVERY);
+        let (mut ticks, mut backoff) = (beats(process_state::SAMPLE_INTERVAL), process_state::SAMPLE_INTERVAL);
         loop {
             ticks.tick().await;
             if !relay.views().has_other_reader() {
@@ -86,7 +86,7 @@ impl StandbyReadiness {
                 CheckResult::Passed(at) if at.elapsed() >= LOGIN_INTERVAL => {
                     let rejection = rejected_login(config).await;
                     self.record(rejection.as_ref());
-                    rejection.iter().for_each(log_obstacle);
+                    rejection.iter().for_each(log_blocking_fault);
                 }
                 CheckResult::Failed(before) => {
                     let preflight = Preflight::make(config, &SharedControl::default()).await;
@@ -96,10 +96,10 @@ impl StandbyReadiness {
                             sleep(backoff).await;
                             backoff = LOGIN_INTERVAL.min(backoff * 2);
                         }
-                        Some(fault) => log_obstacle(fault),
+                        Some(fault) => log_blocking_fault(fault),
                         None => {
                             info!("this standby is ready to take over");
-                            backoff = process_state::EVERY;
+                            backoff = process_state::SAMPLE_INTERVAL;
                         }
                     }
                 }
@@ -120,12 +120,12 @@ async fn rejected_login(config: &RelayOptions) -> Option<Fault> {
     database.err().into_iter().chain(broker.err()).find(is_rejection)
 }
 
-/// A server that is busy or down has not rejected the relay. A running relay retries the NATS faults only because the
-/// server's configuration may be corrected.
+/// Returns whether a server rejected the login, as opposed to being busy or down. The NATS codes count as rejections
+/// although a running relay retries them, which it does only because the server's configuration may be corrected.
 fn is_rejection(fault: &Fault) -> bool {
     fault.action == Action::Halt || [nats::AUTHENTICATION, nats::PERMISSION, nats::TLS].contains(&fault.code)
 }
 
-fn log_obstacle(fault: &Fault) {
+fn log_blocking_fault(fault: &Fault) {
     log_fault!(warn, fault, "this standby could not take over");
 }

@@ -1,4 +1,5 @@
-//! Decides which rows of an existing outbox are the relay's, and records all others as [earlier rows](EarlierRows).
+//! Takes over an existing outbox: decides which rows this relay must publish, and records all others as
+//! [earlier rows](EarlierRows), which are never published.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use waljet_postgres::installation::earlier_rows::{EarlierRows, OwnRows, Recordin
 use waljet_postgres::sql::{quote_ident, quote_literal};
 use waljet_postgres::{ReplaySource, SharedControl, SqlSession, end_of_wal};
 
-use crate::broker::Broker;
+use crate::broker::NatsStreamView;
 use crate::{Call, CheckpointStore, RelayOptions, checkpoint};
 
 /// How long `waljet init` reads the unread WAL of a slot.
-const READ_SLOT: Duration = Duration::from_secs(60);
+const SLOT_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Records the rows that neither the slot nor polling will find, unless a relay has run. Returns their number.
 pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Result<u64, Fault>> {
@@ -36,10 +37,15 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
             _ => return Ok(0),
         };
         // The user of `init` need not be allowed to read messages.
-        if Broker::new(config, None).stream().await.is_ok_and(|stream| stream.event.is_some()) {
-            let what =
-                format!("stream {:?} has events of waljet, so a relay may have missed them", config.stream.stream);
-            return Err(halt(CATCH_UP, what).hint("the dry run of a repair counts what it would publish"));
+        if NatsStreamView::new(config, None).stream().await.is_ok_and(|stream| stream.event.is_some()) {
+            let what = format!(
+                "stream {:?} already has events from waljet, so the existing rows may be events that a relay has \
+                 missed",
+                config.stream.stream
+            );
+            return Err(
+                halt(CATCH_UP, what).hint("a repair without --yes is a dry run that counts the rows it would publish")
+            );
         }
         let stream = end_of(stream_state(config).await?);
         // The slot is read after the snapshot is taken, so that it shows each of its own rows in that snapshot.
@@ -64,9 +70,9 @@ pub fn record_existing(config: &RelayOptions, is_new_slot: bool) -> Call<'_, Res
 /// The rows that a takeover is about to publish.
 #[derive(Clone, Copy, Debug)]
 pub enum Unsent<'a> {
-    /// Those that meet the checked condition of a backfill.
+    /// The rows that match the validated condition of a backfill.
     Matching(&'a str),
-    /// Those that an existing slot will send.
+    /// The rows that an existing slot will send.
     InSlot,
 }
 
@@ -99,7 +105,7 @@ pub fn warn_of_unread_history<'a>(config: &'a RelayOptions, unsent: Unsent<'a>) 
 
 /// Returns whether a row that meets a condition was written before a time. A row without a time counts.
 async fn has_row_before(config: &RelayOptions, condition: &str, time: &str) -> Result<bool, Fault> {
-    let (config, mut tests) = (config.fitted().await?, Vec::new());
+    let (config, mut tests) = (config.with_existing_columns().await?, Vec::new());
     for (table, name) in config.tables() {
         let written = table.columns.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident);
         let (table, time) = (name.quoted(), quote_literal(time));
@@ -131,7 +137,7 @@ async fn read_slot(config: &RelayOptions, each: impl FnMut(SurveyedEvent<'_>) + 
     let everything = Selection { to, ..Selection::default() };
     let read = Box::pin(survey(&mut source, config.message_options(), &everything, each, |_| {}));
     let too_long = || halt(CATCH_UP, format!("slot {:?} has too much unread WAL", config.source.slot));
-    timeout(READ_SLOT, read).await.map_err(|_| too_long())??;
+    timeout(SLOT_READ_TIMEOUT, read).await.map_err(|_| too_long())??;
     Ok(())
 }
 
@@ -171,7 +177,7 @@ pub fn record_excluded<'a>(config: &'a RelayOptions, condition: &'a str) -> Call
     })
 }
 
-/// Returns the fault of a backfill with a condition that has not finished. `None` also if the database does not say.
+/// Returns the fault for an unfinished conditional backfill. Also `None` if the database cannot be queried.
 pub fn unfinished_backfill(config: &RelayOptions) -> Call<'_, Option<Fault>> {
     Box::pin(async move { backfill::obstacle(&config.source, &SharedControl::default(), None).await.ok()? })
 }

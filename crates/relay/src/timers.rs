@@ -21,28 +21,33 @@ use waljet_postgres::{ServerError, SharedControl};
 
 use self::last_events::LastEvents;
 use crate::RelayOptions;
-use crate::assemble::Views;
+use crate::assemble::StatusViews;
 
-/// The longest pause between two looks at the timers. A timer that was seen before its time fires without this delay.
-const LOOK: Duration = Duration::from_millis(200);
+/// The maximum interval between two polls for timers. A timer that is seen before it is due fires without this delay.
+const TIMER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a batch that was not full. Timers that come due one after the other then share transactions.
-const GATHER: Duration = Duration::from_millis(25);
-/// The pause between two looks while no timer was ever set, and after a fault.
-const WAIT: Duration = Duration::from_millis(500);
-/// The pause while the timers cannot be moved until a person acts.
-const BLOCKED: Duration = Duration::from_secs(2);
+const BATCHING_DELAY: Duration = Duration::from_millis(25);
+/// The poll interval while no timer has ever been set, and after a fault.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The retry delay while timers cannot be moved until an operator acts.
+const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// After this time, the columns of the outbox are read again.
-const REPLAN: Duration = Duration::from_secs(60);
+const REPLAN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How many moved timers may wait for the stream. Other events wait behind them.
-const AHEAD: u64 = 3000;
+/// Backpressure limit: how many moved timers may be waiting to be published. Other events queue behind them.
+const MAX_UNPUBLISHED_TIMERS: u64 = 3000;
 /// The longest wait for the stream before a batch. A rule may drop events, and these are never stored.
-const CATCH_UP: Duration = Duration::from_secs(1);
-/// The pause between two looks at the count of stored events.
-const CATCH_UP_LOOK: Duration = Duration::from_millis(5);
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to poll the count of stored events during that wait.
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Moves timers until the relay has to stop, and returns when their events are stored.
-pub(crate) async fn until_stop(config: &RelayOptions, shared: &SharedControl, views: &Views, mut shutdown: Shutdown) {
+pub(crate) async fn until_stop(
+    config: &RelayOptions,
+    shared: &SharedControl,
+    views: &StatusViews,
+    mut shutdown: Shutdown,
+) {
     let last_events = LastEvents::default();
     let stopped = async {
         shutdown.draining().await;
@@ -50,16 +55,21 @@ pub(crate) async fn until_stop(config: &RelayOptions, shared: &SharedControl, vi
     };
     tokio::select! {
         () = stopped => {}
-        never = keep(config, shared, views, &last_events) => match never {},
+        never = move_timers(config, shared, views, &last_events) => match never {},
     }
 }
 
 /// Runs until it is dropped. No fault of timers stops the relay.
-async fn keep(config: &RelayOptions, shared: &SharedControl, views: &Views, last_events: &LastEvents) -> Infallible {
+async fn move_timers(
+    config: &RelayOptions,
+    shared: &SharedControl,
+    views: &StatusViews,
+    last_events: &LastEvents,
+) -> Infallible {
     let Some(options) = config.timers() else { return pending().await };
     let mut mover = Mover { views, last_events, repeats: Repeats::default() };
     loop {
-        sleep(WAIT).await;
+        sleep(IDLE_POLL_INTERVAL).await;
         // A service without timers gets no further connection. A polling relay has none that it could share.
         if !views.is_reading() || !(config.polls() || shared.sees_timers().await) {
             continue;
@@ -72,7 +82,7 @@ async fn keep(config: &RelayOptions, shared: &SharedControl, views: &Views, last
 }
 
 struct Mover<'a> {
-    views: &'a Views,
+    views: &'a StatusViews,
     last_events: &'a LastEvents,
     repeats: Repeats,
 }
@@ -82,16 +92,16 @@ impl Mover<'_> {
     async fn serve(&mut self, timers: &Timers) -> Result<(), Fault> {
         while self.views.is_reading() {
             if !timers.are_used().await? {
-                sleep(WAIT).await;
+                sleep(IDLE_POLL_INTERVAL).await;
                 continue;
             }
             self.views.note_timers();
             match timers.plan().await? {
                 Plan::Move(statement) => self.follow(timers, &statement).await?,
-                Plan::Yield => sleep(REPLAN).await,
+                Plan::Yield => sleep(REPLAN_INTERVAL).await,
                 Plan::Blocked(fault) => {
                     self.log(&fault);
-                    sleep(BLOCKED).await;
+                    sleep(BLOCKED_RETRY_DELAY).await;
                 }
             }
         }
@@ -100,27 +110,38 @@ impl Mover<'_> {
 
     /// Moves timers as they come due, until the statement may be outdated.
     async fn follow(&mut self, timers: &Timers, statement: &MoveStatement) -> Result<(), Fault> {
-        let (planned, lasts) = (Instant::now(), if statement.awaits_upgrade() { BLOCKED } else { REPLAN });
+        let (planned, lasts) =
+            (Instant::now(), if statement.awaits_upgrade() { BLOCKED_RETRY_DELAY } else { REPLAN_INTERVAL });
         while self.views.is_reading() && planned.elapsed() < lasts {
-            let pause = if self.may_move() { timers.next_due(statement, LOOK).await? } else { LOOK };
+            let pause = if self.may_move() {
+                timers.next_due(statement, TIMER_POLL_INTERVAL).await?
+            } else {
+                TIMER_POLL_INTERVAL
+            };
             sleep(pause).await;
-            if pause == LOOK {
+            if pause == TIMER_POLL_INTERVAL {
                 continue;
             }
             match self.drain(timers, statement).await {
                 // The table may have changed.
                 Ok(Drained { refused: 1.., .. }) => {
-                    let hint = hint!("{} names one, and {} shows the error", command("status"), command("trace ID"));
-                    self.log(&Fault::new(TIMER_REFUSED, "the outbox has refused timers").hint(hint));
+                    let hint = hint!(
+                        "{} names a rejected timer, and {} shows its error",
+                        command("status"),
+                        command("trace ID")
+                    );
+                    self.log(
+                        &Fault::new(TIMER_REFUSED, "the outbox table has rejected the rows of due timers").hint(hint),
+                    );
                     break;
                 }
-                // Open transactions hold the due timers.
-                Ok(Drained { moved: 0, .. }) => sleep(LOOK / 2).await,
+                // Open transactions have locked the due timers.
+                Ok(Drained { moved: 0, .. }) => sleep(TIMER_POLL_INTERVAL / 2).await,
                 Ok(_) => {
                     if self.repeats.is_over() {
                         info!("timers are moved again");
                     }
-                    sleep(GATHER).await;
+                    sleep(BATCHING_DELAY).await;
                 }
                 Err(fault) if ServerError::is_behind(&fault, LOCK_NOT_AVAILABLE) => self.log(&fault),
                 Err(fault) => return Err(fault),
@@ -143,11 +164,14 @@ impl Mover<'_> {
             if !batch.is_full || batch.moved == 0 {
                 break;
             }
-            // The look lets the next batch begin after the timers of this one, if passing those has become slow.
-            timers.next_due(statement, LOOK).await?;
+            // This query lets the next batch start after this batch's timers, in case skipping over them has become
+            // slow.
+            timers.next_due(statement, TIMER_POLL_INTERVAL).await?;
             let began = Instant::now();
-            while self.views.settled() + AHEAD < settled + all.moved && began.elapsed() < CATCH_UP {
-                sleep(CATCH_UP_LOOK).await;
+            while self.views.settled() + MAX_UNPUBLISHED_TIMERS < settled + all.moved
+                && began.elapsed() < BACKPRESSURE_TIMEOUT
+            {
+                sleep(BACKPRESSURE_POLL_INTERVAL).await;
             }
         }
         Ok(all)
@@ -159,7 +183,7 @@ impl Mover<'_> {
 
     fn log(&mut self, fault: &Fault) {
         if self.repeats.should_log(fault.code, Instant::now()) {
-            log_fault!(warn, fault, "timers are not moved");
+            log_fault!(warn, fault, "timers are not moved to the outbox");
         }
     }
 }

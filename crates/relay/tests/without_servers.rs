@@ -1,4 +1,4 @@
-//! What a relay with the default options says before it has reached a server.
+//! Tests of the status that a relay with default options reports before it has connected to any server.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 
@@ -38,7 +38,7 @@ fn a_catch_up_is_as_far_behind_as_the_last_position_before_it() {
     let relay = assemble(&options(), Gap::Refuse, &ProcessState::default()).unwrap();
     assert_eq!(json!(relay.views.snapshot())["lag_seconds"], Value::Null);
     let since = Some(Timestamp(now().0 - 60_000_000));
-    relay.views.catches_up(CatchingUp { first: Some("looking"), bytes: Some(9), since });
+    relay.views.set_catching_up(CatchingUp { first: Some("looking"), bytes: Some(9), since });
     let snapshot = relay.views.snapshot();
     assert_eq!(snapshot.not_ready().map(|reason| reason.plain()).as_deref(), Some("source: looking"));
     assert_eq!(json!(snapshot)["lag_bytes"], 9);
@@ -52,7 +52,7 @@ async fn a_pause_is_the_reason_whatever_else_there_is() {
     let at = Timestamp::from_unix_micros(1_700_000_000_500_000);
     process.pause.begin(Paused { by: "anna".to_owned(), reason: Some("a test".to_owned()), at });
     let reason = relay.views.snapshot().not_ready().unwrap().plain();
-    let expected = "relay: paused by anna since 2023-11-14T22:13:20Z: a test; 0 B of WAL wait meanwhile; hint: ";
+    let expected = "relay: paused by anna since 2023-11-14T22:13:20Z: a test; 0 B of WAL is waiting; hint: ";
     assert!(reason.starts_with(expected), "{reason}");
     assert!(json!(relay.views.snapshot())["lag_seconds"].as_f64().unwrap() > 1000.0);
     process.pause.end();

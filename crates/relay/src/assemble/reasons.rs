@@ -1,4 +1,5 @@
-//! The reasons why a relay is not ready that its pipeline does not know.
+//! Reasons for not being ready that the pipeline cannot see itself: a catch-up, a refill, standby, a pause, or a
+//! stalled source. Each one overrides part of the pipeline's status.
 
 use std::time::{Duration, Instant};
 
@@ -12,20 +13,21 @@ use waljet_pipeline::{Paused, Status};
 use waljet_postgres::error::{CATCH_UP, SILENT};
 use waljet_postgres::{InvisibleTransaction, PublicationState, SlotState, SourceState};
 
-/// Events that are missing in the stream and come from the table. Only the commit time of the first one is known.
+/// The lag during a catch-up, which publishes missing events from the outbox table. Only the commit time of the first
+/// missing event is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CatchingUp {
-    /// What is done before any of them is published.
+    /// The preparation step that is running, while no event is being published yet.
     pub first: Option<&'static str>,
-    /// The WAL between what is stored and the end of what is missing.
+    /// The amount of WAL between the last stored event and the last missing one.
     pub bytes: Option<u64>,
     /// The last time at which all events were stored.
     pub since: Option<Timestamp>,
 }
 
 impl CatchingUp {
-    /// Shows it in a snapshot.
-    pub(super) fn show(self, status: &mut Status, now: Timestamp) {
+    /// Writes the lag and the current step into `status`.
+    pub(super) fn apply_to(self, status: &mut Status, now: Timestamp) {
         status.lag_bytes = self.bytes;
         status.lag_seconds = self.since.map(|since| now.0.saturating_sub(since.0).max(0) as f64 / 1e6);
         if let Some(first) = self.first {
@@ -39,20 +41,20 @@ impl CatchingUp {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refilling {
     pub(crate) progress: Progress,
-    /// The fault after which it is tried again.
+    /// The fault that ended the last attempt. The refill will be retried.
     pub(crate) waits_for: Option<(Code, String)>,
-    /// What fixes that fault.
+    /// How to fix the fault in `waits_for`.
     pub(crate) hint: Option<Hint>,
 }
 
 impl Refilling {
-    /// Shows it in a snapshot.
-    pub(super) fn show(self, status: &mut Status) {
+    /// Writes the refill's progress into `status`.
+    pub(super) fn apply_to(self, status: &mut Status) {
         let state = match (self.waits_for, self.progress) {
-            (Some((_, fault)), _) => format!("the refill waits: {fault}"),
+            (Some((_, fault)), _) => format!("the refill of lost messages is waiting to retry: {fault}"),
             (None, Progress { total: 0, .. }) => "comparing the stream with the journal".to_owned(),
             (None, Progress { done, total }) => {
-                format!("refilling the stream: {done} of {total} lost messages are done")
+                format!("refilling the stream: {done} of {total} lost messages are processed")
             }
         };
         (status.ready, status.code, status.hint) = (false, Some(REFILL.to_string()), self.hint);
@@ -60,14 +62,15 @@ impl Refilling {
     }
 }
 
-/// Why a relay does not run, while its process stays.
+/// Why the relay is not publishing although its process is running.
 #[derive(Clone, Debug)]
 pub enum Idle {
-    /// It fills a spare stream, so that it can take over.
+    /// The relay is filling its standby stream, so that it can take over later.
     Filling(Progress),
-    /// It can take over at any time, and counts as ready: a platform stops the other process only then.
+    /// The relay can take over at any time. This counts as ready, because a rolling deployment stops the old process
+    /// only when the new one is ready.
     StandingBy,
-    /// It cannot start.
+    /// The relay cannot start.
     Stopped {
         /// The code of the fault.
         code: Code,
@@ -85,10 +88,10 @@ impl From<&Fault> for Idle {
 }
 
 impl Idle {
-    /// Shows it in a snapshot.
-    pub(super) fn show(self, status: &mut Status) {
+    /// Writes the reason for being idle into `status`.
+    pub(super) fn apply_to(self, status: &mut Status) {
         match self {
-            Self::Filling(progress) => Refilling { progress, ..Refilling::default() }.show(status),
+            Self::Filling(progress) => Refilling { progress, ..Refilling::default() }.apply_to(status),
             Self::StandingBy => (status.ready, status.code, status.reason, status.hint) = (true, None, None, None),
             Self::Stopped { code, reason, hint } => {
                 (status.ready, status.code, status.hint) = (false, Some(code.to_string()), hint);
@@ -98,25 +101,26 @@ impl Idle {
     }
 }
 
-/// Says who has paused the relay, how much WAL waits, and how to resume it.
-pub(super) fn pause_reason(paused: &Paused, waits: u64) -> (Option<String>, Option<Hint>) {
+/// Describes who paused the relay, how much WAL has accumulated, and how to resume.
+pub(super) fn pause_reason(paused: &Paused, backlog: u64) -> (Option<String>, Option<Hint>) {
     let since = headers::commit_time(paused.at).map(|at| format!(" since {}Z", at.split('.').next().unwrap_or(&at)));
     let why = paused.reason.as_ref().map(|why| format!(": {why}"));
-    let (by, since, why, waits) = (&paused.by, since.unwrap_or_default(), why.unwrap_or_default(), human_bytes(waits));
+    let (by, since, why, backlog) =
+        (&paused.by, since.unwrap_or_default(), why.unwrap_or_default(), human_bytes(backlog));
     let hint = "resume it on the status page (admin.listen), or restart the relay";
-    let reason = format!("relay: paused by {by}{since}{why}; {waits} of WAL wait meanwhile");
+    let reason = format!("relay: paused by {by}{since}{why}; {backlog} of WAL is waiting");
     (Some(reason), Some(hint.into()))
 }
 
-/// The database is queried about once a second. After this time without an answer it counts as silent. Readiness must
-/// show that within 10 s.
-const SILENT_AFTER: Duration = Duration::from_secs(8);
+/// The database is queried about once a second, and counts as unresponsive after this long without a response. The
+/// readiness probe must report an unresponsive database within 10 s.
+const UNRESPONSIVE_THRESHOLD: Duration = Duration::from_secs(8);
 
 /// A fault as the status shows it. Scripts rely on the member names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct FaultSummary {
-    /// Its error code.
+    /// The error code.
     pub code: String,
     /// What is wrong.
     pub message: String,
@@ -130,7 +134,7 @@ impl From<&Fault> for FaultSummary {
     }
 }
 
-/// Says why nothing comes from the source although it is connected, and what fixes it.
+/// Explains why a connected source delivers no events, and how to fix it.
 pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -> Option<FaultSummary> {
     // Rows are being skipped, and the position does not move.
     if let PublicationState::Fault { code, message, hint } = source.publication.clone() {
@@ -141,9 +145,9 @@ pub(super) fn source_stall(source: &SourceState, now: Instant, database: &str) -
         return Some(FaultSummary { code: fault.code.to_string(), message: fault.message, hint: fault.advice });
     }
     let silent = now.saturating_duration_since(source.refreshed?);
-    (silent >= SILENT_AFTER).then(|| {
+    (silent >= UNRESPONSIVE_THRESHOLD).then(|| {
         let why = source.control_fault.as_ref().map(|fault| format!(": {fault}")).unwrap_or_default();
-        let message = format!("the database at {database} has not answered for {} s{why}", silent.as_secs());
+        let message = format!("the database at {database} has not responded for {} s{why}", silent.as_secs());
         FaultSummary { code: SILENT.to_string(), message, hint: None }
     })
 }
@@ -163,7 +167,7 @@ mod tests {
         };
         assert_eq!(why(&watch, 7), None);
         let silent = SourceState { control_fault: Some("connection closed".to_owned()), ..watch.clone() };
-        let what = "the database at b:5432 has not answered for 8 s: connection closed".to_owned();
+        let what = "the database at b:5432 has not responded for 8 s: connection closed".to_owned();
         assert_eq!(why(&silent, 8), Some(("postgres-silent".to_owned(), what, None)));
         let publication =
             PublicationState::Fault { code: "c".to_owned(), message: "m".to_owned(), hint: Some("h".into()) };

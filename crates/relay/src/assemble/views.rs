@@ -20,41 +20,41 @@ use waljet_postgres::error::SLOT_ACTIVE;
 use super::reasons::{CatchingUp, FaultSummary, Idle, Refilling, pause_reason, source_stall};
 use crate::error::RETENTION;
 use crate::metrics::RelayMetrics;
-use crate::process_state::{ProcessState, Sample};
-use crate::readers::Hold;
+use crate::process_state::{ProcessState, StatusSample};
+use crate::readers::CleanupBlocker;
 use crate::standby::{CheckResult, is_outage};
 
 /// The state of a relay, for the admin endpoint, metrics and progress reports.
-pub struct Views {
-    pub(super) monitor: Arc<Monitor>,
+pub struct StatusViews {
+    pub(super) status_tracker: Arc<Monitor>,
     pub(super) source: watch::Receiver<SourceState>,
     pub(crate) sink: watch::Receiver<SinkWatch>,
-    /// Where the database is.
+    /// The database's addresses, for messages.
     pub(super) database: String,
     pub(super) polling: bool,
     /// What is known about the missing events, during a catch-up.
     pub(super) catch_up: OnceLock<CatchingUp>,
-    /// How far it has come, during a refill.
+    /// The progress of the running refill, if any.
     pub(super) refill: Mutex<Option<Refilling>>,
-    /// Why it does not run, while its process stays.
+    /// Why the relay is not publishing although its process is running.
     pub(super) idle: Mutex<Option<Idle>>,
-    /// Who holds the cleanup back.
-    pub(super) hold: Mutex<Option<Hold>>,
+    /// The slowest reader, if it blocks the outbox cleanup.
+    pub(super) cleanup_blocker: Mutex<Option<CleanupBlocker>>,
     /// Why the last round of the cleanup has failed.
     pub(super) clean_up_fault: Mutex<Option<FaultSummary>>,
     /// `None` if the configuration allows no journal.
     pub(super) journal: Option<ModeView>,
     pub(super) holes: Option<watch::Receiver<Option<Holes>>>,
-    /// Who keeps the built-in store above its limit.
+    /// The reader that keeps the built-in store above its size limit.
     pub(super) holder: Option<watch::Receiver<Option<Holder>>>,
     pub(super) late_reader: Option<watch::Receiver<Option<LateReader>>>,
     pub(super) shortfall: Option<watch::Receiver<Option<Shortfall>>>,
     pub(super) metrics: RelayMetrics,
     /// Holds all metrics.
     pub registry: Registry,
-    /// What it shares with the relays before and after it.
+    /// State shared with the earlier and later relays of this process.
     pub process: ProcessState,
-    /// Whether nothing came from the source at the last sample although it was connected.
+    /// Whether the source was connected but stalled at the last sample.
     pub(super) stalled: AtomicBool,
     pub(super) has_timers: AtomicBool,
 }
@@ -70,12 +70,12 @@ pub struct RelayStatus {
     postgres: SourceState,
     nats: SinkWatch,
     dead_letters: usize,
-    /// Which jobs the journal is doing, once the relay has opened the stream.
+    /// What the journal is used for. Known once the relay has opened the stream.
     #[serde(skip_serializing_if = "Option::is_none")]
     journal: Option<JournalMode>,
     #[serde(skip_serializing_if = "Option::is_none")]
     refill: Option<Progress>,
-    /// The code of the fault after which that refill is tried again.
+    /// The code of the fault that ended the last refill attempt.
     #[serde(skip)]
     pub refill_fault: Option<Code>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -85,12 +85,12 @@ pub struct RelayStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     clean_up_fault: Option<FaultSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    clean_up_waits_for: Option<Hold>,
+    clean_up_waits_for: Option<CleanupBlocker>,
     #[serde(skip_serializing_if = "Option::is_none")]
     store_is_held_by: Option<Holder>,
     #[serde(skip_serializing_if = "Option::is_none")]
     late_reader: Option<LateReader>,
-    /// The events that the stream lacks without a known reason.
+    /// Holes: events that are missing from the stream for no known reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holes: Option<Holes>,
 }
@@ -106,12 +106,12 @@ impl RelayStatus {
         not_ready(&self.pipeline)
     }
 
-    /// Returns whether it stands by, and would publish if the active relay ended.
+    /// Returns whether this relay is a standby that would start publishing if the active relay ended.
     pub fn can_take_over(&self) -> bool {
         self.can_take_over
     }
 
-    /// Returns whether it waits because another relay has the slot.
+    /// Returns whether this relay is waiting because another relay holds the slot.
     pub fn is_standby(&self) -> bool {
         self.stands_by || self.pipeline.source.fault.as_ref().is_some_and(|fault| fault.code == SLOT_ACTIVE.name())
     }
@@ -122,52 +122,53 @@ fn not_ready(status: &Status) -> Option<Hint> {
     status.reason.as_ref().map(|reason| hint!("{reason}{}", hint))
 }
 
-impl Views {
-    /// Says why the relay does not run.
-    pub fn show_idle(&self, idle: Idle) {
+impl StatusViews {
+    /// Records why the relay is not running.
+    pub fn set_idle(&self, idle: Idle) {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(idle);
     }
 
-    /// Says that the relay cannot start. A fault of the database is also that of the source, as in a running relay.
-    pub fn show_obstacle(&self, fault: &Fault) {
+    /// Records the fault that keeps the relay from starting. A PostgreSQL fault is also reported as a fault of the
+    /// source, as it would be in a running relay.
+    pub fn set_start_fault(&self, fault: &Fault) {
         if waljet_postgres::error::CODES.iter().any(|(code, _)| *code == fault.code) {
-            self.monitor.source_fault(fault);
+            self.status_tracker.source_fault(fault);
         }
-        self.show_idle(fault.into());
+        self.set_idle(fault.into());
     }
 
     fn idle(&self) -> Option<Idle> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Says who holds the cleanup back, and warns if that is news.
-    pub(crate) fn show_hold(&self, hold: Option<Hold>) {
-        let mut shown = self.hold.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(hold) = hold.as_ref().filter(|_| shown.is_none()) {
-            tracing::warn!(code = %RETENTION, hint = %hold.hint().printed(), "{}", hold.describe());
-            self.process.changes.note(Part::Relay, Some(RETENTION.name()), hold.describe());
+    /// Records which reader blocks the cleanup, and logs a warning when the blockage begins.
+    pub(crate) fn set_cleanup_blocker(&self, cleanup_blocker: Option<CleanupBlocker>) {
+        let mut shown = self.cleanup_blocker.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(blocker) = cleanup_blocker.as_ref().filter(|_| shown.is_none()) {
+            tracing::warn!(code = %RETENTION, hint = %blocker.hint().printed(), "{}", blocker.describe());
+            self.process.changes.note(Part::Relay, Some(RETENTION.name()), blocker.describe());
         }
-        self.metrics.set_hold(hold.as_ref());
-        *shown = hold;
+        self.metrics.set_cleanup_blocker(cleanup_blocker.as_ref());
+        *shown = cleanup_blocker;
     }
 
-    /// Says why the outbox is not cleaned up, or that the cleanup works.
-    pub(crate) fn show_clean_up_fault(&self, fault: Option<FaultSummary>) {
+    /// Records why the cleanup failed. `None` means that it succeeded.
+    pub(crate) fn set_cleanup_fault(&self, fault: Option<FaultSummary>) {
         *self.clean_up_fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
     }
 
-    /// Returns the events that the stream lacks without a known reason.
+    /// Returns the holes: events that are missing from the stream for no known reason.
     pub(crate) fn holes(&self) -> Option<Holes> {
         self.holes.as_ref()?.borrow().clone()
     }
 
-    /// Returns the events that the built-in store has evicted, and that a consumer can only get from there.
+    /// Returns the events that the built-in store has evicted although a consumer can read them only from the store.
     pub fn shortfall(&self) -> Option<Shortfall> {
         self.shortfall.as_ref()?.borrow().clone()
     }
 
     /// Marks the relay as refilling the stream.
-    pub(crate) fn refills(&self, state: Refilling) {
+    pub(crate) fn set_refilling(&self, state: Refilling) {
         *self.refill.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
     }
 
@@ -176,7 +177,7 @@ impl Views {
     }
 
     /// Marks the relay as catching up.
-    pub fn catches_up(&self, what: CatchingUp) {
+    pub fn set_catching_up(&self, what: CatchingUp) {
         // It is set only once, before anything reads it.
         let _ = self.catch_up.set(what);
     }
@@ -188,27 +189,27 @@ impl Views {
 
     /// The events of this run, counted by outcome.
     pub fn events(&self) -> EventCounts {
-        self.monitor.status().events
+        self.status_tracker.status().events
     }
 
     /// Why the relay is not ready, and how to fix it.
     pub fn reason(&self) -> Option<Hint> {
-        not_ready(&self.monitor.status())
+        not_ready(&self.status_tracker.status())
     }
 
     /// Whether this relay reads the source now.
     pub fn is_reading(&self) -> bool {
-        self.monitor.status().source.state == ConnectionState::Open
+        self.status_tracker.status().source.state == ConnectionState::Open
     }
 
     /// Whether the source had another reader when this relay last reached it.
     pub(crate) fn has_other_reader(&self) -> bool {
-        self.monitor.has_other_reader()
+        self.status_tracker.has_other_reader()
     }
 
     /// Returns what the relay knows about its stored checkpoint.
     pub(crate) fn checkpoint(&self) -> CheckpointStatus {
-        self.monitor.status().checkpoint
+        self.status_tracker.status().checkpoint
     }
 
     /// Whether this relay has seen that its database uses timers.
@@ -221,19 +222,19 @@ impl Views {
         self.has_timers.store(true, Ordering::Relaxed);
     }
 
-    /// Says that the process is alive.
+    /// Records a heartbeat for the liveness probe.
     pub fn mark_alive(&self) {
-        self.monitor.mark_alive();
+        self.status_tracker.mark_alive();
     }
 
-    /// Counts the connections to NATS that were lost, until it is dropped.
-    pub(crate) async fn count_lost_sinks(&self) -> Infallible {
+    /// Counts lost NATS connections in the reconnect metric. Runs until the future is dropped.
+    pub(crate) async fn count_nats_disconnects(&self) -> Infallible {
         let mut sink = self.sink.clone();
         let mut connected = false;
         while sink.changed().await.is_ok() {
             let now = sink.borrow_and_update().connected;
             if connected && !now {
-                self.monitor.metrics.reconnects.with_label_values(&["nats"]).inc();
+                self.status_tracker.metrics.reconnects.with_label_values(&["nats"]).inc();
             }
             connected = now;
         }
@@ -255,9 +256,9 @@ impl Views {
                 self.process.changes.note(Part::Source, Some(&fault.code), fault.message);
             }
         } else if was_stalled {
-            self.process.changes.note(Part::Source, None, "the database answers and sends again");
+            self.process.changes.note(Part::Source, None, "the database is responding and sending changes again");
         }
-        self.process.sample(Sample {
+        self.process.sample(StatusSample {
             at: now(),
             events: status.events.settled(),
             in_flight: status.window.events,
@@ -268,20 +269,20 @@ impl Views {
 
     /// Reads the part of the state that all views share.
     fn read_state(&self) -> (Status, SourceState) {
-        let mut status = self.monitor.status();
+        let mut status = self.status_tracker.status();
         let postgres = self.source.borrow().clone();
-        // With a full window nothing is received, and the lag grows nevertheless.
+        // Under backpressure (a full window) nothing is received, but the lag still grows.
         if let (Some(end), Some(confirmed)) = (postgres.wal_end, status.source.confirmed_lsn) {
             status.lag_bytes = status.lag_bytes.max(Some(end.bytes_since(confirmed)));
         }
         if let Some(catch_up) = self.catch_up.get() {
-            catch_up.show(&mut status, now());
+            catch_up.apply_to(&mut status, now());
         }
         if let Some(refill) = self.refilling() {
-            refill.show(&mut status);
+            refill.apply_to(&mut status);
         }
         if let Some(idle) = self.idle() {
-            idle.show(&mut status);
+            idle.apply_to(&mut status);
         }
         // Events that are committed during a pause are not received, so the lag counts from the start of the pause.
         if let Some(paused) = self.process.pause.current() {
@@ -291,8 +292,8 @@ impl Views {
         (status, postgres)
     }
 
-    /// Returns whether the relay waits for another one, and could take over. If it has failed its checks, adds that to
-    /// the status.
+    /// Returns whether this relay is a standby that could take over. If the standby checks have failed, adds the
+    /// failure to `status`.
     fn assess_standby(&self, status: &mut Status) -> bool {
         let Some(source_fault) = status.source.fault.as_ref().map(|fault| fault.code) else { return false };
         let is_slot_taken = source_fault == SLOT_ACTIVE.name();
@@ -324,7 +325,7 @@ impl Views {
             (status.ready, status.code, can_take_over) = (false, None, false);
             (status.reason, status.hint) = pause_reason(&paused, status.lag_bytes.unwrap_or_default());
         }
-        self.monitor.metrics.set(&status);
+        self.status_tracker.metrics.set(&status);
         self.metrics.set(postgres.slot.as_ref());
         let holes = self.holes();
         self.metrics.missing.set(holes.as_ref().map_or(0, |holes| holes.events.cast_signed()));
@@ -345,7 +346,7 @@ impl Views {
             journal: self.journal.as_ref().map_or(Some(JournalMode::Off), ModeView::get),
             late_reader: self.late_reader.as_ref().and_then(|reader| reader.borrow().clone()),
             store_is_held_by: self.holder.as_ref().and_then(|holder| holder.borrow().clone()),
-            clean_up_waits_for: self.hold.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            clean_up_waits_for: self.cleanup_blocker.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What commands say about a catch-up before it runs.
+//! Read-only predictions about a catch-up, for `waljet check` and the dry run of `waljet repair`.
 
 use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Check, Fault, hint};
@@ -10,7 +10,7 @@ use waljet_postgres::identify;
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::installation::row_filters;
 
-use super::site::Servers;
+use super::backend::RecoveryServers;
 use crate::journal::Restore;
 use crate::takeover::stream_state;
 use crate::{Call, RelayOptions, checkpoint, journal};
@@ -18,19 +18,19 @@ use crate::{Call, RelayOptions, checkpoint, journal};
 /// What a repair has found out about the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamFound {
-    /// It has lost nothing.
+    /// The stream has lost nothing.
     Intact,
-    /// It has lost its newest messages.
+    /// The stream has lost its newest messages.
     WentBack,
-    /// A new one will replace it.
+    /// The stream will be replaced by a new one.
     Replaced,
 }
 
-/// Counts the rows that a catch-up would publish now, after a refill. It only reads. `needs_table` says that
-/// more than the stream is damaged.
+/// Counts the rows that a catch-up would publish now, after a refill. Changes nothing. `needs_table` is set if the
+/// damage is not limited to the stream, so that the events must come from the table.
 pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -> Job<'_, Missing, Fault> {
     Box::pin(async move {
-        let mut servers = Servers::read(config, Compare::Unconfirmed).await?;
+        let mut servers = RecoveryServers::read(config, Compare::Unconfirmed).await?;
         servers.narrow(row_filters(&config.source).await?);
         servers.is_dry_run = true;
         servers.has_stream = stream != StreamFound::Replaced;
@@ -64,17 +64,17 @@ pub fn forecast(config: &RelayOptions, stream: StreamFound, needs_table: bool) -
             in_doubt: config.in_doubt,
         };
         let counted = Box::pin(forecast.count(&mut servers)).await?;
-        // The slot knows its rows and their order.
+        // Events that come from the slot are certain, and so is their order.
         let counted = if is_from_slot { Missing { rows: counted.rows, ..Missing::default() } } else { counted };
         Ok(Missing { refill, ..counted })
     })
 }
 
-/// Warns of each table whose rows a catch-up may publish in another order. Other checks report a database that does not
-/// answer, and what polling needs.
+/// Warns about each table whose rows a catch-up might publish out of order. An unreachable database and the
+/// requirements of polling are left to other checks.
 pub fn check_order(config: &RelayOptions) -> Call<'_, Vec<Check>> {
     Box::pin(async move {
-        let (Ok(config), false) = (config.fitted().await, config.polls()) else { return Vec::new() };
+        let (Ok(config), false) = (config.with_existing_columns().await, config.polls()) else { return Vec::new() };
         let mut checks = Vec::new();
         for (table, name) in config.tables() {
             let columns = &table.columns;
@@ -87,7 +87,8 @@ pub fn check_order(config: &RelayOptions) -> Call<'_, Vec<Check>> {
                  physical order"
             );
             let advice = hint!(
-                "if the order of an aggregate is then uncertain, only {} continues; to prevent that, add a bigserial \
+                "if the order within an aggregate is then uncertain, the relay stops until you run {}; to prevent \
+                 that, add a bigserial \
                  column, and name it in outbox.columns.sequence",
                 CatchUp
             );
@@ -97,12 +98,15 @@ pub fn check_order(config: &RelayOptions) -> Call<'_, Vec<Check>> {
     })
 }
 
-/// Warns if the role may not read the record of the earlier rows, which each catch-up needs.
+/// Warns if the role may not read the record of rows that predate the relay. Every catch-up needs that record.
 pub fn check_record(config: &RelayOptions) -> Call<'_, Option<Check>> {
     Box::pin(async move {
         let tables = Vec::from_iter(config.tables());
         let fault = EarlierRows::read(&config.source, &tables).await.err().filter(|fault| fault.code == PRIVILEGE)?;
-        let what = format!("{}: a catch-up with this role would fail", fault.message);
+        let what = format!(
+            "{}: with this role, recovering events from the table after a lost slot (a catch-up) would fail",
+            fault.message
+        );
         Some(Check::warning("earlier rows", what, fault.advice.unwrap_or_default()))
     })
 }

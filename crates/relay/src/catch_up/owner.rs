@@ -1,4 +1,5 @@
-//! What lets only one relay at a time run a catch-up or a refill, and how that relay stores its checkpoint.
+//! Mutual exclusion for recovery: a lock (with a slot) or a lease (with polling) ensures that only one relay at a time
+//! runs a catch-up or a refill. The holder also writes its checkpoint through this type.
 
 use waljet_fault::Fault;
 use waljet_pipeline::poll::{Claim, Lease, Tables, keep_lease};
@@ -8,12 +9,12 @@ use waljet_postgres::error::CATCH_UP;
 use waljet_postgres::{CatchUpLock, PolledDatabase, SharedControl};
 
 use crate::RelayOptions;
-use crate::checkpoint::Store;
+use crate::checkpoint::RelayCheckpointStore;
 
-/// The right to run a catch-up or a refill.
-pub(crate) enum Owner {
+/// The exclusive right to run a catch-up or a refill.
+pub(crate) enum RecoveryLock {
     /// A lock, for a relay with a slot.
-    Slot(Box<CatchUpLock>, Box<Store>),
+    Slot(Box<CatchUpLock>, Box<RelayCheckpointStore>),
     /// The lease of a polling relay.
     Poll(Box<Leased>),
 }
@@ -25,13 +26,15 @@ pub(crate) struct Leased {
     claim: Claim,
 }
 
-impl Owner {
+impl RecoveryLock {
     /// Fails with [`SLOT_ACTIVE`](waljet_postgres::error::SLOT_ACTIVE) if another relay is the owner.
-    pub(crate) async fn take(config: &RelayOptions) -> Result<Self, Fault> {
+    pub(crate) async fn acquire(config: &RelayOptions) -> Result<Self, Fault> {
         if !config.polls() {
             let lock = CatchUpLock::take(&config.source).await?;
-            let store = match Store::new(config, SharedControl::default()) {
-                Store::Postgres(_) => Store::Postgres(Box::new(lock.checkpoints(&config.source))),
+            let store = match RelayCheckpointStore::new(config, SharedControl::default()) {
+                RelayCheckpointStore::Postgres(_) => {
+                    RelayCheckpointStore::Postgres(Box::new(lock.checkpoints(&config.source)))
+                }
                 elsewhere => elsewhere,
             };
             return Ok(Self::Slot(Box::new(lock), Box::new(store)));
@@ -43,7 +46,8 @@ impl Owner {
         Ok(Self::Poll(Box::new(Leased { database, server: claim.identity(), claim })))
     }
 
-    /// Returns which rows a catch-up has to compare, if these are `wanted`.
+    /// Returns which rows the catch-up must compare: `wanted`, or more if the polling checkpoint does not cover the
+    /// tables.
     pub(super) async fn compare(&self, wanted: Compare) -> Result<Compare, Fault> {
         let (Self::Poll(leased), Compare::Unconfirmed) = (self, wanted) else { return Ok(wanted) };
         Ok(if leased.database.is_covered_by(&leased.claim.checkpoint).await? { wanted } else { Compare::Uncovered })
@@ -80,7 +84,7 @@ impl Owner {
         }
     }
 
-    /// Waits until this relay is not the owner any more. A lease is only renewed during this call.
+    /// Waits until this relay loses the lock or the lease. The lease is renewed only while this future is polled.
     pub(crate) async fn lost(&self) -> Fault {
         match self {
             Self::Slot(lock, _) => lock.lost().await,
@@ -88,7 +92,7 @@ impl Owner {
         }
     }
 
-    /// Lets the next relay begin at once. If that fails, the lease ends by itself.
+    /// Releases the lease so that the next relay can start immediately. If that fails, the lease simply expires.
     pub(crate) async fn release(&self) {
         if let Self::Poll(leased) = self {
             leased.database.release().await.ok();
@@ -97,10 +101,11 @@ impl Owner {
 }
 
 fn lease_lost(cause: Fault) -> Fault {
-    Fault::new(CATCH_UP, "the lease of the catch-up was not renewed; another relay may have started one").cause(cause)
+    Fault::new(CATCH_UP, "the lease of the catch-up was not renewed; another relay may have started its own catch-up")
+        .cause(cause)
 }
 
-impl Checkpoints for Owner {
+impl Checkpoints for RecoveryLock {
     fn name(&self) -> &'static str {
         if let Self::Slot(_, store) = self { store.name() } else { "postgres" }
     }
@@ -123,7 +128,7 @@ impl Checkpoints for Owner {
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
         match self {
             Self::Slot(lock, store) => match &**store {
-                Store::Nats(bucket) => Box::pin(bucket.save_under(lock, checkpoint, replace)).await,
+                RelayCheckpointStore::Nats(bucket) => Box::pin(bucket.save_under(lock, checkpoint, replace)).await,
                 store => store.save(checkpoint, replace).await,
             },
             // The catch-up reads the rows of all recorded rounds.

@@ -1,4 +1,4 @@
-//! The passes of a recovery: each is a relay whose source comes to an end.
+//! Runs the passes of a catch-up. Each pass is a relay with a finite source: the table snapshot, or a range of WAL.
 
 use std::sync::Arc;
 
@@ -10,31 +10,31 @@ use waljet_pipeline::recovery::{KeptSlot, Pass, PassStore, Passed, Passes};
 use waljet_postgres::ReplaySource;
 use waljet_postgres::error::CATCH_UP;
 
-use super::owner::Owner;
-use super::site::Servers;
-use crate::assemble::{Relay, Run, Views, assemble_finite};
-use crate::checkpoint::Store;
-use crate::drive::{Ended, OnConfigurationError, drive};
+use super::backend::RecoveryServers;
+use super::owner::RecoveryLock;
+use crate::assemble::{AssembledRelay, RunMode, StatusViews, assemble_finite};
+use crate::checkpoint::RelayCheckpointStore;
+use crate::drive::{OnConfigurationError, RunOutcome, drive};
 use crate::source::FiniteSource;
 
-/// Receives the state of a pass when it starts.
-pub(super) type OnPass = Box<dyn Fn(&Arc<Views>) + Send + Sync>;
+/// Callback that receives a pass's status views when the pass starts.
+pub(super) type OnPass = Box<dyn Fn(&Arc<StatusViews>) + Send + Sync>;
 
 /// Publishes what the passes find missing.
-pub(super) struct Publisher<'a> {
-    pub(super) servers: &'a Servers,
+pub(super) struct PassPublisher<'a> {
+    pub(super) servers: &'a RecoveryServers,
     /// The relay that reads the tables, and the number of rows to read.
-    pub(super) tables: Option<(Relay<FiniteSource>, u64)>,
+    pub(super) tables: Option<(AssembledRelay<FiniteSource>, u64)>,
     pub(super) store: PassStore,
     pub(super) shutdown: &'a mut Shutdown,
     pub(super) progress: Box<dyn Progress>,
-    /// The state of the relay of the tables, which the admin endpoint shows.
-    pub(super) views: Arc<Views>,
+    /// The status of the relay that reads the tables. The admin endpoint shows this one.
+    pub(super) views: Arc<StatusViews>,
     pub(super) on_slot_pass: Option<OnPass>,
     pub(super) on_error: OnConfigurationError,
 }
 
-impl Publisher<'_> {
+impl PassPublisher<'_> {
     /// Reports that the catch-up is finished.
     pub(super) fn finish(self, rows: u64) {
         self.progress.finish(self.views.settled(), rows);
@@ -43,22 +43,22 @@ impl Publisher<'_> {
     async fn tables(&mut self) -> Result<Passed, Failure> {
         let (relay, rows) = self.tables.take().ok_or_else(|| Fault::new(CATCH_UP, "the tables were read already"))?;
         let progress = &mut self.progress;
-        let mut show = |views: &Views| {
+        let mut show = |views: &StatusViews| {
             progress.show(views.settled(), rows);
             progress.waits_for(views.reason());
         };
         let (ended, _) = Box::pin(drive(relay, self.on_error, self.shutdown, &mut show)).await?;
-        Ok(if ended == Ended::Stopped { Passed::Stopped } else { Passed::All })
+        Ok(if ended == RunOutcome::Stopped { Passed::Stopped } else { Passed::All })
     }
 
     async fn slot(&mut self, slot: KeptSlot, source: ReplaySource) -> Result<Passed, Failure> {
-        let (source, store) = (FiniteSource::Wal(Box::new(source)), Store::Pass(self.store.clone()));
-        let relay = assemble_finite(&self.servers.config, source, store, Run::UpToEnd, &self.views.process)?;
+        let (source, store) = (FiniteSource::Wal(Box::new(source)), RelayCheckpointStore::Pass(self.store.clone()));
+        let relay = assemble_finite(&self.servers.config, source, store, RunMode::CatchUp, &self.views.process)?;
         self.on_slot_pass.iter().for_each(|report| report(&relay.views));
         let views = &self.views;
         match Box::pin(drive(relay, self.on_error, self.shutdown, &mut |_| views.mark_alive())).await {
-            Ok((Ended::Done, _)) => Ok(Passed::All),
-            Ok((Ended::Stopped, _)) => Ok(Passed::Stopped),
+            Ok((RunOutcome::Done, _)) => Ok(Passed::All),
+            Ok((RunOutcome::Stopped, _)) => Ok(Passed::Stopped),
             Err(failure) if slot.goes_past && failure.faults.iter().all(|fault| fault.code == PUBLICATION_MISSING) => {
                 Ok(Passed::Blocked)
             }
@@ -67,7 +67,7 @@ impl Publisher<'_> {
     }
 }
 
-impl Passes for Publisher<'_> {
+impl Passes for PassPublisher<'_> {
     type Error = Failure;
 
     async fn publish(&mut self, pass: Pass) -> Result<Passed, Failure> {
@@ -86,7 +86,7 @@ impl Passes for Publisher<'_> {
     }
 
     async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
-        let Owner::Slot(lock, _) = &*self.servers.owner else { return Ok(()) };
+        let RecoveryLock::Slot(lock, _) = &*self.servers.owner else { return Ok(()) };
         lock.advance_slot(&self.servers.config.source.slot, to).await
     }
 }

@@ -1,17 +1,16 @@
-//! Answers the questions of a catch-up from the real servers: which rows are in the outbox tables, and which of their
-//! events are in the stream, in the slot, or among the dead letters.
+//! Implements the queries of a catch-up against the real servers: which rows are in the outbox tables, and which of
+//! their events are in the stream, in the slot, or among the dead letters.
 //!
-//! Nothing is decided here. [`waljet_pipeline::recovery`] asks the questions and draws the conclusions, so that the
+//! Nothing is decided here. [`waljet_pipeline::recovery`] calls the queries and draws the conclusions, so that the
 //! simulations can run the same rules. For example, it finds the missing events by taking the ids in the tables, and
 //! removing those that are stored and those that the slot will still send.
 //!
-//! Two things are the same in most answers:
+//! Most queries share two conventions:
 //!
 //! - Rows and messages are matched by the id of the event, which may differ from the row's id column: see [`EventIds`].
 //!   There can be millions, so only an [`IdDigest`] of each is kept.
-//! - `stored` is a snapshot of PostgreSQL. The events of the rows that it shows are known to be stored, so the queries
-//!   leave these rows out. Without a snapshot, or in a table without a column for the transaction id, all rows are
-//!   read.
+//! - `stored` is a PostgreSQL snapshot. The events of rows visible in it are known to be stored, so the queries skip
+//!   those rows. Without a snapshot, or in a table without a transaction id column, all rows are read.
 
 use std::collections::{HashMap, HashSet};
 
@@ -28,36 +27,36 @@ use waljet_postgres::{
     repeated_id, reusable_ids, wait_for_writers,
 };
 
-use super::site::Servers;
-use crate::broker::Broker;
+use super::backend::RecoveryServers;
+use crate::broker::NatsStreamView;
 use crate::dead_letters::RelayDeadLetters;
 use crate::takeover::{has_all_since, stream_state};
 
 /// What is needed to query one outbox table.
-struct Table<'a> {
+struct TableQuery<'a> {
     /// The connection, the table, its columns, and which rows are left out.
     rows: RowOptions,
     /// Makes the id of an event from the id of its row.
     event_ids: EventIds,
     /// The column with the id of the transaction that wrote the row.
     xid_column: Option<&'a str>,
-    /// A row that does not pass it is no event: the publication leaves it out, or it is from before this relay.
+    /// SQL condition for rows that are events. Other rows are excluded by the publication, or predate this relay.
     filter: Option<&'a str>,
 }
 
 /// What a catch-up needs to know about a dead letter.
 struct DeadLetterId {
     event: IdDigest,
-    /// Its sequence in the stream, if a retry has published it.
+    /// The event's stream sequence, if a retry has published it.
     published_at: Option<u64>,
 }
 
-impl<O> Servers<O> {
-    /// Describes each outbox table, without the rows that `stored` shows.
-    fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<Table<'_>> {
+impl<O> RecoveryServers<O> {
+    /// Describes each outbox table, excluding the rows visible in `stored`.
+    fn outbox_tables(&self, stored: Option<&Visible>) -> Vec<TableQuery<'_>> {
         let tables = self.config.tables().zip(&self.filters);
         tables
-            .map(|((table, name), filter)| Table {
+            .map(|((table, name), filter)| TableQuery {
                 rows: RowOptions {
                     connect: self.config.source.connect.clone(),
                     table: name.clone(),
@@ -94,7 +93,7 @@ impl<O> Servers<O> {
     }
 }
 
-impl<O> Rows for Servers<O> {
+impl<O> Rows for RecoveryServers<O> {
     fn stream_name(&self) -> &str {
         &self.config.stream.stream
     }
@@ -114,7 +113,7 @@ impl<O> Rows for Servers<O> {
     ) -> Result<Missing, Fault> {
         let (mut missing, dropped) = (Missing::default(), Box::pin(self.dropped_events(stored)).await?);
         let is_missing = |id: IdDigest| is_missing(id) && !dropped.contains(&id);
-        for (Table { rows, event_ids, filter, .. }, table) in
+        for (TableQuery { rows, event_ids, filter, .. }, table) in
             self.outbox_tables(stored).into_iter().zip(&self.config.outbox.tables)
         {
             let is_missing = |row_id: &str| is_missing(IdDigest::of(&event_ids.event_id(row_id)));
@@ -141,7 +140,7 @@ impl<O> Rows for Servers<O> {
     }
 
     fn broker(&self) -> impl BrokerView {
-        Broker::new(&self.config, self.claim.as_ref())
+        NatsStreamView::new(&self.config, self.claim.as_ref())
     }
 
     /// Reads the events that the stream still has, and finds the published dead letters that it has lost.
@@ -159,7 +158,7 @@ impl<O> Rows for Servers<O> {
 
     /// Calls `each` with the event and the transaction of every row, in the tables that record the transaction.
     async fn transactions_of_rows(&self, mut each: impl FnMut(IdDigest, u64)) -> Result<(), Fault> {
-        for Table { rows, event_ids, xid_column, .. } in self.outbox_tables(None) {
+        for TableQuery { rows, event_ids, xid_column, .. } in self.outbox_tables(None) {
             let Some(xid_column) = xid_column else { continue };
             let each_row = |row_id: &str, transaction| each(IdDigest::of(&event_ids.event_id(row_id)), transaction);
             rows.writers(xid_column, each_row).await?;
@@ -178,7 +177,9 @@ impl<O> Rows for Servers<O> {
         snapshot: Option<&Visible>,
         mut each: impl FnMut(&str, IdDigest, RowAge),
     ) -> Result<(), Fault> {
-        for (Table { rows, event_ids, filter, .. }, columns) in self.outbox_tables(stored).into_iter().zip(&self.ages) {
+        for (TableQuery { rows, event_ids, filter, .. }, columns) in
+            self.outbox_tables(stored).into_iter().zip(&self.ages)
+        {
             let key = columns.key();
             let each_row = |row_id: &str, age| each(&key, IdDigest::of(&event_ids.event_id(row_id)), age);
             columns.ages((&rows, filter), snapshot, each_row).await?;
@@ -195,14 +196,14 @@ impl<O> Rows for Servers<O> {
             return Ok(open);
         }
         let mut open_with_row = HashSet::new();
-        for Table { rows, event_ids, filter, .. } in self.outbox_tables(stored) {
+        for TableQuery { rows, event_ids, filter, .. } in self.outbox_tables(stored) {
             open_with_row.extend(ids_not_stored(&rows, &event_ids, filter).await?.intersection(&open));
         }
         Ok(open_with_row)
     }
 
-    /// A database that was restored to a time before the snapshot gives out transaction ids again. The snapshot would
-    /// then show new rows as stored. This returns whether that is possible in any table.
+    /// Returns whether any table may contain reused transaction ids. A database restored to a time before the snapshot
+    /// assigns the same ids again, and the snapshot would then make new rows look stored.
     async fn may_reuse_xids(&self, snapshot: &Visible, at: Timestamp) -> Result<bool, Fault> {
         for table in self.outbox_tables(Some(snapshot)) {
             if may_reuse_xids(&table.rows, at).await? {
@@ -212,8 +213,8 @@ impl<O> Rows for Servers<O> {
         Ok(false)
     }
 
-    /// A row that was copied from another cluster has a transaction id of that cluster, about which the snapshot says
-    /// nothing. This returns whether any table may have such a row.
+    /// Returns whether any table may contain rows copied from another cluster. Such a row has a transaction id from
+    /// that cluster, which cannot be compared with the snapshot.
     async fn has_copied_rows(&self, snapshot: &Visible) -> Result<bool, Fault> {
         for table in self.outbox_tables(Some(snapshot)) {
             if has_copied_rows(&table.rows).await? {
@@ -223,10 +224,10 @@ impl<O> Rows for Servers<O> {
         Ok(false)
     }
 
-    /// Returns the events of all rows that `stored` does not show.
+    /// Returns the event ids of all rows that are not visible in `stored`.
     async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
         let mut ids = HashSet::new();
-        for Table { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
+        for TableQuery { rows, event_ids, filter, .. } in self.outbox_tables(Some(stored)) {
             // A transaction that is still open may have written a row while the publication lacked the table. The slot
             // will never send that row, so it has to be committed before the table is read.
             wait_for_writers(&rows.connect, &rows.table, LONG_CREATE_WAIT).await?;
@@ -275,9 +276,9 @@ impl<O> Rows for Servers<O> {
             .map(drop)
     }
 
-    /// Finds an id that two rows of one table have. A comparison by id would take the second row for stored.
+    /// Finds an id shared by two rows of one table. A comparison by id would mistake the second row for a stored one.
     async fn repeated_id(&self, stored: Option<&Visible>) -> Result<Option<RowId>, Fault> {
-        for Table { rows, filter, .. } in self.outbox_tables(stored) {
+        for TableQuery { rows, filter, .. } in self.outbox_tables(stored) {
             if let Some(id) = repeated_id(&rows, filter).await? {
                 return Ok(Some(RowId { table: rows.table.to_string(), id }));
             }
@@ -306,7 +307,7 @@ impl<O> Rows for Servers<O> {
         }
         let client = waljet_jetstream::connect(&self.config.nats).await?;
         let commits_in_stream = waljet_jetstream::commits(&client, &self.config.nats, self.subjects()).await?;
-        for Table { rows, event_ids, .. } in tables_with_reusable_ids {
+        for TableQuery { rows, event_ids, .. } in tables_with_reusable_ids {
             let look_up_in_stream = |row_id: &str, created_at| {
                 let event = IdDigest::of(&event_ids.event_id(row_id));
                 if let Some(&(position, committed_at)) = commits_in_stream.get(&event) {

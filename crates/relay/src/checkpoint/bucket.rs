@@ -1,5 +1,5 @@
-//! The checkpoint in JetStream. A broker that is wiped loses it together with the events, which looks like a first
-//! start.
+//! Stores the checkpoint in a JetStream bucket. If NATS loses its data, the checkpoint disappears together with the
+//! events. That looks like a first start, so this module also checks whether the slot was read before.
 
 use waljet_fault::{Action, Check, Fault};
 use waljet_jetstream::{CheckpointBucket, Done, StreamOptions};
@@ -14,12 +14,12 @@ use crate::RelayOptions;
 #[derive(Debug)]
 pub struct NatsStore {
     bucket: CheckpointBucket,
-    /// What shows whether a missing checkpoint was lost, if the key is that of a slot.
+    /// The relay's options, needed to tell a lost checkpoint from a first start. `None` if the key is not a slot's.
     relay: Option<RelayOptions>,
 }
 
 impl NatsStore {
-    /// Takes the key of the relay's slot, or one that belongs to no slot.
+    /// Uses the key `name`: either the relay's slot name, or a key that belongs to no slot.
     pub(super) fn new(config: &RelayOptions, name: &str) -> Self {
         let bucket = CheckpointBucket::new(config.nats.clone(), &config.stream.stream, name);
         Self { bucket, relay: (name == config.source.slot).then(|| config.clone()) }
@@ -51,7 +51,8 @@ impl NatsStore {
     }
 }
 
-/// Returns the position of the slot, if it was read and the stream has never had one of its events.
+/// Returns the slot's position if the slot was read but the stream has never had any of its events, which means that
+/// NATS has lost them.
 async fn read_in_vain(RelayOptions { source, nats, stream, .. }: &RelayOptions) -> Result<Option<Confirmed>, Fault> {
     if !slot::was_read(&source.connect, &source.slot).await? {
         return Ok(None);
@@ -76,7 +77,7 @@ impl Checkpoints for NatsStore {
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         let stored = self.bucket.load().await?;
         let (None, Some(relay)) = (&stored, &self.relay) else { return Ok(stored) };
-        // With any other action, the relay would take the store for unusable, and start.
+        // With any other action, the relay would treat the store as unusable and start without it.
         let slot = Box::pin(read_in_vain(relay)).await.map_err(|fault| Fault { action: Action::Retry, ..fault })?;
         let Some(slot) = slot else { return Ok(None) };
         // Another relay may just have begun.

@@ -13,17 +13,17 @@ use waljet_pipeline::error::JOURNAL;
 use waljet_pipeline::{log_fault, next_beat};
 use waljet_postgres::{JournalTable, SharedConnection};
 
-use crate::assemble::Views;
+use crate::assemble::StatusViews;
 use crate::{RelayOptions, journal};
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(5);
-/// How often to check whether the relay has started publishing. That needs no request.
+/// How often to check whether the relay has started publishing. This check is in memory and sends no request.
 const STARTUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a missing permission, since the server logs each rejected request.
 const DENIED_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Records the consumers until it is dropped. No fault stops the relay.
-pub(crate) async fn keep(config: &RelayOptions, shared: SharedConnection, views: &Views) -> Infallible {
+pub(crate) async fn run(config: &RelayOptions, shared: SharedConnection, views: &StatusViews) -> Infallible {
     let Some(journal) = journal::table(config, Some(shared)) else { return pending().await };
     let mut recorder = ConsumerRecorder { config, journal, admin: None, stored: None };
     let (mut interval, mut has_warned) = (STARTUP_INTERVAL, false);
@@ -55,7 +55,7 @@ struct ConsumerRecorder<'a> {
     config: &'a RelayOptions,
     journal: JournalTable,
     admin: Option<ConsumerAdmin>,
-    /// What the database has, if that is known.
+    /// The record that is currently in the database, if known.
     stored: Option<ConsumerRecord>,
 }
 

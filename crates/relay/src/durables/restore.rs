@@ -1,4 +1,5 @@
-//! Puts the recorded consumers on a new stream before it is refilled, so that none receives an acknowledged message.
+//! Recreates the recorded durable consumers on a new stream before the refill, so that no consumer receives a message
+//! that it has already acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub(crate) struct ConsumerRestore<'a> {
     admin: ConsumerAdmin,
     record: ConsumerRecord,
     /// The consumers that are at their recorded position.
-    placed: Vec<String>,
+    positioned: Vec<String>,
     skipped: Vec<ConsumerReport>,
 }
 
@@ -37,15 +38,15 @@ impl<'a> ConsumerRestore<'a> {
             return Ok(None);
         }
         let admin = ConsumerAdmin::connect(&config.nats, stream).await?;
-        Ok(Some(Self { stream, admin, record, placed: Vec::new(), skipped: Vec::new() }))
+        Ok(Some(Self { stream, admin, record, positioned: Vec::new(), skipped: Vec::new() }))
     }
 
-    /// Creates the missing consumers, and moves each to its recorded position. It can be repeated.
+    /// Creates the missing consumers, and moves each to its recorded position. Idempotent.
     ///
     /// # Errors
     ///
     /// NATS is unavailable. A consumer that NATS rejects is only reported, since the events matter more.
-    pub(crate) async fn place(&mut self) -> Result<(), Fault> {
+    pub(crate) async fn position_consumers(&mut self) -> Result<(), Fault> {
         let present = match self.admin.list(usize::MAX).await {
             Err(fault) if fault.code != PERMISSION => return Err(fault),
             listed => listed,
@@ -62,17 +63,17 @@ impl<'a> ConsumerRestore<'a> {
             // A service that has recreated its consumer keeps the settings that it has now.
             let existing = present.record.consumers.get(name);
             let next = present.first_sequence.max(lost.ack_floor + 1);
-            let placed = match (existing, self.admin.obstacle(existing.unwrap_or(lost))) {
+            let positioned = match (existing, self.admin.obstacle(existing.unwrap_or(lost))) {
                 (Some(existing), _) if existing.continues(lost) => Ok(()),
-                (_, Some(obstacle)) => {
-                    self.skipped.push(skip(obstacle));
+                (_, Some(reason)) => {
+                    self.skipped.push(skip(reason));
                     continue;
                 }
                 (Some(existing), None) => self.admin.move_to(name, existing, next).await,
                 (None, None) => self.admin.create_at(name, lost, next).await,
             };
-            match placed {
-                Ok(()) => self.placed.push(name.clone()),
+            match positioned {
+                Ok(()) => self.positioned.push(name.clone()),
                 Err(fault) if is_transient(&fault) => return Err(fault),
                 Err(fault) => self.skipped.push(skip(fault.summary())),
             }
@@ -80,14 +81,14 @@ impl<'a> ConsumerRestore<'a> {
         Ok(())
     }
 
-    /// Returns whether [`place`](Self::place) has run.
-    pub(crate) fn is_placed(&self) -> bool {
-        !(self.placed.is_empty() && self.skipped.is_empty())
+    /// Returns whether [`position_consumers`](Self::position_consumers) has run.
+    pub(crate) fn has_positioned(&self) -> bool {
+        !(self.positioned.is_empty() && self.skipped.is_empty())
     }
 
     /// Logs the result, after the stream was refilled. Returns whether any consumer was restored.
     pub(crate) fn finish(self) -> bool {
-        let (stream, consumers) = (self.stream, self.placed.len());
+        let (stream, consumers) = (self.stream, self.positioned.len());
         if consumers > 0 {
             info!(stream, consumers, "durable consumers were restored at their recorded positions");
         }
@@ -98,8 +99,8 @@ impl<'a> ConsumerRestore<'a> {
         consumers > 0
     }
 
-    /// Gives up, because the refill has stopped at the end of `stream`. Later sequences may go to other events, so a
-    /// consumer that was placed beyond it moves back.
+    /// Abandons the restore because the refill stopped at the current end of `stream`. Later sequences may be assigned
+    /// to other events, so any consumer positioned beyond the end is moved back.
     pub(crate) async fn abandon(self, stream: &StreamState) -> Result<(), Fault> {
         let last_sequence = stream.last;
         // An interrupted attempt may have placed consumers too, so only NATS knows where they are.

@@ -1,4 +1,5 @@
-//! The journal and the outbox as the [`Archive`] of the stream's readers.
+//! Implements [`Archive`]: lets readers fetch events that the built-in store has evicted, by rebuilding them from the
+//! journal and the outbox tables.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,63 +18,63 @@ use waljet_postgres::JournalTable;
 use waljet_stream::reader::Stream;
 use waljet_stream::{Absences, Archive, Excerpt, Extent, Message, PackedHeaders, Part, StreamPosition};
 
-use super::originals::Outbox;
+use super::originals::OriginalMessages;
 use crate::RelayOptions;
 
-/// The most rows of an excerpt, and the bytes after which it ends. Readers take turns, so each turn has to be short.
-const MOST_ROWS: u64 = 1024;
-const MOST_BYTES: usize = 4 << 20;
-/// The most sequences of an excerpt without rows.
-const MOST_IDS: u64 = 4096;
+/// Limits of one excerpt, in rows and in bytes. Readers share one connection, so each request must be short.
+const MAX_EXCERPT_ROWS: u64 = 1024;
+const MAX_EXCERPT_BYTES: usize = 4 << 20;
+/// The maximum number of sequences in an excerpt that has only ids.
+const MAX_EXCERPT_IDS: u64 = 4096;
 /// How long the connection for rows stays open without a request.
-const IDLE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an excerpt may take. Without an index on the id, the whole table is read for it.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const EXCERPT_TIMEOUT: Duration = Duration::from_secs(300);
 
-type Request = (RangeInclusive<u64>, Part, oneshot::Sender<Result<Excerpt, Fault>>);
+type ExcerptRequest = (RangeInclusive<u64>, Part, oneshot::Sender<Result<Excerpt, Fault>>);
 
 /// Returns the archive, if the stream is in the built-in store of `waljet serve`.
 #[must_use]
 pub fn archive(config: &RelayOptions) -> Option<Arc<dyn Archive>> {
-    let is_cache = config.has_own_broker && config.against_refill().is_none();
+    let is_cache = config.has_own_broker && config.why_no_refill().is_none();
     is_cache.then(|| Arc::new(OutboxArchive::new(config)) as Arc<dyn Archive>)
 }
 
-/// Opens the relay's stream with its archive, [as far as it matters](Stream::observe) after a sequence.
+/// Opens the relay's stream together with its archive, [observing](Stream::observe) only the part after `after`.
 pub fn kept_events<'a>(config: &'a RelayOptions, client: &Client, after: u64) -> Call<'a, Stream> {
     open_stream(client, &config.nats, (&config.stream.stream, &config.stream.subject_space), archive(config), after)
 }
 
-/// The kept events of a relay. All its readers share one connection for rows.
+/// The events that the database still retains. All readers share one connection for fetching rows.
 #[derive(Debug)]
 pub struct OutboxArchive {
-    database: Arc<Database>,
-    /// The queue of the task that has this connection. The task ends with the archive, or with its runtime.
-    requests: Mutex<Option<mpsc::Sender<Request>>>,
+    database: Arc<ArchiveReader>,
+    /// The request queue of the task that owns the connection. The task ends with the archive, or with its runtime.
+    requests: Mutex<Option<mpsc::Sender<ExcerptRequest>>>,
 }
 
 #[derive(Debug)]
-struct Database {
+struct ArchiveReader {
     config: RelayOptions,
     journal: JournalTable,
 }
 
 impl OutboxArchive {
-    /// Connects to nothing.
+    /// Creates the archive without connecting.
     #[must_use]
     pub fn new(config: &RelayOptions) -> Self {
         let journal = JournalTable::new(config.source.connect.clone(), &config.source.slot, None).only_reading();
-        Self { database: Arc::new(Database { config: config.clone(), journal }), requests: Mutex::default() }
+        Self { database: Arc::new(ArchiveReader { config: config.clone(), journal }), requests: Mutex::default() }
     }
 
-    async fn ask(&self, range: RangeInclusive<u64>, part: Part) -> Result<Excerpt, Fault> {
-        let (sender, answer) = oneshot::channel();
-        // If the task has ended, the answer fails, too.
+    async fn request_excerpt(&self, range: RangeInclusive<u64>, part: Part) -> Result<Excerpt, Fault> {
+        let (sender, reply) = oneshot::channel();
+        // If the task has ended, receiving the reply fails below.
         let _ = self.queue().send((range, part, sender)).await;
-        answer.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
+        reply.await.map_err(|_| Fault::new(JOURNAL, "the task that reads the outbox has ended"))?
     }
 
-    fn queue(&self) -> mpsc::Sender<Request> {
+    fn queue(&self) -> mpsc::Sender<ExcerptRequest> {
         let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         requests.take_if(|queue| queue.is_closed());
         let start = || {
@@ -100,16 +101,16 @@ impl Archive for OutboxArchive {
     }
 
     fn read(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
-        Box::pin(self.ask(range, Part::Whole))
+        Box::pin(self.request_excerpt(range, Part::Whole))
     }
 
     fn headers(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
-        Box::pin(self.ask(range, Part::Headers))
+        Box::pin(self.request_excerpt(range, Part::Headers))
     }
 
     fn ids(&self, range: RangeInclusive<u64>) -> Call<'_, Excerpt> {
         Box::pin(async move {
-            let (head, range) = self.database.kept_part(range, MOST_IDS).await?;
+            let (head, range) = self.database.kept_part(range, MAX_EXCERPT_IDS).await?;
             let (mut reader, mut messages) = (Reader::new(&self.database.journal, None, range.clone()), Vec::new());
             while let Some(entries) = reader.next_entries().await? {
                 messages.extend(entries.iter().filter(|entry| !head.is_deleted(entry.sequence)).map(only_id));
@@ -119,39 +120,43 @@ impl Archive for OutboxArchive {
     }
 }
 
-impl Database {
+impl ArchiveReader {
     async fn head(&self) -> Result<Option<Head>, Fault> {
         Ok(self.journal.head().await?.filter(|head| head.stream == self.config.stream.stream))
     }
 
-    /// Returns the first sequences of a range that are between the journal's floor and its end.
-    async fn kept_part(&self, range: RangeInclusive<u64>, most: u64) -> Result<(Head, RangeInclusive<u64>), Fault> {
+    /// Clamps `range` to the journal's floor and end, and to at most `limit` sequences.
+    async fn kept_part(&self, range: RangeInclusive<u64>, limit: u64) -> Result<(Head, RangeInclusive<u64>), Fault> {
         let head = self.head().await?.unwrap_or_default();
         let first = head.floor.max(*range.start()).max(1);
-        let last = head.end.min(*range.end()).min(first.saturating_add(most - 1));
+        let last = head.end.min(*range.end()).min(first.saturating_add(limit - 1));
         Ok((head, first..=last))
     }
 
-    /// Answers requests in their order. It never waits for a reader, so a slow one keeps no snapshot open.
-    async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<Request>) {
+    /// Serves requests in order. It never waits for a reader, so a slow reader cannot keep a snapshot open.
+    async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<ExcerptRequest>) {
         while let Some(first) = requests.recv().await {
-            let (mut outbox, mut next) = (Outbox::new(&self.config), Some(first));
-            while let Some((range, part, answer)) = next {
+            let (mut outbox, mut next) = (OriginalMessages::new(&self.config), Some(first));
+            while let Some((range, part, reply)) = next {
                 outbox.part = part;
-                let late = |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {TIMEOUT:?}")));
-                let read = timeout(TIMEOUT, Box::pin(self.read(range, &mut outbox))).await.unwrap_or_else(late);
+                let late = |_| Err(Fault::new(JOURNAL, format!("the outbox was not read within {EXCERPT_TIMEOUT:?}")));
+                let read = timeout(EXCERPT_TIMEOUT, Box::pin(self.read(range, &mut outbox))).await.unwrap_or_else(late);
                 if read.is_err() {
-                    outbox = Outbox::new(&self.config);
+                    outbox = OriginalMessages::new(&self.config);
                 }
                 // The reader may have gone.
-                let _ = answer.send(read);
-                next = timeout(IDLE, requests.recv()).await.ok().flatten();
+                let _ = reply.send(read);
+                next = timeout(IDLE_TIMEOUT, requests.recv()).await.ok().flatten();
             }
         }
     }
 
-    async fn read<'a>(&'a self, range: RangeInclusive<u64>, outbox: &mut Outbox<'a>) -> Result<Excerpt, Fault> {
-        let (head, mut range) = self.kept_part(range, MOST_ROWS).await?;
+    async fn read<'a>(
+        &'a self,
+        range: RangeInclusive<u64>,
+        outbox: &mut OriginalMessages<'a>,
+    ) -> Result<Excerpt, Fault> {
+        let (head, mut range) = self.kept_part(range, MAX_EXCERPT_ROWS).await?;
         outbox.id_rules = Some(head.id_rules.clone());
         let (mut reader, mut messages, mut bytes) = (Reader::new(&self.journal, None, range.clone()), Vec::new(), 0);
         let is_kept = |entry: &Entry| !head.is_deleted(entry.sequence);
@@ -159,9 +164,9 @@ impl Database {
             let Some(original) = original else { continue };
             bytes += original.size();
             messages.push(message(&entry, &original));
-            if bytes >= MOST_BYTES && entry.sequence < *range.end() {
-                // Only the end of the connection keeps the server from sending the other rows.
-                *outbox = Outbox::new(&self.config);
+            if bytes >= MAX_EXCERPT_BYTES && entry.sequence < *range.end() {
+                // Closing the connection is the only way to stop the server from sending the remaining rows.
+                *outbox = OriginalMessages::new(&self.config);
                 range = *range.start()..=entry.sequence;
                 break;
             }
@@ -188,8 +193,9 @@ fn message(entry: &Entry, original: &OutboundMessage) -> Message {
 }
 
 fn only_id(entry: &Entry) -> Message {
-    let (id, place, time) = (encoded(&entry.id), entry.position.to_string(), commit_time(entry.commit_time));
-    let mut headers = vec![(MSG_ID, &*id), (POSITION, &*place), (COMMIT_TIME, time.as_deref().unwrap_or_default())];
+    let (id, wal_position, time) = (encoded(&entry.id), entry.position.to_string(), commit_time(entry.commit_time));
+    let mut headers =
+        vec![(MSG_ID, &*id), (POSITION, &*wal_position), (COMMIT_TIME, time.as_deref().unwrap_or_default())];
     headers.extend(entry.origin.header().map(|state| (DEAD_LETTER, state)));
     Message::new(position(entry), String::new(), PackedHeaders::new(&headers), Bytes::new())
 }

@@ -1,4 +1,5 @@
-//! The built-in store of `waljet serve` as a [`Cache`].
+//! Treats the built-in store of `waljet serve` as a [`Cache`] of the newest events, and tells the eviction logic which
+//! events readers still need.
 
 use std::time::Duration;
 
@@ -11,32 +12,32 @@ use super::rows::Tables;
 use crate::RelayOptions;
 
 /// How long the relay waits for the database of another service.
-const PATIENCE: Duration = Duration::from_secs(3);
+const OTHER_DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the cache, if the stream is one.
 pub(super) fn cache(config: &RelayOptions) -> Option<Cache> {
     let elsewhere = Mutex::new(vec![Vec::new(); config.reader_databases.len()]);
-    Some(Cache::new(capacity(config)?, Database { config: config.clone(), elsewhere }))
+    Some(Cache::new(capacity(config)?, CacheBacking { config: config.clone(), elsewhere }))
 }
 
-/// Returns how much the stream may have, if it is a cache.
+/// Returns the stream's size limit, if the stream is a cache.
 pub(crate) fn capacity(config: &RelayOptions) -> Option<Capacity> {
-    // At `nats.max_bytes`, the stream refuses new messages.
+    // At `nats.max_bytes`, the stream rejects new messages.
     let of_stream = Capacity(config.stream.max_bytes.unwrap_or(u64::MAX));
     config
         .has_own_broker
-        .then(|| config.max_store.map_or(Capacity::ALL, |most| Capacity::of_folder(most).min(of_stream)))
+        .then(|| config.max_store.map_or(Capacity::ALL, |max_bytes| Capacity::of_folder(max_bytes).min(of_stream)))
 }
 
-/// It keeps no connection of its own, since evictions are rare.
+/// The database behind the cache. It keeps no connection open, since evictions are rare.
 #[derive(Debug)]
-struct Database {
+struct CacheBacking {
     config: RelayOptions,
-    /// The last known readers in each other database. They count while it does not answer.
+    /// The last known reader positions in each other database. They are used while that database does not respond.
     elsewhere: Mutex<Vec<Vec<ReaderPosition>>>,
 }
 
-impl Backing for Database {
+impl Backing for CacheBacking {
     fn lowest_ack_floor(&self) -> Call<'_, Option<u64>> {
         Box::pin(async move {
             let record = crate::durables::recorded_if_any(&self.config).await?;
@@ -51,7 +52,9 @@ impl Backing for Database {
             let mut all = reader_positions(&source.connect, &stream.stream, Some(targets)).await?;
             let mut elsewhere = self.elsewhere.lock().await;
             for (database, known) in reader_databases.iter().zip(elsewhere.iter_mut()) {
-                if let Ok(Ok(read)) = timeout(PATIENCE, reader_positions(database, &stream.stream, None)).await {
+                if let Ok(Ok(read)) =
+                    timeout(OTHER_DATABASE_TIMEOUT, reader_positions(database, &stream.stream, None)).await
+                {
                     *known = read;
                 }
                 all.extend_from_slice(known);

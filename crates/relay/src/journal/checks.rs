@@ -1,4 +1,5 @@
-//! Checks which jobs the journal is doing, and whether a stream that loses messages can be refilled.
+//! The journal checks of `waljet check`: which mode the journal is in, and whether a refill could restore the stream
+//! if NATS lost messages.
 
 use waljet_event::Timestamp;
 use waljet_fault::Remedy::Init;
@@ -11,16 +12,16 @@ use waljet_pipeline::journal::{
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{JournalTable, RowLookup, SharedConnection};
 
-use super::{Outbox, holes, id_rules, table, usable_head};
+use super::{OriginalMessages, holes, id_rules, table, usable_head};
 use crate::{Call, RelayOptions};
 
 const NAME: &str = "journal";
 const WITHOUT_NOTES: &str = "nats.notes is false, so only readers with access to the journal wait for a refill: after \
     a loss, another service's dispatcher and the Rust crate without a dispatcher stop at a gap";
-/// For how many of the newest messages the rows are looked up, and how many bytes of pages are read for them.
+/// How many of the newest messages are sampled, and how many bytes of journal pages are read for the sample.
 const SAMPLE: u64 = 1000;
 const SAMPLE_BYTES: usize = 512 * 1024;
-/// Their messages are made, the newest first, until they have so many bytes.
+/// The sampled messages are rebuilt, newest first, until they total this many bytes.
 const MEASURED_BYTES: usize = 64 << 20;
 
 /// Warns if the relay lacks the tables of its journal, or the privileges for them.
@@ -30,14 +31,14 @@ pub(crate) async fn check_access(config: &RelayOptions, shared: Option<SharedCon
     Some(Check::warning(NAME, message, fault.advice.unwrap_or_default()).asking_for(fault.remedy))
 }
 
-/// Says whether the relay has a journal, and what a refill could not bring back. A server that does not answer is
-/// reported by other checks, and so is missing access to the journal.
+/// Reports whether the relay has a journal, and what a refill could not restore. Other checks report an unresponsive
+/// server and missing access to the journal.
 pub fn checks(config: &RelayOptions) -> Call<'_, Vec<Check>> {
     Box::pin(async move {
-        match config.against_journal() {
+        match config.why_no_journal() {
             Some(setting) => vec![off(setting)],
             None if check_access(config, None).await.is_some() => Vec::new(),
-            None => of_stream(config).await.unwrap_or_default(),
+            None => check_stream(config).await.unwrap_or_default(),
         }
     })
 }
@@ -46,14 +47,14 @@ fn off(reason: &str) -> Check {
     Check::good(NAME, format!("off, because {reason}: if NATS loses messages, the relay cannot refill the stream"))
 }
 
-async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
+async fn check_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let client = waljet_jetstream::connect(&config.nats).await?;
     let stream = StreamOfJournal::on_client(&client, &config.nats, &config.stream);
     let state = stream.state().await?;
     let Some(journal) = table(config, None) else { return Ok(Vec::new()) };
     let head = usable_head(&journal).await?.filter(|head| head.stream == state.name);
     // A relay in `auto` mode chooses its mode at the start, and the journal shows what it has chosen.
-    let no_refill = match (&state.unsuitable, config.against_refill()) {
+    let no_refill = match (&state.unsuitable, config.why_no_refill()) {
         (Some(setting), _) => Some(format!("stream {:?} has {setting}", state.name)),
         (None, Some(setting)) => Some(setting.to_owned()),
         (None, None) => {
@@ -63,7 +64,7 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     let mut checks = vec![match (&no_refill, &head) {
         (Some(reason), _) => Check::good(NAME, format!("{}, because {reason}", JournalMode::Record.describe())),
         (None, Some(head)) => extent(&journal, head).await?,
-        (None, None) => Check::good(NAME, "on; the relay begins it when it starts"),
+        (None, None) => Check::good(NAME, "on; the relay begins writing it when it starts"),
     }];
     if no_refill.is_some() {
         return Ok(checks);
@@ -77,7 +78,7 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
             state.name
         );
         let hint = hint!(
-            "{}, as a user of NATS that may update the stream; but if your service sets up the stream, set \
+            "{}, as a NATS user that may update the stream; but if your service sets up the stream, set \
              nats.notes = false",
             Init
         );
@@ -86,8 +87,8 @@ async fn of_stream(config: &RelayOptions) -> Result<Vec<Check>, Fault> {
     checks.extend(holes(config).await?.map(|holes| Check::warning(NAME, holes.describe(), holes.hint)));
     checks.extend(removed_rows(config, &state));
     checks.extend(waljet_jetstream::check_for_refill(&config.nats, &state.name).await?);
-    match Box::pin(of_rows(config, &state)).await {
-        Ok(of_rows) => checks.extend(of_rows),
+    match Box::pin(check_rows(config, &state)).await {
+        Ok(check_rows) => checks.extend(check_rows),
         Err(fault) if fault.code == PRIVILEGE => {
             let message = format!("{}: if NATS loses messages, the relay cannot refill the stream", fault.message);
             checks.push(Check::warning(NAME, message, fault.advice.unwrap_or_default()));
@@ -110,13 +111,14 @@ async fn extent(journal: &JournalTable, head: &Head) -> Result<Check, Fault> {
 }
 
 /// Looks for the rows of the newest messages, as a refill after a power cut would.
-async fn of_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check>, Fault> {
+async fn check_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check>, Fault> {
     let rules = id_rules(config).await?;
     let mut lookup = RowLookup::open(&config.source, &config.outbox).await?.with_id_rules(&rules, &config.outbox);
     let mut checks = Vec::new();
     for (table, create) in lookup.without_index() {
         let message = format!(
-            "no index finds the rows of table {table} by their ids: a refill reads the whole table again and again"
+            "no index finds the rows of table {table} by their ids: restoring lost messages (a refill) would scan the \
+             whole table repeatedly"
         );
         let hint = create.unwrap_or_else(|| "give the id the type uuid, bigint or text, and an index".to_owned());
         checks.push(Check::warning(NAME, message, hint));
@@ -135,18 +137,18 @@ async fn of_rows(config: &RelayOptions, state: &StreamState) -> Result<Vec<Check
         checks.push(Check::warning(NAME, message, hint));
     }
     drop(lookup);
-    checks.extend(of_sizes(config, entries).await?);
+    checks.extend(check_sizes(config, entries).await?);
     Ok(checks)
 }
 
-/// Makes the messages of these entries, and warns of the newest one that the stream would refuse now.
-async fn of_sizes(config: &RelayOptions, mut entries: Vec<Entry>) -> Result<Option<Check>, Fault> {
+/// Rebuilds the messages of `entries`, and warns about the newest one that the stream would now reject as too large.
+async fn check_sizes(config: &RelayOptions, mut entries: Vec<Entry>) -> Result<Option<Check>, Fault> {
     if entries.is_empty() {
         return Ok(None);
     }
     let stream = &config.stream.stream;
     let Some(limit) = waljet_jetstream::largest_message(&config.nats, stream).await else { return Ok(None) };
-    let (mut outbox, mut measured) = (Outbox::new(config), 0);
+    let (mut outbox, mut measured) = (OriginalMessages::new(config), 0);
     entries.reverse();
     outbox.look_up(&entries).await?;
     for (index, entry) in entries.iter().enumerate() {
@@ -154,8 +156,8 @@ async fn of_sizes(config: &RelayOptions, mut entries: Vec<Entry>) -> Result<Opti
         let size = message.map_or(0, |message| message.headers.as_str().len() + message.payload.len());
         if size > limit {
             let message = format!(
-                "event {:?} has {size} bytes, but stream {stream:?} takes only {limit} now: if NATS loses it, a refill \
-                 stops there",
+                "event {:?} has {size} bytes, but stream {stream:?} now accepts only {limit}: if NATS loses it, a \
+                 refill stops there",
                 &*entry.id
             );
             let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
@@ -191,7 +193,7 @@ fn removed_rows(config: &RelayOptions, state: &StreamState) -> Option<Check> {
     let kept = match state.max_age {
         Some(age) if age <= keep => return None,
         Some(age) => format!("for {}", format_duration(age)),
-        None => "without a limit of age".to_owned(),
+        None => "without an age limit".to_owned(),
     };
     let message = format!(
         "cleanup removes rows after {}, but stream {:?} keeps messages {kept}: if NATS loses its store, a refill \

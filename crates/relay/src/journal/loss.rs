@@ -1,4 +1,4 @@
-//! What commands can say about a stream that has lost messages, before a repair begins.
+//! Read-only analysis of a stream that has lost messages, for commands that report before a repair begins.
 
 use std::collections::HashSet;
 
@@ -23,7 +23,8 @@ pub enum Restore {
         /// The sequence of the last event that the stream still has, or 0.
         after: u64,
     },
-    /// It does not, because the stream also removes consumed messages. The fault says what the operator can do.
+    /// The events cannot be restored: the stream also removes consumed messages, so lost and consumed ones look alike.
+    /// The fault says what the operator can do.
     Undecidable(Fault),
 }
 
@@ -55,7 +56,7 @@ pub fn how_to_restore(config: &RelayOptions) -> Call<'_, Result<Restore, Fault>>
     })
 }
 
-/// Returns whether the stream is another one than that of the checkpoint.
+/// Returns whether the stream was recreated since the checkpoint was saved.
 pub fn is_stream_replaced(config: &RelayOptions) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Some(known) = checkpoint::load(config).await?.and_then(|stored| stored.stream) else { return Ok(false) };

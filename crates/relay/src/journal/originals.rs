@@ -1,4 +1,4 @@
-//! The rows and the dead letters from which a refill makes messages.
+//! Rebuilds lost messages for a refill, from outbox rows and dead letters.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,11 +14,11 @@ use crate::RelayOptions;
 use crate::dead_letters::RelayDeadLetters;
 
 /// The outbox tables and the store of dead letters.
-pub(crate) struct Outbox<'a> {
+pub(crate) struct OriginalMessages<'a> {
     config: &'a RelayOptions,
     /// With only the headers, no payload of a row leaves the database, and the messages get a placeholder.
     pub(super) part: Part,
-    /// Those of the journal, if the caller has read them already.
+    /// The journal's id rules, if the caller has already read them.
     pub(super) id_rules: Option<Vec<IdRule>>,
     /// Opened for the first lost event. Many refills have nothing to do, and need no access to the tables.
     tables: Option<(RowLookup, Restorer)>,
@@ -29,7 +29,7 @@ pub(crate) struct Outbox<'a> {
     letters: HashMap<Place, DeadLetterRecord>,
 }
 
-impl<'a> Outbox<'a> {
+impl<'a> OriginalMessages<'a> {
     pub(crate) fn new(config: &'a RelayOptions) -> Self {
         let dead_letters = RelayDeadLetters::new(config);
         Self {
@@ -43,10 +43,10 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Logs in while the caller still reads the journal.
+    /// Starts connecting in the background while the caller is still reading the journal.
     pub(super) fn open_ahead(&mut self, rules: Vec<IdRule>) {
         let config = self.config.clone();
-        self.opening.spawn(async move { Outbox::open(&config, Some(rules)).await });
+        self.opening.spawn(async move { OriginalMessages::open(&config, Some(rules)).await });
     }
 
     async fn open(config: &RelayOptions, rules: Option<Vec<IdRule>>) -> Result<(RowLookup, Restorer), Fault> {
@@ -57,14 +57,15 @@ impl<'a> Outbox<'a> {
     }
 }
 
-impl Originals for Outbox<'_> {
+impl Originals for OriginalMessages<'_> {
     async fn look_up(&mut self, entries: &[Entry]) -> Result<(), Fault> {
         self.letters.clear();
-        let wanted: HashSet<Place> = entries.iter().filter(|entry| entry.origin != Origin::Row).map(place).collect();
+        let wanted: HashSet<Place> =
+            entries.iter().filter(|entry| entry.origin != Origin::Row).map(dead_letter_key).collect();
         if !wanted.is_empty() {
             let keep = |record: DeadLetterRecord| {
-                let place = record.letter.place();
-                self.letters.extend(wanted.contains(&place).then_some((place, record)));
+                let key = record.letter.place();
+                self.letters.extend(wanted.contains(&key).then_some((key, record)));
             };
             self.dead_letters.list(&Scope::All, keep).await?;
         }
@@ -81,8 +82,8 @@ impl Originals for Outbox<'_> {
 
     async fn message(&mut self, index: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
         let Some((rows, restorer)) = &mut self.tables else { return Ok(None) };
-        let record = if entry.origin == Origin::Row { None } else { self.letters.remove(&place(entry)) };
-        // The row counts unless an operator has edited the event, so that data which was erased in it stays erased.
+        let record = if entry.origin == Origin::Row { None } else { self.letters.remove(&dead_letter_key(entry)) };
+        // Prefer the row unless an operator has edited the event, so that data erased from the row stays erased.
         if !record.as_ref().is_some_and(DeadLetterRecord::is_edited)
             && let Some((table, row)) = rows.row(index).await?
             && let Some(ids) = rows.ids_of(entry, table)
@@ -97,6 +98,6 @@ impl Originals for Outbox<'_> {
     }
 }
 
-fn place(entry: &Entry) -> Place {
+fn dead_letter_key(entry: &Entry) -> Place {
     (entry.position.commit_lsn, entry.position.ordinal, entry.commit_time)
 }

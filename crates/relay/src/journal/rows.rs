@@ -1,4 +1,4 @@
-//! Asks the outbox tables which events of the journal have their rows.
+//! Looks up whether the events in the journal still have their rows in the outbox tables.
 
 use waljet_pipeline::journal::{Call, Entry, OutboxRows};
 use waljet_postgres::RowLookup;
@@ -8,7 +8,7 @@ use crate::RelayOptions;
 /// The outbox tables of a relay.
 pub(crate) struct Tables<'a> {
     config: &'a RelayOptions,
-    /// Opened for the first question, since there is often none.
+    /// Opened on first use, since it is often not needed.
     pub(crate) lookup: Option<RowLookup>,
 }
 
@@ -17,7 +17,7 @@ impl<'a> Tables<'a> {
         Self { config, lookup: None }
     }
 
-    /// Returns whether a question has read a whole table.
+    /// Returns whether a lookup had to scan a whole table for lack of an index.
     pub(crate) fn were_scanned(&self) -> bool {
         self.lookup.as_ref().is_some_and(|lookup| lookup.without_index().next().is_some())
     }

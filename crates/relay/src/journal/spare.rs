@@ -1,4 +1,5 @@
-//! A stream that follows the journal, while another relay publishes to another NATS server.
+//! The warm standby stream of `waljet serve`: it is filled from the journal while the active relay publishes to a
+//! different NATS server.
 
 use waljet_fault::Fault;
 use waljet_jetstream::JetStreamSink;
@@ -7,35 +8,35 @@ use waljet_pipeline::journal::{Journal, JournaledStream, Obstacle, Progress, Ref
 use waljet_postgres::{ConnectOptions, JournalTable};
 
 use super::cache::cache;
-use super::originals::Outbox;
+use super::originals::OriginalMessages;
 use crate::RelayOptions;
 
-/// The connections with which a spare stream is filled. It changes nothing in the database.
-pub struct Spare<'a> {
+/// Fills the standby's stream. It only reads from the database.
+pub struct StandbyStream<'a> {
     config: &'a RelayOptions,
     journal: JournalTable,
     /// The end of the journal when the stream was last filled.
     filled_to: Option<u64>,
 }
 
-/// What a spare stream is good for.
+/// The state of the standby's stream after a fill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filled {
-    /// It has the newest events of the journal, as far as a refill can bring them back.
+    /// The stream has the journal's newest events, as far as a refill can restore them.
     UpToDate,
-    /// The journal has begun anew, or has given its sequences to other events. The stream has to be replaced.
+    /// The journal was restarted, or has assigned its sequences to other events. The stream must be replaced.
     Outdated,
 }
 
-impl<'a> Spare<'a> {
-    /// Connects to nothing. The journal is read from `database`.
+impl<'a> StandbyStream<'a> {
+    /// Does not connect yet. The journal will be read from `database`.
     #[must_use]
     pub fn new(config: &'a RelayOptions, database: ConnectOptions) -> Self {
         let journal = JournalTable::new(database, &config.source.slot, None);
         Self { config, journal, filled_to: None }
     }
 
-    /// Stores the newest events that the journal has got since the last call, and removes old ones.
+    /// Stores the newest events added to the journal since the last call, and removes old ones.
     ///
     /// # Errors
     ///
@@ -49,7 +50,7 @@ impl<'a> Spare<'a> {
         let sink = JetStreamSink::new(config.nats.clone(), config.stream.clone(), config.lane);
         let stream = sink.stream_of_journal().of_built_in_server();
         let mut refill =
-            Refill { journal, stream: &stream, sink, originals: Outbox::new(config), cache: cache(config) };
+            Refill { journal, stream: &stream, sink, originals: OriginalMessages::new(config), cache: cache(config) };
         if head.end >= head.floor {
             refill.originals.open_ahead(head.id_rules.clone());
         }

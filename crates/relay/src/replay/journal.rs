@@ -1,4 +1,5 @@
-//! A replay from the journal: which sequences a range of LSNs has, and what the journal and the outbox lack of it.
+//! Replay from the journal: maps a range of LSNs to stream sequences, and counts the events of the range that the
+//! journal or the outbox no longer has.
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
@@ -19,42 +20,43 @@ use waljet_pipeline::{IdDigest, Selection, Survey};
 use waljet_postgres::JournalTable;
 
 use super::ReplayRequest;
-use super::relay::Moment;
+use super::relay::CommitPoint;
 use crate::dead_letters::RelayDeadLetters;
 use crate::error::REPLAY;
-use crate::journal::{Outbox, table, usable_head};
+use crate::journal::{OriginalMessages, table, usable_head};
 use crate::source::events::EventSource;
 use crate::{RelayOptions, checkpoint};
 
 /// How many sequences before a range are read from the stream, to find an event that shows that none is missing.
-const LOOK_BACK: u64 = 4096;
+const LOOKBACK_SEQUENCES: u64 = 4096;
 
-/// What a replay does not include, beside the events whose rows are gone.
+/// What a replay leaves out, apart from events whose rows were deleted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Omitted {
-    /// How many of the named ids its source does not have.
+    /// How many of the requested ids were not found in the source.
     pub ids: u64,
     /// Whether the stream could not show that the table has the rows of the whole range.
     pub unchecked: bool,
-    /// The range may begin among so many messages that have left both the stream and the journal.
+    /// The number of messages that have expired from both the stream and the journal, if the range may begin among
+    /// them.
     pub expired: u64,
-    /// When the oldest event after those was committed.
+    /// The commit time of the oldest event after the expired messages.
     pub expired_before: Option<Timestamp>,
-    /// The sequences within the range of which neither knows the event.
+    /// The number of sequences in the range whose event is known to neither the stream nor the journal.
     pub unknown: u64,
     /// The accepted gaps that may be within the range. The relay has never published their events.
     pub gaps: u64,
-    /// The rows of those events were inserted after this time.
+    /// The rows of the events in those gaps were inserted after this time.
     pub gaps_since: Option<Timestamp>,
     /// The events of the range that wait among the relay's dead letters.
     pub dead_letters: u64,
-    /// The relay has come only to this LSN, so it may have more events of the range to publish.
+    /// The relay has only reached this LSN, so it may still publish more events of the range.
     #[serde(serialize_with = "waljet_pipeline::as_text")]
     pub relay_at: Option<Lsn>,
 }
 
 /// A journal, and the stream that it describes.
-pub(super) struct Kept {
+pub(super) struct JournalSnapshot {
     journal: JournalTable,
     head: Head,
     /// `None` if NATS has lost that stream.
@@ -63,12 +65,12 @@ pub(super) struct Kept {
 
 /// The events of a request in a journal.
 pub(super) struct Range {
-    kept: Kept,
+    snapshot: JournalSnapshot,
     sequences: RangeInclusive<u64>,
     ranks: Locator,
     from: Rank,
     to: Option<Rank>,
-    /// What the request selects beside its LSNs.
+    /// The request's filters other than its LSN bounds.
     selection: Selection,
     omitted: Omitted,
     /// Whether the request begins before the first event that the stream has ever had.
@@ -82,11 +84,11 @@ pub(super) struct Count {
     /// The events whose rows are gone. `None` if no row was read: these events are in `survey` then.
     pub(super) gone: Option<u64>,
     pub(super) omitted: Omitted,
-    /// The latest of the events.
+    /// The latest event in the range.
     latest: Option<(Rank, Position)>,
 }
 
-impl Kept {
+impl JournalSnapshot {
     /// Returns `None` if the relay has no journal of its present stream.
     pub(super) async fn open(relay: &RelayOptions) -> Result<Option<Self>, Fault> {
         let Some(journal) = table(relay, None).filter(|_| !relay.outbox.tables.is_empty()) else { return Ok(None) };
@@ -105,7 +107,7 @@ impl Kept {
                 mark.is_some_and(|mark| mark.created != head.created)
             }
         };
-        // Such a stream cannot say which events it had where the journal has no page.
+        // A stream that cannot be refilled also cannot supply the events for which the journal has no page.
         let stream = stream.filter(|(_, state)| state.unsuitable.is_none());
         Ok((!is_abandoned).then_some(Self { journal, head, stream }))
     }
@@ -122,7 +124,7 @@ impl Kept {
         request: &ReplayRequest,
         reporter: &dyn Reporter,
     ) -> Result<Range, Fault> {
-        let moment = Moment::now(relay).await?;
+        let moment = CommitPoint::now(relay).await?;
         let bound = request.from_lsn.unwrap_or(Bound::FIRST);
         let (mut from, mut to) = (Locator::new(bound), request.to_lsn.map(Locator::new));
         let first = self.first_sequence(relay, request).await?;
@@ -132,7 +134,7 @@ impl Kept {
         let mark = stored.as_ref().and_then(|stored| stored.stream.as_ref());
         let mut last = mark.map_or(0, |mark| mark.last_sequence).max(self.head.end);
         if self.head.is_record_only {
-            // Its numbers are not sequences, so the stream cannot continue it.
+            // A record-only journal does not use stream sequences, so the stream cannot supply the newest events.
             last = self.journal.head().await?.map_or(last, |head| head.end.max(last));
         } else if let Some((stream, _)) = self.stream.as_ref().filter(|_| !is_current) {
             last = last.max(stream.state().await?.last);
@@ -168,8 +170,8 @@ impl Kept {
             ..Omitted::default()
         };
         Ok(Range {
-            kept: self,
-            // A dead letter of the range may have returned long after its end.
+            snapshot: self,
+            // A dead letter of the range may have been retried, and so stored, long after the range's end.
             sequences: first.max(begin.previous + 1)..=last,
             ranks: from,
             from: begin.rank,
@@ -180,8 +182,8 @@ impl Kept {
         })
     }
 
-    /// Returns where the search begins. Cleanup raises the journal's floor above the rows that it removes, and then
-    /// only the stream can tell how many events of the range that concerns.
+    /// Returns the sequence at which the search begins. Cleanup raises the journal's floor above the rows it deletes.
+    /// After that, only the stream can tell how many events of the range were affected.
     async fn first_sequence(&self, relay: &RelayOptions, request: &ReplayRequest) -> Result<u64, Fault> {
         let floor = self.head.floor.max(1);
         let first = self.journal.pages(floor, 0).await?.first().map_or(floor, |page| page.first().min(floor));
@@ -190,7 +192,7 @@ impl Kept {
             return Ok(state.first);
         };
         let found = super::seek(relay, target).await?;
-        Ok(found.sequence.saturating_sub(LOOK_BACK).clamp(state.first, first))
+        Ok(found.sequence.saturating_sub(LOOKBACK_SEQUENCES).clamp(state.first, first))
     }
 
     async fn first_commit_time(&self, sequences: RangeInclusive<u64>) -> Result<Option<Timestamp>, Fault> {
@@ -226,7 +228,7 @@ impl Kept {
 impl Range {
     /// Counts the events without reading their rows, which takes a fraction of the time.
     pub(super) async fn count_entries(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
-        let (mut reader, mut count) = (self.kept.reader(&self.sequences), Count::default());
+        let (mut reader, mut count) = (self.snapshot.reader(&self.sequences), Count::default());
         let mut show = progress(reporter, "counting", &self.sequences);
         while let Some(entries) = reader.next_entries().await? {
             for entry in entries.iter().filter(|entry| self.has(entry)) {
@@ -237,9 +239,9 @@ impl Range {
         Ok(Count { omitted: self.omitted(config, &reader).await?, ..count })
     }
 
-    /// Counts the events, and those whose rows are gone. Nothing tells the aggregates of these, so all of them count.
+    /// Counts the events, and those whose rows were deleted. The aggregates of deleted rows are unknown, so all count.
     pub(super) async fn count_rows(&self, config: &RelayOptions, reporter: &dyn Reporter) -> Result<Count, Fault> {
-        let (mut reader, mut outbox) = (self.kept.reader(&self.sequences), Outbox::new(config));
+        let (mut reader, mut outbox) = (self.snapshot.reader(&self.sequences), OriginalMessages::new(config));
         let (mut count, mut gone, mut show) = (Count::default(), 0, progress(reporter, "counting", &self.sequences));
         while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
             match message {
@@ -255,9 +257,9 @@ impl Range {
         Ok(Count { gone: Some(gone), omitted: self.omitted(config, &reader).await?, ..count })
     }
 
-    /// Removes the ids of its events from a set.
+    /// Removes the ids of this range's events from `ids`.
     pub(super) async fn remove_ids(&self, ids: &mut HashSet<IdDigest>) -> Result<(), Fault> {
-        let mut reader = self.kept.reader(&self.sequences);
+        let mut reader = self.snapshot.reader(&self.sequences);
         while let Some(entries) = reader.next_entries().await? {
             for entry in entries {
                 ids.remove(&IdDigest::of(&entry.id));
@@ -270,7 +272,7 @@ impl Range {
     pub(super) fn read(self, config: RelayOptions, gone: Arc<AtomicU64>) -> EventSource {
         EventSource::start(|mut feed| {
             Box::pin(async move {
-                let (mut reader, mut outbox) = (self.kept.reader(&self.sequences), Outbox::new(&config));
+                let (mut reader, mut outbox) = (self.snapshot.reader(&self.sequences), OriginalMessages::new(&config));
                 while let Some((entry, message)) = reader.next_message(&mut outbox, &|entry| self.has(entry)).await? {
                     let Some(message) = message.map(Arc::new) else {
                         gone.fetch_add(1, Ordering::Relaxed);
@@ -281,7 +283,12 @@ impl Range {
                     if entry.origin == Origin::Row || config.stream.subject_space.covers(subject) {
                         feed.push(message).await;
                     } else {
-                        error!(code = %REPLAY, id = &*entry.id, "event omitted: its subject was edited");
+                        error!(
+                            code = %REPLAY,
+                            id = &*entry.id,
+                            "event omitted: its subject was edited while it was a dead letter, and is outside the \
+                             replay's subjects"
+                        );
                     }
                 }
                 feed.flush().await;
@@ -330,7 +337,7 @@ impl Count {
     }
 }
 
-/// Begins a step, and returns the function that takes the sequence which it has reached.
+/// Starts a progress step, and returns a callback that takes the sequence reached so far.
 fn progress(reporter: &dyn Reporter, step: &'static str, sequences: &RangeInclusive<u64>) -> impl FnMut(u64) + use<> {
     let (mut progress, first, last) = (reporter.begin(step), *sequences.start(), *sequences.end());
     move |reached| progress.show((reached + 1).saturating_sub(first), (last + 1).saturating_sub(first))

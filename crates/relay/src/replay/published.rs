@@ -1,7 +1,7 @@
 //! Limits a replay with the original ids to the events that the relay has already published.
 //!
-//! The WAL and the table also have pending events, dead letters and rows from before the relay. Only the journal and the
-//! stream show that an event was published, so an event that has left both is not copied either.
+//! The WAL and the table also contain pending events, dead letters and rows that predate the relay. Only the journal
+//! and the stream prove that an event was published, so an event that has expired from both is not copied either.
 
 use std::collections::HashSet;
 
@@ -11,8 +11,8 @@ use waljet_job::Reporter;
 use waljet_pipeline::{IdDigest, OutboundMessage, PublishedEvents};
 use waljet_stream::reader::Detail;
 
-use super::journal::Kept;
-use super::relay::Moment;
+use super::journal::JournalSnapshot;
+use super::relay::CommitPoint;
 use super::{Found, From, ReplayRequest, removed};
 use crate::RelayOptions;
 use crate::journal::kept_events;
@@ -65,7 +65,7 @@ async fn remove_published(
     if ids.is_empty() {
         return Ok(());
     }
-    if let Some(journal) = Kept::open(relay).await? {
+    if let Some(journal) = JournalSnapshot::open(relay).await? {
         // The time in a row says little about when its event was published.
         let everything = ReplayRequest { from_lsn: None, to_lsn: None, since: None, until: None, ..request.clone() };
         let includes_stream = journal.includes_stream();
@@ -74,7 +74,7 @@ async fn remove_published(
             return Ok(());
         }
     } else {
-        Moment::now(relay).await?.wait(relay).await?;
+        CommitPoint::now(relay).await?.wait(relay).await?;
     }
     let stream = kept_events(relay, &waljet_jetstream::connect(&relay.nats).await?, 0).await?;
     let mut records = stream.records(stream.bounds.sequences(), Detail::Ids);

@@ -1,4 +1,5 @@
-//! The relay beside which a replay runs: which one it is, how far it has come, and whether it lets copies in.
+//! Coordinates a replay with the running relay: finds the relay's settings, waits for its progress, and ensures that
+//! copies cannot disturb the order of its events.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use waljet_postgres::{
     publication_of,
 };
 
-use crate::checkpoint::Store;
+use crate::checkpoint::RelayCheckpointStore;
 use crate::error::REPLAY;
 use crate::source::is_read;
 use crate::{CheckpointStore, RelayOptions};
@@ -23,16 +24,16 @@ use crate::{CheckpointStore, RelayOptions};
 /// The default of `postgres.slot`.
 const DEFAULT_SLOT: &str = "waljet";
 /// How long PostgreSQL may take to notice that a relay has ended.
-const RELEASE: Duration = Duration::from_secs(3);
+const SLOT_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a running relay may take to change its mode, or to store what is committed.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// The pause between two looks meanwhile.
-const LOOK: Duration = Duration::from_millis(100);
+const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to poll while waiting for the relay.
+const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the settings of the relay that publishes to the stream. It may have got its slot and its publication from
-/// flags, or have chosen to poll, and its checkpoint tells that. If there are several, one has to be named for LSNs.
+/// Returns the options of the relay that publishes to the stream. Its checkpoint reveals a slot or publication that
+/// was set by flags, and whether it chose polling. If there are several relays, an LSN range requires `--slot`.
 pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOptions, Fault> {
-    let mut relay = given.fitted().await?;
+    let mut relay = given.with_existing_columns().await?;
     if relay.checkpoint.store != CheckpointStore::Postgres {
         return Ok(relay);
     }
@@ -65,15 +66,15 @@ pub(super) async fn find(given: &RelayOptions, has_lsns: bool) -> Result<RelayOp
     Ok(relay)
 }
 
-/// Separates what is committed now from what is committed later.
-pub(super) enum Moment {
+/// A point in commit order: separates what is committed now from what is committed later.
+pub(super) enum CommitPoint {
     /// For a relay that polls.
     Snapshot(String),
-    /// For one that reads the WAL.
+    /// For a relay that reads the WAL.
     Position(Lsn),
 }
 
-impl Moment {
+impl CommitPoint {
     pub(super) async fn now(relay: &RelayOptions) -> Result<Self, Fault> {
         if !relay.polls() {
             return provoke_checkpoint(&relay.source).await.map(Self::Position);
@@ -83,11 +84,12 @@ impl Moment {
         Ok(Self::Snapshot(snapshot.concat()))
     }
 
-    /// Gives a running relay some time to store all that was committed before it. Returns the checkpoint, and whether
-    /// that has passed this moment.
+    /// Waits briefly for a running relay to store everything committed before this point. Returns the checkpoint, and
+    /// whether the checkpoint has passed this point.
     pub(super) async fn wait(&self, relay: &RelayOptions) -> Result<(Option<Checkpoint>, bool), Fault> {
-        let deadline = Instant::now() + if is_read(relay).await? { PATIENCE } else { Duration::ZERO };
-        let (store, tables) = (Store::new(relay, SharedControl::default()), PolledDatabase::new(relay.source.clone()));
+        let deadline = Instant::now() + if is_read(relay).await? { RELAY_WAIT_TIMEOUT } else { Duration::ZERO };
+        let (store, tables) =
+            (RelayCheckpointStore::new(relay, SharedControl::default()), PolledDatabase::new(relay.source.clone()));
         loop {
             let stored = store.load().await?;
             let has_passed = match (self, stored.as_ref().filter(|stored| stored.gap.is_none())) {
@@ -100,13 +102,13 @@ impl Moment {
             if has_passed || Instant::now() >= deadline {
                 return Ok((stored, has_passed));
             }
-            sleep(LOOK).await;
+            sleep(RELAY_POLL_INTERVAL).await;
         }
     }
 }
 
-/// Returns whether a relay with these settings keeps its order only while it is the one publisher of its stream.
-pub(super) async fn chains(relay: &RelayOptions) -> Result<bool, Fault> {
+/// Returns whether a relay with these options preserves order only while it is the stream's sole publisher.
+pub(super) async fn needs_exclusive_stream(relay: &RelayOptions) -> Result<bool, Fault> {
     if relay.lane.shared {
         return Ok(false);
     }
@@ -114,41 +116,43 @@ pub(super) async fn chains(relay: &RelayOptions) -> Result<bool, Fault> {
     Ok(!waljet_jetstream::works_with_other_publishers(&client, &relay.nats, &relay.stream, relay.lane.mode).await?)
 }
 
-/// Returns why [`enter`] would fail, as far as that is known without disturbing the relay.
+/// Returns why [`acquire_replay_lock`] would fail, as far as that is known without disturbing the relay.
 pub(super) async fn conflict(relay: &RelayOptions) -> Result<Option<Fault>, Fault> {
     let is_fixed = relay.lane.mode != ModeChoice::Auto;
-    Ok((is_fixed && chains(relay).await? && is_read(relay).await?).then(|| refusal(relay)))
+    Ok((is_fixed && needs_exclusive_stream(relay).await? && is_read(relay).await?)
+        .then(|| exclusive_publisher_fault(relay)))
 }
 
-/// Makes sure that the relay keeps its order while copies go to its stream, as long as the result is kept. See
-/// [`make_way`](crate::make_way).
-pub(super) async fn enter(relay: &RelayOptions) -> Result<Option<HeldReplayLock>, Fault> {
-    if !chains(relay).await? {
+/// Ensures that the relay preserves its order while copies are published to its stream, until the returned lock is
+/// dropped. See [`replay_handshake`](crate::replay_handshake).
+pub(super) async fn acquire_replay_lock(relay: &RelayOptions) -> Result<Option<HeldReplayLock>, Fault> {
+    if !needs_exclusive_stream(relay).await? {
         return Ok(None);
     }
     let request = ReplayLock::Request.take(&relay.source).await?;
-    let deadline = Instant::now() + if relay.lane.mode == ModeChoice::Auto { PATIENCE } else { RELEASE };
+    let deadline =
+        Instant::now() + if relay.lane.mode == ModeChoice::Auto { RELAY_WAIT_TIMEOUT } else { SLOT_RELEASE_TIMEOUT };
     while !request.sees(ReplayLock::Consent).await? && is_read(relay).await? {
         if Instant::now() >= deadline {
-            return Err(refusal(relay));
+            return Err(exclusive_publisher_fault(relay));
         }
-        sleep(LOOK).await;
+        sleep(RELAY_POLL_INTERVAL).await;
     }
     Ok(Some(request))
 }
 
-/// Waits until the lock of [`enter`] is lost, after which the relay may return to its chain.
+/// Waits until the lock from [`acquire_replay_lock`] is lost, after which the relay may return to `chain` mode.
 pub(super) async fn lost(request: Option<HeldReplayLock>) -> Fault {
     let Some(request) = request else { return std::future::pending().await };
     loop {
-        sleep(RELEASE).await;
+        sleep(SLOT_RELEASE_TIMEOUT).await;
         if let Err(fault) = request.sees(ReplayLock::Request).await {
             return fault;
         }
     }
 }
 
-fn refusal(relay: &RelayOptions) -> Fault {
+fn exclusive_publisher_fault(relay: &RelayOptions) -> Fault {
     let what = format!(
         "the running relay has to be the only publisher of stream {:?}: otherwise the order of its events could be \
          lost",
@@ -156,6 +160,6 @@ fn refusal(relay: &RelayOptions) -> Fault {
     );
     halt(REPLAY, what).hint(
         "stop the relay, replay, and start it again; or publish to another stream with --subject; or restart the \
-         relay with this version of the program and publisher.mode = \"auto\", which makes way for a replay",
+         relay with this version of waljet and publisher.mode = \"auto\", which lets a replay run alongside it",
     )
 }

@@ -1,4 +1,5 @@
-//! Events that a replay from the table cannot publish, since their rows were removed. Only the stream knows of them.
+//! Counts the events that a replay from the table cannot publish because their rows were deleted. Only the stream still
+//! knows about them, so the stream is compared with the table.
 
 use std::time::Duration;
 
@@ -15,14 +16,14 @@ use crate::RelayOptions;
 use crate::journal::{Tables, kept_events};
 
 /// How long the comparison may take, unless the replay is strict.
-const LIMIT: Duration = Duration::from_secs(10);
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many rows are looked for with one query.
 const BATCH: usize = 16_384;
 
 /// Events of the range whose rows were removed.
 #[derive(Clone, Copy, Debug)]
 pub struct Removed {
-    /// Their number. `None` if it is not known how many of the removed rows the request selects.
+    /// The number of events. `None` if it is not known how many of the deleted rows the request selects.
     pub events: Option<u64>,
 }
 
@@ -32,15 +33,16 @@ struct Tally {
     with_row: u64,
     without_row: u64,
     /// Whether `without_row` may have events that the request does not select.
-    is_vague: bool,
+    is_upper_bound: bool,
 }
 
-/// Returns the events of a request that have no row, and whether it has compared all. It selects so many `rows`.
+/// Returns the requested events that have no row, and whether the comparison was complete. `rows` is the number of rows
+/// that the request selects.
 pub(super) async fn count(config: &RelayOptions, request: &ReplayRequest, rows: u64) -> (Option<Removed>, bool) {
-    let (mut tally, limit) = (Tally::default(), if request.is_strict { Duration::MAX } else { LIMIT });
-    // The replay itself does not depend on it.
+    let (mut tally, limit) = (Tally::default(), if request.is_strict { Duration::MAX } else { COMPARISON_TIMEOUT });
+    // A failed comparison does not prevent the replay.
     let has_all = timeout(limit, Box::pin(tally.compare(config, request, rows))).await.ok().and_then(Result::ok);
-    let events = (has_all.is_some() && !tally.is_vague).then_some(tally.without_row);
+    let events = (has_all.is_some() && !tally.is_upper_bound).then_some(tally.without_row);
     ((tally.without_row > 0).then_some(Removed { events }), has_all == Some(true))
 }
 
@@ -75,7 +77,7 @@ impl Tally {
                 }
                 Record::Absent(absent) => {
                     self.without_row += absent.to + 1 - absent.from;
-                    self.is_vague |= !request.ids.is_empty() || !request.aggregates.is_empty();
+                    self.is_upper_bound |= !request.ids.is_empty() || !request.aggregates.is_empty();
                 }
             }
             if batch.len() == BATCH {
@@ -83,7 +85,7 @@ impl Tally {
             }
         }
         self.add(tables.exist(&batch).await?);
-        // A table that outlasts the stream is taken to be whole, unless waljet itself removes its rows.
+        // A table that reaches further back than the stream is assumed complete, unless waljet itself deletes rows.
         let table_has_more = rows > self.with_row && config.retention.mode.is_none();
         Ok(table_has_more || !(lacks_beginning || unseen > 0 && begin.deleted > 0))
     }
@@ -94,7 +96,7 @@ impl Tally {
         }
     }
 
-    /// The headers may lack the type of the aggregate.
+    /// Returns whether the message may belong to one of `aggregates`. Its headers may lack the aggregate type.
     fn may_select(&mut self, message: &Message, aggregates: &[String]) -> bool {
         let [id, kind, whole_type] = [headers::AGGREGATE_ID, headers::AGGREGATE_TYPE, headers::WHOLE_TYPE]
             .map(|name| headers::decoded(message.headers.get(name).unwrap_or_default()));
@@ -103,7 +105,7 @@ impl Tally {
         }
         let has_id = aggregates.iter().flat_map(|one| pasted::readings(one)).any(|(_, one)| pasted::is_id(one, &id));
         let is_unclear = has_id && kind.is_empty() && whole_type.is_empty();
-        self.is_vague |= is_unclear;
+        self.is_upper_bound |= is_unclear;
         is_unclear
     }
 }

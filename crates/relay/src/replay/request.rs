@@ -1,4 +1,4 @@
-//! What a replay is asked to publish, and the name of its run.
+//! The parameters of a replay, their validation, and the name that identifies a run.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -65,21 +65,21 @@ pub struct ReplayRequest {
     pub until: Option<Timestamp>,
     /// Only these events.
     pub ids: Vec<String>,
-    /// Only those of these aggregates, such as `order/42` or `42`.
+    /// Only events of these aggregates, such as `order/42` or `42`.
     pub aggregates: Vec<String>,
-    /// Where from.
+    /// Where to read the events.
     pub from: From,
-    /// The template of other subjects.
+    /// A subject template to use instead of the configured one.
     pub subject: Option<String>,
     /// The stream that stores these subjects.
     pub stream: Option<String>,
     /// Events per second.
     pub rate: Option<NonZeroU32>,
-    /// The run that is continued.
+    /// The name of an interrupted run to resume.
     pub run: Option<String>,
     /// Whether the events are published, or only counted.
     pub publish: bool,
-    /// Whether it fails if it lacks an event of its range.
+    /// Whether the replay fails if any event of its range is unavailable.
     pub is_strict: bool,
 }
 
@@ -88,14 +88,14 @@ impl ReplayRequest {
         self.from_lsn.is_some() || self.to_lsn.is_some()
     }
 
-    /// Returns how many events it names, if it selects by ids alone.
+    /// Returns the number of distinct ids, if the request selects by id only.
     pub(super) fn named_events(&self) -> Option<u64> {
         let has_more = self.has_lsns() || self.since.or(self.until).is_some() || !self.aggregates.is_empty();
         let ids: BTreeSet<_> = self.ids.iter().map(|id| id.to_ascii_lowercase()).collect();
         (!has_more).then_some(ids.len() as u64)
     }
 
-    /// Returns what it selects beside its LSNs.
+    /// Returns the filters other than the LSN bounds.
     pub(super) fn filters(&self) -> Selection {
         Selection {
             since: self.since,
@@ -106,7 +106,7 @@ impl ReplayRequest {
         }
     }
 
-    /// Checks that its source can serve it.
+    /// Checks that the bounds are valid for the chosen source.
     pub(super) fn check(&self) -> Result<(), Fault> {
         if self.has_lsns() && self.from == From::Table {
             let what =

@@ -9,16 +9,16 @@ use waljet_pipeline::{Selection, Survey, SurveyedEvent, survey};
 use waljet_postgres::error::REPLAY_WINDOW;
 use waljet_postgres::{ReplayRows, TableSource, server_time};
 
-use super::journal::Kept;
+use super::journal::JournalSnapshot;
 use super::published::CandidateEvent;
 use super::wal::SlotCoverage;
 use super::{CopyIds, Events, Found, From, Removed, ReplayRequest, replay_tables, wal};
 use crate::RelayOptions;
 use crate::error::REPLAY;
 
-/// Chooses the source of a request.
+/// The inputs for choosing a request's source and counting its events.
 #[derive(Clone, Copy)]
-pub(super) struct Search<'a> {
+pub(super) struct SourceSearch<'a> {
     pub(super) relay: &'a RelayOptions,
     /// With the replay's own route and stream.
     pub(super) config: &'a RelayOptions,
@@ -27,23 +27,23 @@ pub(super) struct Search<'a> {
     pub(super) reporter: &'a dyn Reporter,
 }
 
-impl Search<'_> {
+impl SourceSearch<'_> {
     pub(super) async fn run(self) -> Result<Found, Fault> {
         let Self { relay, request, .. } = self;
         match request.from {
             From::Table => self.in_table().await,
             From::Wal => wal::find(self).await,
-            From::Journal => match Kept::open(relay).await? {
-                Some(kept) => self.in_journal(kept).await,
+            From::Journal => match JournalSnapshot::open(relay).await? {
+                Some(snapshot) => self.in_journal(snapshot).await,
                 None => Err(no_journal(relay).await),
             },
-            From::Auto if request.has_lsns() => match Kept::open(relay).await? {
+            From::Auto if request.has_lsns() => match JournalSnapshot::open(relay).await? {
                 None if relay.polls() => Err(no_journal(relay).await),
                 None => wal::find(self).await,
-                Some(kept) if relay.replay_window.age.is_zero() => self.in_journal(kept).await,
-                Some(kept) => match self.in_wal().await? {
+                Some(snapshot) if relay.replay_window.age.is_zero() => self.in_journal(snapshot).await,
+                Some(snapshot) => match self.in_wal().await? {
                     Some(found) => Ok(found),
-                    None => self.in_journal(kept).await,
+                    None => self.in_journal(snapshot).await,
                 },
             },
             // Logical messages exist only in the WAL.
@@ -66,10 +66,10 @@ impl Search<'_> {
         }
     }
 
-    async fn in_journal(self, kept: Kept) -> Result<Found, Fault> {
+    async fn in_journal(self, snapshot: JournalSnapshot) -> Result<Found, Fault> {
         let Self { relay, config, request, reporter, .. } = self;
-        let range = Box::pin(kept.find(relay, request, reporter)).await?;
-        // Also without a window, the slot has the WAL that a stopped relay has not read.
+        let range = Box::pin(snapshot.find(relay, request, reporter)).await?;
+        // Even without `replay.window`, the slot retains the WAL that a stopped relay has not read.
         let has_choice = request.from == From::Auto && wal::may_have(relay, request).await?;
         // The replay itself finds the rows that are gone, so it need not read each row twice.
         let count = if request.publish && request.aggregates.is_empty() && !has_choice {
@@ -132,8 +132,8 @@ impl Search<'_> {
             if self.ids == CopyIds::Original { self.read_table().await? } else { (Vec::new(), 0) };
         let rows = self.rows()?;
         let (source, events) = TableSource::replay(&rows).await?;
-        // What is committed from now on is not included, also if this run is continued later; ids need no such limit.
-        // There is none either if it would leave out a row, such as one with a time in the future.
+        // Fix the upper bound now, so that a resumed run excludes later commits too. A request by id needs no bound.
+        // The bound is also omitted if it would exclude a row, such as one with a timestamp in the future.
         if request.until.is_none() && request.ids.is_empty() {
             let now = server_time(&config.source.connect).await?;
             if let Some(time) = headers::commit_time(now)
@@ -154,7 +154,7 @@ async fn no_journal(relay: &RelayOptions) -> Fault {
     {
         return halt(REPLAY, refusal.summary()).with_advice(refusal.advice);
     }
-    let (why, check) = match relay.against_journal() {
+    let (why, check) = match relay.why_no_journal() {
         Some(why) => (format!(": {why}"), Hint::default()),
         None => (String::new(), hint!("{} says why; ", command("check"))),
     };

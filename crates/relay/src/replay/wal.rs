@@ -1,4 +1,4 @@
-//! A replay from the WAL: whether the slot still has a range, and which events are in it.
+//! Replay from the WAL: checks that the slot still retains the requested range, and counts the events in it.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use waljet_postgres::error::{COLUMN_MISSING, PRIVILEGE, REPLAY_WINDOW};
 use waljet_postgres::{ReplaySource, SourceOptions, end_of_wal, identify, slot, timeline_start};
 
 use super::published::CandidateEvent;
-use super::{CopyIds, Events, Found, From, ReplayRequest, Search, seek};
+use super::{CopyIds, Events, Found, From, ReplayRequest, SourceSearch, seek};
 use crate::error::REPLAY;
 use crate::{Call, RelayOptions};
 
@@ -31,9 +31,9 @@ pub(super) enum SlotCoverage {
 }
 
 /// Counts the events of a request. Fails with [`REPLAY_WINDOW`] if the slot has moved past some of them.
-pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
+pub(super) fn find(search: SourceSearch<'_>) -> Call<'_, Result<Found, Fault>> {
     Box::pin(async move {
-        let Search { relay, config, request, ids, reporter } = search;
+        let SourceSearch { relay, config, request, ids, reporter } = search;
         if relay.polls() {
             let what = "postgres.source is \"poll\", so there is no WAL to replay from";
             return Err(halt(REPLAY, what).hint("omit --from"));
@@ -90,7 +90,7 @@ pub(super) fn find(search: Search<'_>) -> Call<'_, Result<Found, Fault>> {
         }
         let slot = kept.slot().unwrap_or(&config.source.slot).to_owned();
         let source = Box::new(ReplaySource::new(SourceOptions { slot, ..config.source.clone() }, from, to));
-        // The slot moves on, so a run is continued with the narrowest bounds that have its events.
+        // The slot keeps advancing, so a resumed run uses the narrowest bounds that still contain its events.
         let first = survey.first.map(|(lsn, _)| Bound::Lsn(lsn));
         let from_lsn = request.from_lsn.into_iter().chain(first).max_by_key(|bound| bound.place());
         let to_lsn = request.to_lsn.into_iter().chain([Bound::Lsn(to)]).min_by_key(|bound| bound.place());
@@ -117,7 +117,8 @@ pub(super) fn selection(request: &ReplayRequest, end: Lsn) -> Selection {
     Selection { from: from.0, to: after, places: from..(to, ordinal), ..request.filters() }
 }
 
-/// Checks that a bound belongs to the server's history: its WAL may have the same LSN for other events.
+/// Checks that a bound belongs to the server's cluster and timeline. In another history, the same LSN means other
+/// events.
 async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result<(), Fault> {
     let meant = match bound {
         Bound::Position(position) => Some(position),
@@ -134,12 +135,14 @@ async fn check_history(relay: &RelayOptions, bound: Bound, from: From) -> Result
     if history == now || is_ancestor && commit_lsn < timeline_start(connect, history.timeline + 1).await? {
         return Ok(());
     }
-    let what = format!("{bound} belongs to the history {history}, and the server has the WAL of {now}");
+    let what =
+        format!("{bound} belongs to the history {history} (cluster and timeline), but the server has the WAL of {now}");
     Err(halt(REPLAY_WINDOW, what)
         .hint(hint!("replay by time instead, which reads the table: {}", command("replay --since TIME"))))
 }
 
-/// Returns whether the WAL from `begins` on has an event from before a time, and so everything that was committed later.
+/// Returns whether the WAL from `begins` on has an event from before a time, and so everything that was committed
+/// later.
 async fn has_earlier_event(relay: &RelayOptions, begins: Lsn, since: Timestamp) -> Result<bool, Fault> {
     let first = match seek(relay, SeekTarget::Lsn(Bound::Lsn(begins))).await {
         Err(fault) if fault.code == POSITION_UNCLEAR => return Ok(false),
@@ -153,8 +156,8 @@ async fn has_earlier_event(relay: &RelayOptions, begins: Lsn, since: Timestamp) 
     }
 }
 
-/// Returns the ids of the rows that a request selects; `None` if no table can tell them.
-async fn ids_in_table(search: Search<'_>) -> Result<Option<HashSet<IdDigest>>, Fault> {
+/// Returns the ids of the rows that a request selects. `None` if no table can be queried for them.
+async fn ids_in_table(search: SourceSearch<'_>) -> Result<Option<HashSet<IdDigest>>, Fault> {
     if search.relay.outbox.tables.is_empty() {
         return Ok(None);
     }
@@ -165,8 +168,8 @@ async fn ids_in_table(search: Search<'_>) -> Result<Option<HashSet<IdDigest>>, F
     }
 }
 
-/// Returns where the slot's WAL begins, if it has all events that the relay has published since a time; `None` if it does
-/// not, or if that is not known.
+/// Returns where the slot's WAL begins, if it has all events that the relay has published since a time; `None` if it
+/// does not, or if that is not known.
 async fn may_cover(relay: &RelayOptions, since: Timestamp) -> Result<Option<Lsn>, Fault> {
     let Some(begins) = beginning(relay).await? else { return Ok(None) };
     let found = seek(relay, SeekTarget::Time(since)).await?;

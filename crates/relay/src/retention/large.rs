@@ -1,5 +1,5 @@
-//! Deletes the rows of large tables at a cost that follows what expires. The journal has their ids, and a daily walk
-//! finds the rows that it lacks.
+//! Cleans up large tables at a cost proportional to the number of expired rows. Rows are deleted by the ids in the
+//! journal, and a daily full scan (the "walk") finds the rows that the journal does not have.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -8,20 +8,20 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{CleanUp, Cleaner, JournalTable, RowLookup, TableName};
 
 use crate::RelayOptions;
-use crate::assemble::Views;
+use crate::assemble::StatusViews;
 use crate::journal::{self, Tables};
 
-/// The most ids in one statement.
-const IDS: usize = 1000;
-/// After so many pages, the walk notes how far it has come. A restart repeats at most these 32 MiB.
-const PAGES_BETWEEN_NOTES: u64 = 4096;
+/// The maximum number of ids in one statement.
+const MAX_IDS_PER_STATEMENT: usize = 1000;
+/// The scan saves its progress after this many pages, so a restart repeats at most 32 MiB.
+const PAGES_PER_PROGRESS_SAVE: u64 = 4096;
 
 /// The large tables of one round.
 pub(super) struct LargeTables<'a> {
     pub(super) config: &'a RelayOptions,
     pub(super) cleaner: &'a Cleaner,
     pub(super) tables: &'a [CleanUp<'a>],
-    pub(super) views: &'a Views,
+    pub(super) views: &'a StatusViews,
 }
 
 impl LargeTables<'_> {
@@ -50,7 +50,7 @@ impl LargeTables<'_> {
         let by_age = Timestamp(waljet_job::now().0.saturating_sub(config.retention.keep.as_micros() as i64));
         let mut sweep = Sweep::new(last.min(head.floor.saturating_sub(1)), by_age.min(until.unwrap_or(by_age)));
         while let Some(entries) = sweep.next_entries(&journal).await? {
-            for batch in entries.chunks(IDS) {
+            for batch in entries.chunks(MAX_IDS_PER_STATEMENT) {
                 if self.delete_rows_of(lookup, batch).await? != batch.len() as u64 {
                     let exist = lookup.exist(batch).await?;
                     let waiting = if exist.contains(&true) { self.count_waiting(lookup, batch).await? } else { 0 };
@@ -84,7 +84,7 @@ impl LargeTables<'_> {
     async fn walk(&self, journal: &JournalTable, from: u64) -> Result<(), Fault> {
         let mut next = Some(from);
         while let Some(first) = next.take() {
-            let end = first + PAGES_BETWEEN_NOTES;
+            let end = first + PAGES_PER_PROGRESS_SAVE;
             for clean_up in self.tables {
                 let (rows, has_more) = self.cleaner.delete_in_pages(clean_up, first..end).await?;
                 count(self.views, clean_up.table, rows);
@@ -97,7 +97,7 @@ impl LargeTables<'_> {
 }
 
 /// Reports deleted rows.
-pub(super) fn count(views: &Views, table: &TableName, rows: u64) {
+pub(super) fn count(views: &StatusViews, table: &TableName, rows: u64) {
     views.count_deleted(rows);
     if rows > 0 {
         tracing::debug!(table = %table, rows, "outbox cleaned up");

@@ -1,5 +1,5 @@
-//! Leaves out the rounds of the cleanup in which nothing is old enough. With a common connection, each round has to log
-//! in several times.
+//! Skips cleanup rounds in which nothing is old enough to remove. This matters when the process shares one connection,
+//! because each round then has to log in several times.
 
 use std::time::Duration;
 
@@ -11,33 +11,33 @@ use waljet_postgres::{Cleaner, SqlSession};
 
 use crate::{RelayOptions, RetentionMode, journal};
 
-/// So many rows of each table are looked at. The journal has the ages of the others.
+/// How many rows of each table are sampled. The journal has the ages of the others.
 const FIRST_ROWS: u32 = 10_000;
 /// A round runs at least this often, for the rows of a large table that the journal does not have.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1800);
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(1800);
 
 /// Decides which rounds run.
-pub(super) struct Schedule<'a> {
+pub(super) struct CleanupSchedule<'a> {
     config: &'a RelayOptions,
     /// The options that fit the columns of the tables.
     fitted: Option<Box<RelayOptions>>,
-    /// When the last round began, if nothing was due then. Such a round vacuums, and ends the report of a hold. A new
-    /// process needs neither.
+    /// When the last round began, if nothing was due then. An idle round still vacuums, and clears the report of a
+    /// blocking reader. A new process needs neither.
     idle_round: Option<Instant>,
 }
 
-impl<'a> Schedule<'a> {
+impl<'a> CleanupSchedule<'a> {
     pub(super) fn new(config: &'a RelayOptions) -> Self {
         Self { config, fitted: None, idle_round: Some(Instant::now()) }
     }
 
     /// Returns whether a round has to run now.
-    pub(super) async fn begins_round(&mut self) -> bool {
+    pub(super) async fn should_run_round(&mut self) -> bool {
         let RelayOptions { source, retention, .. } = self.config;
         // Partitions also have to be created.
         if !source.connect.has_common_connection()
             || retention.mode == Some(RetentionMode::Partitions)
-            || self.config.against_journal().is_some()
+            || self.config.why_no_journal().is_some()
         {
             return true;
         }
@@ -45,7 +45,7 @@ impl<'a> Schedule<'a> {
             debug!(code = %fault.code, error = fault.summary(), "could not look for old events");
             true
         });
-        if !is_due && self.idle_round.is_some_and(|began| began.elapsed() < LONGEST_PAUSE) {
+        if !is_due && self.idle_round.is_some_and(|began| began.elapsed() < MAX_ROUND_INTERVAL) {
             return false;
         }
         self.idle_round = (!is_due).then(Instant::now);
@@ -60,7 +60,7 @@ impl<'a> Schedule<'a> {
     async fn is_any_due(&mut self) -> Result<bool, Fault> {
         let fitted = match self.fitted.take() {
             Some(fitted) => fitted,
-            None => Box::new(self.config.fitted().await?),
+            None => Box::new(self.config.with_existing_columns().await?),
         };
         let session = SqlSession::common(&self.config.source.connect);
         let is_due = session.holds("look for old events", &is_any_old(&fitted)).await?;
@@ -86,7 +86,7 @@ fn is_any_old(config: &RelayOptions) -> String {
             quote_ident(created_at),
             name.quoted()
         );
-        conditions.push(match journal::table(config, None).filter(|_| journal::is_swept(config)) {
+        conditions.push(match journal::table(config, None).filter(|_| journal::deletes_expired_rows(config)) {
             Some(journal) => {
                 let (walk, is_large) = (journal.walk_query(), Cleaner::is_large_sql(name));
                 format!("coalesce((SELECT is_due FROM ({walk}) walk WHERE {is_large}), {has_old})")

@@ -1,4 +1,4 @@
-//! Runs a catch-up until one ends, or until a person has to act.
+//! Retries a catch-up until it completes, or until a fault needs an operator.
 
 use std::time::Duration;
 
@@ -11,47 +11,48 @@ use waljet_postgres::error::{CATCH_UP, SLOT_ACTIVE};
 use waljet_postgres::slot::waits;
 use waljet_postgres::{CatchUpLock, SharedControl};
 
-use super::refilling::Refilled;
-use super::{Service, staying_alive};
-use crate::assemble::{CatchingUp, Gap, Views, assemble};
+use super::refilling::RefillOutcome;
+use super::{RelayService, with_heartbeat};
+use crate::assemble::{CatchingUp, Gap, StatusViews, assemble};
 use crate::catch_up::{self, NewSlot};
 use crate::checkpoint;
-use crate::drive::Ended;
+use crate::drive::RunOutcome;
 
 /// The reason that is shown while missing events are looked for.
 const PREPARING: &str = "finding out which events are missing";
 
 /// The pause between a failed catch-up and the next one.
-const CATCH_UP_AGAIN: Duration = Duration::from_secs(2);
-/// The shortest pause of a relay that has found another one at work.
-const STAND_BY: Duration = Duration::from_secs(1);
-/// How often a polling relay asks for the lease of its catch-up, before it starts again and repeats its refill.
-const TRIES_FOR_LEASE: u8 = 10;
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The minimum delay before retrying when another relay is already recovering.
+const STANDBY_DELAY: Duration = Duration::from_secs(1);
+/// How many times a polling relay tries to acquire the lease for its catch-up before it restarts and repeats the
+/// refill.
+const LEASE_ATTEMPTS: u8 = 10;
 
-impl Service<'_> {
-    /// Publishes the events that the slot lost from the table, and retries as often as necessary.
+impl RelayService<'_> {
+    /// Publishes the events lost with the slot by reading the table, and retries as often as necessary.
     pub(super) async fn catch_up(
         &self,
         mut lost: Vec<Fault>,
         catch_ups: &mut CatchUps,
         shutdown: &mut Shutdown,
         reporter: &dyn Reporter,
-    ) -> Result<Ended, Failure> {
+    ) -> Result<RunOutcome, Failure> {
         for fault in &lost {
             let what = "publishing the missing events from the table";
             warn!(code = %fault.code, error = fault.summary(), "{what}");
             self.process.changes.note(Part::Relay, Some(fault.code.name()), what);
         }
         let (mut last_warned, mut attempts) = (None, 0);
-        let mut tries_for_lease = 1..TRIES_FOR_LEASE;
+        let mut lease_attempts = 1..LEASE_ATTEMPTS;
         loop {
             attempts += 1;
             let failure = match Box::pin(self.catch_up_once(shutdown, reporter)).await {
                 Ok(ended) => return Ok(ended),
                 Err(failure) => failure,
             };
-            if Box::pin(self.competes_for_lease(&failure)).await && tries_for_lease.next().is_some() {
-                tokio::time::sleep(STAND_BY).await;
+            if Box::pin(self.competes_for_lease(&failure)).await && lease_attempts.next().is_some() {
+                tokio::time::sleep(STANDBY_DELAY).await;
                 continue;
             }
             match catch_ups.failed(&failure.faults) {
@@ -60,8 +61,8 @@ impl Service<'_> {
                     let views = self.handle.views();
                     let wait = self.stand_by(&views, failure.faults.first());
                     return tokio::select! {
-                        () = shutdown.draining() => Ok(Ended::Stopped),
-                        () = staying_alive(&views, wait) => Ok(Ended::Done),
+                        () = shutdown.draining() => Ok(RunOutcome::Stopped),
+                        () = with_heartbeat(&views, wait) => Ok(RunOutcome::Done),
                     };
                 }
                 NextStep::Repeat | NextStep::GiveUp => {
@@ -71,28 +72,29 @@ impl Service<'_> {
                 }
             }
             for fault in &failure.faults {
-                // Some faults last until a person fixes them, so do not repeat the warning.
+                // Some faults last until an operator fixes them, so do not repeat the warning.
                 if last_warned.replace(fault.code) != Some(fault.code) {
                     log_fault!(warn, fault, "the catch-up starts again");
                 }
             }
             tokio::select! {
-                () = shutdown.draining() => return Ok(Ended::Stopped),
-                () = tokio::time::sleep(CATCH_UP_AGAIN) => {}
+                () = shutdown.draining() => return Ok(RunOutcome::Stopped),
+                () = tokio::time::sleep(CATCH_UP_RETRY_DELAY) => {}
             }
-            // This catch-up may wait at a hole, for which a repair replaces the stream.
+            // The catch-up may be blocked by a hole in the stream, which a concurrent repair fixes by replacing the
+            // stream.
             if self.other_repair(&SharedControl::default()).await.is_some() {
-                return Ok(Ended::Done);
+                return Ok(RunOutcome::Done);
             }
-            // The catch-up would give new sequences to the messages that the stream has lost meanwhile.
-            if self.config.against_journal().is_none() {
+            // Refill first: the catch-up would give new sequences to messages that the stream has lost meanwhile.
+            if self.config.why_no_journal().is_none() {
                 match Box::pin(self.refill(shutdown, reporter)).await? {
-                    Refilled::Stopped => return Ok(Ended::Stopped),
-                    Refilled::Undecidable(fault) => {
+                    RefillOutcome::Stopped => return Ok(RunOutcome::Stopped),
+                    RefillOutcome::Undecidable(fault) => {
                         lost.push(fault);
                         return Err(Failure { exit: Exit::Gap, faults: lost });
                     }
-                    Refilled::Completely | Refilled::ByAnother | Refilled::Not(_) => {}
+                    RefillOutcome::Completely | RefillOutcome::ByAnother | RefillOutcome::Not(_) => {}
                 }
             }
         }
@@ -100,57 +102,57 @@ impl Service<'_> {
 
     /// Returns whether another polling relay has the lease, and has not closed the gap.
     ///
-    /// The lease is free between a refill and its catch-up, and the other relay takes it for its own refill. If this one
-    /// started again at once, it would do the same to the other one, and neither would ever catch up.
+    /// This prevents a livelock. The lease is free between a refill and its catch-up, so the other relay can take it
+    /// for its own refill. If this relay restarted at once, it would do the same in return, and neither would catch up.
     async fn competes_for_lease(&self, failure: &Failure) -> bool {
         self.config.polls()
-            && self.goal.is_none()
+            && self.repair_target.is_none()
             && failure.faults.iter().any(|fault| fault.code == SLOT_ACTIVE)
             && matches!(checkpoint::load(self.config).await, Ok(Some(stored)) if stored.gap.is_some())
     }
 
-    /// Says who is in the way of a catch-up or a refill, and waits for as long as another relay has their lock.
-    pub(super) async fn stand_by(&self, views: &Views, cause: Option<&Fault>) {
+    /// Reports what blocks the catch-up or refill, and waits until the other relay releases the recovery lock.
+    pub(super) async fn stand_by(&self, views: &StatusViews, cause: Option<&Fault>) {
         let show = |cause: Option<&Fault>| match cause {
-            // A repair would give up at a fault of its source.
-            Some(fault) if self.goal.is_some() => views.show_idle(fault.into()),
-            Some(fault) => views.show_obstacle(fault),
+            // Do not report it as a source fault, which would make a repair give up.
+            Some(fault) if self.repair_target.is_some() => views.set_idle(fault.into()),
+            Some(fault) => views.set_start_fault(fault),
             None => {}
         };
         show(cause);
-        tokio::time::sleep(STAND_BY).await;
-        // The next start reports a database that does not answer.
+        tokio::time::sleep(STANDBY_DELAY).await;
+        // The next start reports an unresponsive database.
         waits::observe(CatchUpLock::released(&self.config.source), show).await.ok();
     }
 
-    async fn catch_up_once(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<Ended, Failure> {
+    async fn catch_up_once(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<RunOutcome, Failure> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
-        views.catches_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
-        self.handle.show(&views);
-        let terms = Terms {
+        views.set_catching_up(CatchingUp { first: Some(PREPARING), ..CatchingUp::default() });
+        self.handle.set_current(&views);
+        let options = Terms {
             in_doubt: self.config.in_doubt,
             accepts_move: self.accepts_move(),
             has_own_broker: self.config.has_own_broker,
-            is_attended: self.goal.is_some(),
+            is_attended: self.repair_target.is_some(),
             ..self.policy().into()
         };
-        let prepare = catch_up::prepare(self.config, NewSlot::default(), terms, &self.process);
+        let prepare = catch_up::prepare(self.config, NewSlot::default(), options, &self.process);
         let preparing = Fault::new(CATCH_UP, PREPARING);
-        let prepare = waits::observe(prepare, |cause| views.show_idle(cause.unwrap_or(&preparing).into()));
+        let prepare = waits::observe(prepare, |cause| views.set_idle(cause.unwrap_or(&preparing).into()));
         let prepared = tokio::select! {
             biased;
-            () = shutdown.draining() => return Ok(Ended::Stopped),
-            prepared = staying_alive(&views, prepare) => prepared?,
+            () = shutdown.draining() => return Ok(RunOutcome::Stopped),
+            prepared = with_heartbeat(&views, prepare) => prepared?,
         };
-        let Some(mut prepared) = prepared else { return Ok(Ended::Done) };
+        let Some(mut prepared) = prepared else { return Ok(RunOutcome::Done) };
         if let Some(uncertainty) = prepared.uncertainty() {
             reporter.warn(&uncertainty.into());
         }
-        self.handle.show(prepared.views());
+        self.handle.set_current(prepared.views());
         // A repair gives up when the relay that its handle shows is stuck, so the handle must follow each pass.
-        if self.goal.is_some() {
+        if self.repair_target.is_some() {
             let handle = self.handle();
-            prepared.on_slot_pass(move |views| handle.show(views));
+            prepared.on_slot_pass(move |views| handle.set_current(views));
         }
         prepared.run(shutdown, reporter.begin("catching up")).await
     }

@@ -1,5 +1,5 @@
-//! Reports to systemd, if it asks for that (`sd_notify(3)`): that the relay has started, its state, and that it
-//! responds.
+//! systemd integration (`sd_notify(3)`): reports readiness, a status line and watchdog heartbeats, if `NOTIFY_SOCKET`
+//! is set.
 
 use std::ffi::OsString;
 use std::io;
@@ -13,23 +13,29 @@ use waljet_fault::Invocation;
 use super::RelayHandle;
 
 /// The longest pause between two reports, so that `systemctl status` is up to date.
-const PAUSE: Duration = Duration::from_secs(5);
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports the relay's state to systemd until the returned value is dropped.
 pub(crate) fn start(relay: &RelayHandle, invocation: &Invocation) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         let watchdog = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
-        tasks.spawn(keep(socket, watchdog.map(Duration::from_micros), relay.clone(), invocation.clone()));
+        tasks.spawn(notify_periodically(
+            socket,
+            watchdog.map(Duration::from_micros),
+            relay.clone(),
+            invocation.clone(),
+        ));
     }
     tasks
 }
 
 /// Reports in a loop; `watchdog` is the time after which systemd restarts a relay that does not report.
-async fn keep(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle, invocation: Invocation) {
+async fn notify_periodically(socket: OsString, watchdog: Option<Duration>, relay: RelayHandle, invocation: Invocation) {
     // Twice in that time, as sd_watchdog_enabled(3) advises.
-    let mut heartbeat =
-        tokio::time::interval(watchdog.map_or(PAUSE, |limit| PAUSE.min(limit / 2)).max(Duration::from_millis(1)));
+    let mut heartbeat = tokio::time::interval(
+        watchdog.map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 2)).max(Duration::from_millis(1)),
+    );
     loop {
         heartbeat.tick().await;
         let status = relay.views().snapshot();

@@ -1,4 +1,4 @@
-//! One run of the relay: the checks, the pipeline, and how it stops.
+//! One run of the relay: the preflight checks, the pipeline with its background tasks, and graceful shutdown.
 
 use std::panic::resume_unwind;
 
@@ -16,10 +16,10 @@ use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Pipeline, Stopped};
 use waljet_postgres::installation::backfill;
 
-use super::repairing::ANSWER;
-use super::{Service, staying_alive};
-use crate::assemble::{Gap, Views, assemble};
-use crate::checkpoint::Store;
+use super::repairing::LOCK_QUERY_TIMEOUT;
+use super::{RelayService, with_heartbeat};
+use crate::assemble::{Gap, StatusViews, assemble};
+use crate::checkpoint::RelayCheckpointStore;
 use crate::dead_letters::RelayDeadLetters;
 use crate::gap::hint_at_catch_up;
 use crate::preflight::Preflight;
@@ -27,7 +27,7 @@ use crate::source::RelaySource;
 use crate::spans::Traces;
 use crate::{RelayOptions, boundary, durables, journal, retention, timers};
 
-impl Service<'_> {
+impl RelayService<'_> {
     /// Checks both servers, and publishes events.
     pub(super) async fn publish(
         &self,
@@ -40,7 +40,7 @@ impl Service<'_> {
         if let Some(traces) = traces {
             relay = traces.follow(relay)?;
         }
-        self.handle.show(&relay.views);
+        self.handle.set_current(&relay.views);
         info!(
             version = env!("CARGO_PKG_VERSION"),
             slot = config.source.slot,
@@ -55,14 +55,15 @@ impl Service<'_> {
         let for_checks = Box::new(RelayOptions { catches_up: self.policy() == Policy::Any, ..config.clone() });
         let checks = async {
             let preflight = Preflight::make(&for_checks, &control).await;
-            // The relay of a repair is nobody's standby.
-            if self.goal.is_none() {
+            // The relay of a repair is never a standby.
+            if self.repair_target.is_none() {
                 self.process.standby.record_preflight(&preflight);
             }
             let checked = checked(preflight);
-            // The hints of all other faults would not work. The pipeline reports a database that does not answer.
+            // An unfinished backfill takes priority, because the hints of all other faults would not work. The pipeline
+            // reports an unresponsive database.
             if let Ok(Ok(Some(fault))) =
-                timeout(ANSWER, Box::pin(backfill::obstacle(&config.source, &control, None))).await
+                timeout(LOCK_QUERY_TIMEOUT, Box::pin(backfill::obstacle(&config.source, &control, None))).await
             {
                 return Err(fault.into());
             }
@@ -70,37 +71,38 @@ impl Service<'_> {
         };
         tokio::select! {
             biased;
-            () = shutdown.draining() => return Err(unreached()),
-            checked = staying_alive(&relay.views, checks) => checked?,
+            () = shutdown.draining() => return Err(stopped_before_connecting()),
+            checked = with_heartbeat(&relay.views, checks) => checked?,
         }
         if gap == Gap::Accept
             && let Err(fault) = Box::pin(journal::note_accepted(config, crate::gap::pending(config))).await
         {
-            warn!(code = %fault.code, error = fault.summary(), "the journal has no note of what was accepted");
+            warn!(code = %fault.code, error = fault.summary(), "could not record the accepted gap in the journal");
         }
-        if let Some(goal) = &self.goal {
-            let reached = Box::pin(goal.reached(config, &relay.views));
+        if let Some(repair_target) = &self.repair_target {
+            let reached = Box::pin(repair_target.reached(config, &relay.views));
             return confirmed(Box::pin(pipeline(relay.pipeline, reached, shutdown)).await?, &relay.views);
         }
         let timers = Box::pin(timers::until_stop(config, &control, &relay.views, shutdown.clone()));
-        let boundary = Box::pin(boundary::keep(config, relay.pipeline.source().shared_connection(), &relay.views));
+        let boundary = Box::pin(boundary::run(config, relay.pipeline.source().shared_connection(), &relay.views));
         let consumers =
-            Box::pin(durables::recording::keep(config, relay.pipeline.source().shared_connection(), &relay.views));
+            Box::pin(durables::recording::run(config, relay.pipeline.source().shared_connection(), &relay.views));
         let replays = relay.pipeline.source().replays().clone();
-        let answers = replays.answer(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
+        let handshake =
+            replays.acknowledge_requests(&config.source, relay.views.sink.clone(), || relay.views.is_reading());
         tokio::select! {
             stopped = Box::pin(pipeline(relay.pipeline, timers, shutdown)) => confirmed(stopped?, &relay.views),
             never = boundary => match never {},
             never = consumers => match never {},
-            never = Box::pin(answers) => match never {},
-            never = relay.views.count_lost_sinks() => match never {},
-            never = Box::pin(retention::keep(config, &relay.views)) => match never {},
+            never = Box::pin(handshake) => match never {},
+            never = relay.views.count_nats_disconnects() => match never {},
+            never = Box::pin(retention::run(config, &relay.views)) => match never {},
         }
     }
 }
 
-/// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other fault
-/// stops the start.
+/// Logs the checks of both servers. A fault that may be temporary is left to the pipeline, which retries. Any other
+/// fault stops the start.
 fn checked(preflight: Preflight) -> Result<(), Failure> {
     for (end, check) in preflight.checks() {
         match &check.finding {
@@ -131,10 +133,10 @@ fn checked(preflight: Preflight) -> Result<(), Failure> {
     Err(Failure { exit: if gap { Exit::Gap } else { Exit::CheckFault }, faults })
 }
 
-/// Runs the pipeline, and lets it drain when `until` ends: at the goal of a repair, or when the first signal has ended
-/// the timers. The second signal drops it.
+/// Runs the pipeline, and drains it when `until` completes: when a repair reaches its target, or when the first signal
+/// has stopped the timers. A second signal aborts the pipeline.
 async fn pipeline(
-    pipeline: Pipeline<RelaySource, JetStreamSink, Store, RelayDeadLetters>,
+    pipeline: Pipeline<RelaySource, JetStreamSink, RelayCheckpointStore, RelayDeadLetters>,
     mut until: impl Future<Output = ()> + Unpin,
     aborting: &mut Shutdown,
 ) -> Result<Stopped, Failure> {
@@ -164,14 +166,14 @@ async fn pipeline(
     }
 }
 
-/// Returns the result of a stop. The stream or the subjects may be changed before the next start only if everything is
-/// confirmed.
-fn confirmed(stopped: Stopped, views: &Views) -> Result<(), Failure> {
+/// Turns a shutdown into an error unless everything is confirmed. Only then is it safe to change the stream or the
+/// subjects before the next start.
+fn confirmed(stopped: Stopped, views: &StatusViews) -> Result<(), Failure> {
     let status = views.snapshot();
     if stopped.drained {
         // If another relay has the slot, that relay is responsible for confirming.
         let knows = status.is_standby() || status.pipeline.source.history.is_some();
-        return if knows { Ok(()) } else { Err(unreached()) };
+        return if knows { Ok(()) } else { Err(stopped_before_connecting()) };
     }
     let events = Some(status.pipeline.window.events).filter(|events| *events > 0);
     let events = events.map_or_else(|| "events".to_owned(), |events| format!("{events} events"));
@@ -187,7 +189,7 @@ const NOTHING_LOST: &str = "nothing is lost: the next start looks them up in the
                             until then, do not change nats.stream or route.subject";
 
 /// The error for a relay that was stopped before it read the position of the previous run from the database.
-pub fn unreached() -> Failure {
+pub fn stopped_before_connecting() -> Failure {
     let what = "stopped before the database was reached: an earlier run may have left events unconfirmed";
     Fault::new(NOT_DRAINED, what).hint(NOTHING_LOST).into()
 }

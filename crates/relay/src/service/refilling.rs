@@ -1,4 +1,4 @@
-//! Runs a refill until it is finished, or until it is clear that it cannot be.
+//! Retries a refill (restoring the messages that NATS has lost) until it completes or proves impossible.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use waljet_pipeline::journal::{Consent, Obstacle, Progress};
 use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::{Part, log_fault};
 
-use super::{Service, staying_alive};
-use crate::assemble::{Gap, Refilling, Views, assemble};
+use super::{RelayService, with_heartbeat};
+use crate::assemble::{Gap, Refilling, StatusViews, assemble};
 use crate::journal::refill::refill;
 
 /// The pause between a failed refill and the next one.
-const REFILL_AGAIN: Duration = Duration::from_secs(1);
+const REFILL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How a refill has ended.
-pub(super) enum Refilled {
+pub(super) enum RefillOutcome {
     /// The stream has all that the checkpoint counts as stored.
     Completely,
-    /// Another relay does it, or has done it.
+    /// Another relay is doing the refill, or has done it.
     ByAnother,
-    /// It cannot be done. Unless the relay just has no journal, the fault says why.
+    /// The refill is impossible. The fault says why, and is `None` if the relay simply has no journal.
     Not(Option<Fault>),
     /// Only the operator can say which events are lost, so no catch-up may follow.
     Undecidable(Fault),
@@ -33,52 +33,56 @@ pub(super) enum Refilled {
     Stopped,
 }
 
-impl Service<'_> {
+impl RelayService<'_> {
     /// Stores the messages again that the stream has lost, and retries as often as necessary.
-    pub(super) async fn refill(&self, shutdown: &mut Shutdown, reporter: &dyn Reporter) -> Result<Refilled, Fault> {
+    pub(super) async fn refill(
+        &self,
+        shutdown: &mut Shutdown,
+        reporter: &dyn Reporter,
+    ) -> Result<RefillOutcome, Fault> {
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
-        views.refills(Refilling::default());
-        self.handle.show(&views);
+        views.set_refilling(Refilling::default());
+        self.handle.set_current(&views);
         tokio::select! {
             biased;
-            () = shutdown.draining() => Ok(Refilled::Stopped),
-            refilled = staying_alive(&views, self.refill_until_done(&views, reporter)) => refilled,
+            () = shutdown.draining() => Ok(RefillOutcome::Stopped),
+            refilled = with_heartbeat(&views, self.refill_until_done(&views, reporter)) => refilled,
         }
     }
 
-    async fn refill_until_done(&self, views: &Views, reporter: &dyn Reporter) -> Result<Refilled, Fault> {
+    async fn refill_until_done(&self, views: &StatusViews, reporter: &dyn Reporter) -> Result<RefillOutcome, Fault> {
         let (mut last_logged, mut attempts) = (None, 0);
         loop {
             attempts += 1;
             let fault = match Box::pin(self.refill_once(views, reporter)).await {
-                Ok(Ok(())) => return Ok(Refilled::Completely),
-                Ok(Err(Obstacle::NoJournal)) => return Ok(Refilled::Not(None)),
-                Ok(Err(obstacle)) => return Ok(Refilled::Not(Some(self.refused(obstacle)))),
+                Ok(Ok(())) => return Ok(RefillOutcome::Completely),
+                Ok(Err(Obstacle::NoJournal)) => return Ok(RefillOutcome::Not(None)),
+                Ok(Err(block_reason)) => return Ok(RefillOutcome::Not(Some(self.refused(block_reason)))),
                 Err(fault) if fault.code == SLOT_ACTIVE => {
                     info!(code = %fault.code, error = fault.summary(), "the repair waits for another relay");
                     self.stand_by(views, Some(&fault)).await;
-                    return Ok(Refilled::ByAnother);
+                    return Ok(RefillOutcome::ByAnother);
                 }
-                Err(fault) if fault.code == CATCH_UP_BLIND => return Ok(Refilled::Undecidable(fault)),
+                Err(fault) if fault.code == CATCH_UP_BLIND => return Ok(RefillOutcome::Undecidable(fault)),
                 Err(fault) if fault.action == Action::Retry => fault,
-                Err(fault) => return Ok(Refilled::Not(Some(self.failed(fault)))),
+                Err(fault) => return Ok(RefillOutcome::Not(Some(self.failed(fault)))),
             };
             if self.gives_up(attempts) {
                 return Err(fault);
             }
-            // Some faults last until a person fixes them, so do not repeat the warning.
+            // Some faults last until an operator fixes them, so do not repeat the warning.
             if last_logged.replace(fault.code) == Some(fault.code) {
                 debug!(code = %fault.code, error = fault.summary(), "the refill starts again");
             } else {
                 log_fault!(warn, fault, "the refill starts again");
             }
             let waits_for = Some((fault.code, fault.summary()));
-            views.refills(Refilling { waits_for, hint: fault.advice, ..Refilling::default() });
-            tokio::time::sleep(REFILL_AGAIN).await;
+            views.set_refilling(Refilling { waits_for, hint: fault.advice, ..Refilling::default() });
+            tokio::time::sleep(REFILL_RETRY_DELAY).await;
         }
     }
 
-    async fn refill_once(&self, views: &Views, reporter: &dyn Reporter) -> Result<Result<(), Obstacle>, Fault> {
+    async fn refill_once(&self, views: &StatusViews, reporter: &dyn Reporter) -> Result<Result<(), Obstacle>, Fault> {
         let mut shown = None;
         let mut show = |progress: Progress| {
             let begin = || {
@@ -88,22 +92,22 @@ impl Service<'_> {
                 reporter.begin("refilling the stream")
             };
             shown.get_or_insert_with(begin).show(progress.done, progress.total);
-            views.refills(Refilling { progress, ..Refilling::default() });
+            views.set_refilling(Refilling { progress, ..Refilling::default() });
         };
-        let consent = match self.policy() {
+        let refill_policy = match self.policy() {
             _ if self.config.has_own_broker => Consent::OwnBroker,
             Policy::Any => Consent::Given,
             Policy::Publication => Consent::None,
         };
-        refill(self.config, consent, &self.process, &mut show).await
+        refill(self.config, refill_policy, &self.process, &mut show).await
     }
 
-    fn refused(&self, obstacle: Obstacle) -> Fault {
-        let hint = match obstacle {
+    fn refused(&self, block_reason: Obstacle) -> Fault {
+        let hint = match block_reason {
             Obstacle::NewStream => {
                 hint!(
-                    "if this is the right server, {} refills the stream, and {} shows which durable consumers it \
-                     can restore; postgres.on_gap = \"catch-up\" allows that in advance",
+                    "if this is the right server, {} refills the stream with the lost messages, and {} shows which \
+                     durable consumers it can restore; postgres.on_gap = \"catch-up\" allows that in advance",
                     CatchUp,
                     command("repair")
                 )
@@ -111,16 +115,16 @@ impl Service<'_> {
             Obstacle::MissingRows(_) => {
                 hint!(
                     "restore the rows and start the relay again; or {} refills the stream without them, and \
-                     a reader that has not passed them stops",
+                     a reader that has not processed those events stops",
                     CatchUp
                 )
             }
-            _ if obstacle.allows_new_sequences() => {
+            _ if block_reason.allows_new_sequences() => {
                 hint!("{} publishes the lost events again, in their order and at new sequences", CatchUp)
             }
             _ => hint!("{} publishes the lost events from the table, with new sequences", CatchUp),
         };
-        Fault::new(REFILL_REFUSED, format!("stream {:?} is not refilled: {obstacle}", self.config.stream.stream))
+        Fault::new(REFILL_REFUSED, format!("stream {:?} is not refilled: {block_reason}", self.config.stream.stream))
             .hint(hint)
     }
 

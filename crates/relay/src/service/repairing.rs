@@ -1,4 +1,4 @@
-//! The relay of `waljet repair`, which ends, and how other relays make way for it.
+//! The temporary relay that `waljet repair` runs, and the logic by which other relays stand by during a repair.
 
 use std::time::Duration;
 
@@ -12,32 +12,35 @@ use waljet_pipeline::ConnectionState;
 use waljet_pipeline::error::{NOT_DRAINED, SLOT_ACTIVE};
 use waljet_postgres::{PolledDatabase, RepairLock, SharedControl, SqlSession};
 
-use super::{OnGap, Service, staying_alive};
-use crate::assemble::{Gap, Views, assemble};
+use super::{OnGap, RelayService, with_heartbeat};
+use crate::assemble::{Gap, StatusViews, assemble};
 use crate::{RelayOptions, checkpoint};
 
-/// The pause between two looks at the progress of a repair.
-const LOOK: Duration = Duration::from_millis(200);
-/// The pause between two looks of a relay that stands by.
-const LOOK_FOR_LOCK: Duration = Duration::from_secs(1);
-/// How long a relay waits for such a look. Its pipeline reports a database that does not answer.
-pub(super) const ANSWER: Duration = Duration::from_secs(2);
-/// How long a repair waits at a fault, for which a relay would wait without limit.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How often it tries a refill or a catch-up.
-const ATTEMPTS: u32 = 10;
+/// How often to poll the progress of a repair.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a standby relay polls the repair lock.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for one lock query. The pipeline reports an unresponsive database.
+pub(super) const LOCK_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a repair tolerates a fault without progress. A normal relay would wait indefinitely.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many times a repair attempts a refill or a catch-up.
+const MAX_ATTEMPTS: u32 = 10;
 
-/// What was committed at the start of a repair.
-pub(super) enum Goal {
+/// The point that a repair must reach: everything that was committed when it started.
+pub(super) enum RepairTarget {
     Snapshot(String),
     Position(Lsn),
 }
 
-/// Runs a relay without timers and cleanup until all is stored that is committed now. The caller has the
+/// Runs a relay, without timers and cleanup, until everything committed so far is stored. The caller must hold the
 /// [`RepairLock`]. If the job is dropped, a gap that is not closed yet stays pending.
 pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Reporter) -> Job<'a, ()> {
     Box::pin(async move {
-        let service = Service { goal: Some(Goal::read(config).await?), ..Service::new(config, on_gap)? };
+        let service = RelayService {
+            repair_target: Some(RepairTarget::read(config).await?),
+            ..RelayService::new(config, on_gap)?
+        };
         let (_, mut never) = Trigger::new();
         tokio::select! {
             ended = service.publish_and_catch_up(&mut never, None, reporter) => ended,
@@ -46,7 +49,7 @@ pub fn repair<'a>(config: &'a RelayOptions, on_gap: OnGap, reporter: &'a dyn Rep
     })
 }
 
-impl Goal {
+impl RepairTarget {
     async fn read(config: &RelayOptions) -> Result<Self, Fault> {
         const CONTEXT: &str = "note what is committed now";
         let session = SqlSession::read_only(&config.source.connect).await?;
@@ -60,14 +63,14 @@ impl Goal {
     }
 
     /// Waits until a relay has compared both servers with its checkpoint, and has stored all events up to here.
-    pub(super) async fn reached(&self, config: &RelayOptions, views: &Views) {
+    pub(super) async fn reached(&self, config: &RelayOptions, views: &StatusViews) {
         loop {
-            sleep(LOOK).await;
+            sleep(PROGRESS_POLL_INTERVAL).await;
             let status = views.snapshot().pipeline;
             let is_reached = match self {
                 _ if [status.source.state, status.sink.state] != [ConnectionState::Open; 2] => false,
                 Self::Position(position) => status.source.confirmed_lsn >= Some(*position),
-                // The relay reports a database that does not answer.
+                // The relay reports an unresponsive database.
                 Self::Snapshot(snapshot) => has_polled(config, snapshot).await.unwrap_or(false),
             };
             if is_reached {
@@ -82,17 +85,17 @@ async fn has_polled(config: &RelayOptions, snapshot: &str) -> Result<bool, Fault
     Ok(!PolledDatabase::new(config.source.clone()).has_rows_between(&stored.snapshot, snapshot).await?)
 }
 
-impl Service<'_> {
-    /// Returns whether this is a repair, and ends after so many failed attempts.
+impl RelayService<'_> {
+    /// Returns whether this is a repair that has used up its attempts.
     pub(super) fn gives_up(&self, attempts: u32) -> bool {
-        self.goal.is_some() && attempts >= ATTEMPTS
+        self.repair_target.is_some() && attempts >= MAX_ATTEMPTS
     }
 
     /// Waits until a fault has kept the pipeline from storing anything for too long.
     async fn until_stuck(&self) -> Fault {
         let (mut settled, mut since) = (0, Instant::now());
         loop {
-            sleep(LOOK).await;
+            sleep(PROGRESS_POLL_INTERVAL).await;
             let status = self.handle.views().snapshot().pipeline;
             let has_moved = std::mem::replace(&mut settled, status.events.settled()) != settled;
             // A refill, the preparation of a catch-up and the opening of a large stream take long without any fault.
@@ -100,7 +103,7 @@ impl Service<'_> {
             let is_open = [status.source.state, status.sink.state] == [ConnectionState::Open; 2];
             match status.reason.filter(|_| (has_fault || is_open) && !has_moved) {
                 None => since = Instant::now(),
-                Some(reason) if since.elapsed() >= PATIENCE => {
+                Some(reason) if since.elapsed() >= STUCK_TIMEOUT => {
                     let fault = halt(NOT_DRAINED, format!("the repair cannot continue: {reason}"));
                     return fault.hint(status.hint.unwrap_or_else(|| command("check")));
                 }
@@ -111,12 +114,15 @@ impl Service<'_> {
 
     /// Returns why this relay has to stand by, if another process repairs the installation.
     pub(super) async fn other_repair(&self, control: &SharedControl) -> Option<Fault> {
-        if self.goal.is_some() {
+        if self.repair_target.is_some() {
             return None;
         }
-        let holder = timeout(ANSWER, Box::pin(RepairLock::holder(&self.config.source, control))).await.ok()?.ok()??;
+        let holder = timeout(LOCK_QUERY_TIMEOUT, Box::pin(RepairLock::holder(&self.config.source, control)))
+            .await
+            .ok()?
+            .ok()??;
         let fault = Fault::new(SLOT_ACTIVE, format!("a repair is running: {holder}"));
-        Some(fault.hint("nothing has to be done: this relay stands by, and starts when the repair has ended"))
+        Some(fault.hint("no action is needed: this relay stands by, and starts when the repair has ended"))
     }
 
     /// Stands by while a repair runs, which may remove the cause of a failure. Returns whether to start again.
@@ -128,11 +134,12 @@ impl Service<'_> {
         let Some(fault) = found.as_ref().or(at_start) else { return Ok(false) };
         info!(code = %fault.code, reason = fault.message, "standing by");
         let views = assemble(self.config, Gap::Refuse, &self.process)?.views;
-        views.show_obstacle(fault);
-        self.handle.show(&views);
+        views.set_start_fault(fault);
+        self.handle.set_current(&views);
         let is_held = async || matches!(RepairLock::holder(&self.config.source, &control).await, Ok(Some(_)));
-        let wait = async { while timeout(LOOK_FOR_LOCK, shutdown.draining()).await.is_err() && is_held().await {} };
-        staying_alive(&views, wait).await;
+        let wait =
+            async { while timeout(LOCK_POLL_INTERVAL, shutdown.draining()).await.is_err() && is_held().await {} };
+        with_heartbeat(&views, wait).await;
         Ok(true)
     }
 }

@@ -1,4 +1,5 @@
-//! A source of finished messages, which a task reads ahead while earlier ones are published.
+//! A source of ready-made messages. A background task prefetches them into a bounded channel, which provides
+//! backpressure, while earlier messages are being published.
 
 use std::sync::Arc;
 use std::vec;
@@ -12,12 +13,12 @@ use waljet_postgres::error::REPLAY_TABLE;
 
 use crate::Call;
 
-/// The most messages that go to the pipeline together, and their bytes.
+/// The limits of one batch, in messages and in bytes.
 const BATCH: usize = 256;
 const BATCH_BYTES: usize = 256 * 1024;
-/// How many batches can wait. They bridge the time between two queries.
+/// How many batches can be queued. They bridge the time between two queries.
 const BATCHES: usize = 16;
-/// The only position that it reports. Those of the messages may belong to several histories.
+/// The only position that this source reports. The messages' own positions may come from several timelines.
 const END: Lsn = Lsn(u64::MAX >> 1);
 
 /// Returns the messages that its task has put into a [`Feed`].
@@ -29,7 +30,7 @@ pub(crate) struct EventSource {
     done: watch::Sender<bool>,
 }
 
-/// The way from the task to its source.
+/// The sending half, through which the task passes messages to its [`EventSource`].
 pub(crate) struct Feed {
     batches: mpsc::Sender<Vec<Arc<OutboundMessage>>>,
     batch: Vec<Arc<OutboundMessage>>,
@@ -63,7 +64,7 @@ impl Source for EventSource {
             let Some(batch) = self.batches.recv().await else { break };
             self.batch = batch.into_iter();
         }
-        // The task cannot begin again, so the pipeline must not retry its fault.
+        // The task cannot be restarted, so the pipeline must not retry after its fault.
         let stopped = || Fault::new(REPLAY_TABLE, "the replay stopped: reading the events failed");
         match self.task.join_next().await {
             Some(Ok(Ok(()))) => Ok(Frame::Keepalive { wal_end: END }),
@@ -89,7 +90,7 @@ impl Source for EventSource {
 }
 
 impl Feed {
-    /// Adds a message. Waits while the source has enough of them.
+    /// Adds a message. Waits while the channel is full.
     pub(crate) async fn push(&mut self, message: Arc<OutboundMessage>) {
         self.bytes += message.size();
         self.batch.push(message);
@@ -103,7 +104,7 @@ impl Feed {
         self.bytes = 0;
         // If the source is gone, this task is being aborted.
         let _ = self.batches.send(std::mem::replace(&mut self.batch, Vec::with_capacity(BATCH))).await;
-        // The pipeline runs on the same thread, and the broker is idle while its acknowledgement waits there.
+        // The pipeline runs on this thread. Yield, or NATS would sit idle while its acknowledgement waits to be read.
         tokio::task::yield_now().await;
     }
 }

@@ -1,6 +1,6 @@
-//! A collector that takes OTLP over HTTP, and what its answers mean.
+//! The OTLP/HTTP client that sends spans to a collector and interprets its responses.
 //!
-//! (OTLP specification 1.x, "OTLP/HTTP Response": which answers are to be tried again, partial success, `Retry-After`.)
+//! See the OTLP specification 1.x, "OTLP/HTTP Response": retryable statuses, partial success and `Retry-After`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use crate::TracingOptions;
 use crate::error::TRACE_EXPORT;
 
 /// A real response has a few bytes. A longer one does not come from a collector.
-const MAX_ANSWER: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// How many characters of a collector's error message are shown.
-const MAX_WORDS: usize = 200;
+const MAX_ERROR_CHARS: usize = 200;
 
-/// The names of its TLS settings. There is no client certificate.
+/// The configuration keys of the collector's TLS settings, for error messages. There is no client certificate.
 static NAMES: Names =
     Names { code: TRACE_EXPORT, authorities: "tracing.ca", identity: ("tracing.ca", "tracing.ca"), any_name: None };
 
@@ -40,7 +40,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(super) struct Collector {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     endpoint: Uri,
-    /// Those of the start. They are used while their file cannot be read.
+    /// The headers read at startup. They are the fallback while `headers_file` cannot be read.
     headers: HeaderMap,
     headers_file: Option<PathBuf>,
     timeout: Duration,
@@ -48,11 +48,11 @@ pub(super) struct Collector {
 
 /// Why spans were not accepted.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct ExportError {
     /// The error to report.
     pub(super) fault: Box<Fault>,
     /// The shortest pause before a retry; `None` if a retry cannot help.
-    pub(super) again: Option<Duration>,
+    pub(super) retry_after: Option<Duration>,
     /// How many were rejected; `None` for all.
     pub(super) rejected: Option<u64>,
 }
@@ -83,23 +83,23 @@ impl Collector {
     /// # Errors
     ///
     /// Not all spans were accepted.
-    pub(super) async fn send(&self, body: Bytes) -> Result<(), Refusal> {
+    pub(super) async fn send(&self, body: Bytes) -> Result<(), ExportError> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.endpoint.clone();
         *request.headers_mut() = self.current_headers();
-        let answered = tokio::time::timeout(self.timeout, async {
+        let response = tokio::time::timeout(self.timeout, async {
             let (head, body) = self.client.request(request).await?.into_parts();
-            let body = Limited::new(body, MAX_ANSWER).collect().await?.to_bytes();
+            let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
             Ok::<_, BoxError>((head.status, head.headers, body))
         });
-        match answered.await.unwrap_or_else(|late| Err(late.into())) {
-            Ok((status, _, body)) if status.is_success() => self.partly(&body),
-            Ok((status, headers, _)) => Err(self.refused(status, &headers)),
+        match response.await.unwrap_or_else(|late| Err(late.into())) {
+            Ok((status, _, body)) if status.is_success() => self.check_partial_success(&body),
+            Ok((status, headers, _)) => Err(self.status_error(status, &headers)),
             Err(error) => {
                 let fault = self.fault("gave no valid response").cause(error);
                 let hint = "tracing.endpoint must accept OTLP over HTTP, usually at port 4318; 4317 is for gRPC";
-                Err(Refusal { fault: fault.hint(hint).into(), again: Some(Duration::ZERO), rejected: None })
+                Err(ExportError { fault: fault.hint(hint).into(), retry_after: Some(Duration::ZERO), rejected: None })
             }
         }
     }
@@ -112,20 +112,24 @@ impl Collector {
     }
 
     /// Checks that all spans were accepted. A body that cannot be decoded counts as success.
-    fn partly(&self, body: &[u8]) -> Result<(), Refusal> {
-        let partial = ExportTraceServiceResponse::decode(body).ok().and_then(|answer| answer.partial_success);
+    fn check_partial_success(&self, body: &[u8]) -> Result<(), ExportError> {
+        let partial = ExportTraceServiceResponse::decode(body).ok().and_then(|response| response.partial_success);
         let Some(partial) = partial.filter(|partial| partial.rejected_spans > 0) else { return Ok(()) };
-        let words: String = partial.error_message.chars().take(MAX_WORDS).collect();
+        let words: String = partial.error_message.chars().take(MAX_ERROR_CHARS).collect();
         let fault = self.fault(&format!("rejected {} spans", partial.rejected_spans)).cause(words);
-        Err(Refusal { fault: fault.into(), again: None, rejected: u64::try_from(partial.rejected_spans).ok() })
+        Err(ExportError {
+            fault: fault.into(),
+            retry_after: None,
+            rejected: u64::try_from(partial.rejected_spans).ok(),
+        })
     }
 
-    /// Says what an error status means. Its body is not shown: it may quote what was sent.
-    fn refused(&self, status: StatusCode, headers: &HeaderMap) -> Refusal {
+    /// Converts an HTTP error status into a fault. The body is omitted, because it may quote what was sent.
+    fn status_error(&self, status: StatusCode, headers: &HeaderMap) -> ExportError {
         let seconds = || headers.get(header::RETRY_AFTER)?.to_str().ok()?.parse().ok();
-        let again =
+        let retry_after =
             matches!(status.as_u16(), 429 | 502 | 503 | 504).then(|| Duration::from_secs(seconds().unwrap_or(0)));
-        let fault = self.fault(&format!("answered with status {status}"));
+        let fault = self.fault(&format!("responded with status {status}"));
         let fault = match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => fault.hint("check tracing.headers"),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
@@ -133,7 +137,7 @@ impl Collector {
             }
             _ => fault,
         };
-        Refusal { fault: fault.into(), again, rejected: None }
+        ExportError { fault: fault.into(), retry_after, rejected: None }
     }
 
     /// Names the collector by its host: path and query may hold a key.

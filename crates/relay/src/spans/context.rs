@@ -1,4 +1,4 @@
-//! The context that a producer gives to its event in the header `traceparent`.
+//! Parses the W3C trace context that a producer attaches to an event in the `traceparent` header.
 //!
 //! ```text
 //! 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01
@@ -20,7 +20,7 @@ pub(super) struct TraceContext {
     pub(super) trace_id: [u8; 16],
     /// The span that the event was written in.
     pub(super) span_id: [u8; 8],
-    /// What is known of the trace.
+    /// The trace flags.
     pub(super) flags: u8,
 }
 

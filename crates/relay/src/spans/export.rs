@@ -1,4 +1,5 @@
-//! Sends spans in batches, and says once when they get lost.
+//! Exports spans in batches, with retries and exponential backoff. Logs once when spans start being dropped, and once
+//! on recovery.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tracing::info;
 use waljet_fault::Fault;
 use waljet_pipeline::{Backoff, RetryOptions, log_fault};
 
-use super::collector::{Collector, Refusal};
+use super::collector::{Collector, ExportError};
 use super::record::{Queued, Requests};
 use crate::error::TRACE_EXPORT;
 
@@ -19,13 +20,13 @@ use crate::error::TRACE_EXPORT;
 const BATCH: usize = 512;
 
 /// How long the first span of a batch waits for others.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_DELAY: Duration = Duration::from_secs(1);
 
 /// The pauses between two attempts to send a batch. Events do not wait for them.
 const RETRY: RetryOptions = RetryOptions { min: Duration::from_millis(100), max: Duration::from_secs(30) };
 
 /// The export counts as healthy again when no span was lost for this long.
-const HEALTHY_AFTER: Duration = Duration::from_secs(30);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 
 /// Takes spans from the queue until the queue is closed.
 pub(super) struct Exporter {
@@ -66,17 +67,17 @@ impl Exporter {
             self.export(batch).await;
         }
         let (exported, dropped) = (self.exported.get(), self.dropped.get());
-        info!(exported, dropped, "no more traces");
+        info!(exported, dropped, "trace export has ended");
     }
 
     /// Waits for spans. The batch is empty if the queue is closed.
     async fn next_batch(&mut self) -> Vec<Queued> {
         let mut batch = Vec::new();
         self.records.recv_many(&mut batch, BATCH).await;
-        let until = Instant::now() + LINGER;
+        let until = Instant::now() + LINGER_DELAY;
         while !batch.is_empty() && batch.len() < BATCH {
-            let room = BATCH - batch.len();
-            match timeout_at(until, self.records.recv_many(&mut batch, room)).await {
+            let remaining = BATCH - batch.len();
+            match timeout_at(until, self.records.recv_many(&mut batch, remaining)).await {
                 Ok(0) | Err(_) => break,
                 Ok(_) => {}
             }
@@ -88,18 +89,18 @@ impl Exporter {
     async fn export(&mut self, batch: Vec<Queued>) {
         let count = batch.len() as u64;
         let body = Bytes::from(self.requests.make(batch).encode_to_vec());
-        while let Err(refusal) = self.collector.send(body.clone()).await {
-            let Refusal { fault, again, rejected } = refusal;
+        while let Err(export_error) = self.collector.send(body.clone()).await {
+            let ExportError { fault, retry_after, rejected } = export_error;
             self.log_change(Some(*fault));
             // The end of the process does not wait for a collector that is gone.
-            let Some(least) = again.filter(|_| self.open.has_changed().is_ok()) else {
+            let Some(min_delay) = retry_after.filter(|_| self.open.has_changed().is_ok()) else {
                 let rejected = rejected.unwrap_or(count).min(count);
                 self.dropped.inc_by(rejected);
                 self.exported.inc_by(count - rejected);
                 self.dropped_before = self.dropped.get();
                 return;
             };
-            let pause = self.backoff.next_pause(Instant::now(), None).max(least.min(RETRY.max));
+            let pause = self.backoff.next_pause(Instant::now(), None).max(min_delay.min(RETRY.max));
             tokio::select! {
                 () = sleep(pause) => {}
                 _ = self.open.changed() => {}
@@ -125,7 +126,7 @@ impl Exporter {
                 }
                 self.last_loss_at = Some(now);
             }
-            (None, Some(last)) if now.duration_since(last) >= HEALTHY_AFTER => {
+            (None, Some(last)) if now.duration_since(last) >= RECOVERY_PERIOD => {
                 info!(dropped = self.dropped.get(), "traces are exported again");
                 self.last_loss_at = None;
             }

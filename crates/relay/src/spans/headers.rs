@@ -1,4 +1,4 @@
-//! The headers of the requests to a collector, as people write them.
+//! Parses the HTTP headers for the trace collector, from the configuration or from a file.
 
 use std::path::Path;
 

@@ -18,19 +18,19 @@ use waljet_pipeline::Delivery;
 use super::context::TraceContext;
 use crate::TracingOptions;
 
-/// The longest text of an event that is kept for its span: the queue is bounded by count, and events' ids are not.
-const LONGEST: usize = 1024;
+/// The maximum length of a string kept for a span. The queue is bounded by count, but event ids can be any length.
+const MAX_TEXT_LENGTH: usize = 1024;
 
-/// What waits for its export.
+/// An item in the export queue.
 #[derive(Debug)]
 pub(super) enum Queued {
-    Event(Record),
+    Event(EventSpanData),
     Span(Span),
 }
 
 /// The data of an event that its span needs. It does not keep the event's buffers, which are much larger.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct EventSpanData {
     parent: Option<TraceContext>,
     trace_state: String,
     id: String,
@@ -45,15 +45,16 @@ pub(super) struct Record {
     refused: Option<(&'static str, String)>,
 }
 
-impl Record {
-    /// Takes what is kept of an event.
+impl EventSpanData {
+    /// Copies the fields that the span needs.
     pub(super) fn new(delivery: &Delivery<'_>, parent: Option<TraceContext>) -> Self {
         let message = delivery.message;
-        let state = message.headers.get("tracestate").filter(|state| parent.is_some() && state.len() <= LONGEST);
+        let state =
+            message.headers.get("tracestate").filter(|state| parent.is_some() && state.len() <= MAX_TEXT_LENGTH);
         Self {
             parent,
             trace_state: state.unwrap_or_default().to_owned(),
-            id: message.id.chars().take(LONGEST).collect(),
+            id: message.id.chars().take(MAX_TEXT_LENGTH).collect(),
             subject: message.subject.as_str().to_owned(),
             position: message.position,
             committed: message.commit_time,
@@ -169,7 +170,7 @@ pub(super) fn attribute(name: &str, value: Value) -> KeyValue {
     KeyValue { key: name.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
 }
 
-/// Returns a time as OTLP has it.
+/// Converts a timestamp to OTLP's nanoseconds since the Unix epoch.
 pub(super) fn nanos(time: Timestamp) -> u64 {
     u64::try_from(time.unix_micros()).unwrap_or(0).saturating_mul(1000)
 }
@@ -208,7 +209,7 @@ mod tests {
             attempts: 2,
             refused: None,
         };
-        Record::new(&delivery, parent).span("publish OUTBOX", &mut fastrand::Rng::with_seed(1))
+        EventSpanData::new(&delivery, parent).span("publish OUTBOX", &mut fastrand::Rng::with_seed(1))
     }
 
     fn seconds(span: &Span) -> [u64; 2] {
@@ -239,8 +240,8 @@ mod tests {
         let span = span(9, &[("tracestate", &long)], Some(parent));
         assert!(span.trace_state.is_empty());
         let texts = span.attributes.iter().filter_map(|attribute| attribute.value.as_ref()?.value.as_ref());
-        let longest =
+        let lengths =
             texts.filter_map(|value| if let Value::StringValue(text) = value { Some(text.len()) } else { None });
-        assert_eq!(longest.max(), Some(2 * LONGEST));
+        assert_eq!(lengths.max(), Some(2 * MAX_TEXT_LENGTH));
     }
 }

@@ -10,9 +10,9 @@ use waljet_event::Timestamp;
 use super::context::TraceContext;
 use super::record::{attribute, nanos, text};
 
-/// A request of a webhook that has ended.
+/// A finished webhook request.
 #[derive(Debug)]
-pub struct Request<'a> {
+pub struct WebhookRequest<'a> {
     /// The `traceparent` of the event.
     pub parent: &'a str,
     /// The `traceparent` that the request was sent with.
@@ -29,7 +29,7 @@ pub struct Request<'a> {
     pub at: Timestamp,
     /// How long it took, in milliseconds.
     pub latency_ms: f64,
-    /// The status of the answer, if there was one.
+    /// The HTTP status of the response, if there was one.
     pub status: Option<i64>,
     /// If it has failed: the reason as a word, and as a sentence.
     pub failure: Option<(String, String)>,
@@ -42,7 +42,7 @@ pub(super) fn child(parent: &str) -> Option<String> {
 }
 
 /// Returns the span of a request that was sent with a [`child`].
-pub(super) fn span(request: Request<'_>) -> Option<Span> {
+pub(super) fn span(request: WebhookRequest<'_>) -> Option<Span> {
     let (parent, own) = (TraceContext::parse(request.parent)?, TraceContext::parse(request.traceparent)?);
     let mut attributes = vec![
         text("http.request.method", "POST"),

@@ -1,4 +1,4 @@
-//! Lets a relay that stops publish the events of its last timers.
+//! Delays a graceful shutdown until the events of the most recently fired timers are published.
 //!
 //! An operator who has stopped all services expects that nothing is unread when the relay has ended, and may drop the
 //! slot. But the relay itself writes events until its last moment.
@@ -9,15 +9,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::assemble::Views;
+use crate::assemble::StatusViews;
 
 /// The longest delay of a stop. The events are in the outbox, so the next relay publishes those that take longer.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Events of timers that are unread after this time are part of a backlog, for which no stop waits.
-const RECENT: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timer events that are still unpublished after this long are part of a backlog, and shutdown does not wait for them.
+const BACKLOG_AGE: Duration = Duration::from_secs(10);
+const STORED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What the relay has written to the outbox.
+/// Tracks the timer events that the relay itself has written to the outbox.
 #[derive(Default)]
 pub(super) struct LastEvents(Mutex<State>);
 
@@ -34,10 +34,10 @@ impl LastEvents {
         self.state().is_stopping
     }
 
-    /// Runs a statement that moves timers. `moved` tells how many from its result.
+    /// Runs a statement that moves timers. `moved` extracts the number of moved timers from its result.
     pub(super) async fn note<T>(
         &self,
-        views: &Views,
+        views: &StatusViews,
         statement: impl Future<Output = T>,
         moved: impl FnOnce(&T) -> u64,
     ) -> T {
@@ -53,9 +53,9 @@ impl LastEvents {
     }
 
     /// Forbids further moves, and waits until the events of the earlier ones are stored.
-    pub(super) async fn finish(&self, views: &Views) {
+    pub(super) async fn finish(&self, views: &StatusViews) {
         self.state().is_stopping = true;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         loop {
             let state = *self.state();
             if !state.is_moving && views.settled() >= state.awaited() {
@@ -65,7 +65,7 @@ impl LastEvents {
                 let hint = "the next start publishes them; do not drop the slot or accept a gap before that";
                 return warn!(hint, "stopping, although events of the last timers may be unread");
             }
-            sleep(LOOK).await;
+            sleep(STORED_POLL_INTERVAL).await;
         }
     }
 
@@ -76,6 +76,6 @@ impl LastEvents {
 
 impl State {
     fn awaited(&self) -> u64 {
-        self.expected.filter(|(at, _)| at.elapsed() < RECENT).map_or(0, |(_, count)| count)
+        self.expected.filter(|(at, _)| at.elapsed() < BACKLOG_AGE).map_or(0, |(_, count)| count)
     }
 }

@@ -1,8 +1,9 @@
-//! Lets a relay that has chosen the mode `chain` make way for a replay.
+//! The handshake between a replay and a running relay that has automatically chosen `chain` mode.
 //!
-//! In a chain, a copy could take the sequence of an event, which would then be stored after later ones. So a replay
-//! takes [`ReplayLock::Request`], and publishes only when the relay has left that mode and taken
-//! [`ReplayLock::Consent`], or if no relay reads the source. A relay that begins to read looks for a request first.
+//! In `chain` mode, a replayed copy could take the sequence meant for an event, which would then be stored after later
+//! events. So a replay first takes [`ReplayLock::Request`]. It publishes only after the relay has left `chain` mode and
+//! acknowledged by taking [`ReplayLock::Consent`], or if no relay is reading the source. A relay checks for a request
+//! before it starts reading.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,13 +16,15 @@ use waljet_pipeline::{PublisherMode, beats};
 use waljet_postgres::{HeldReplayLock, ReplayLock, SharedConnection, SourceOptions};
 
 use crate::RelayOptions;
+#[doc(hidden)]
+pub use crate::compat::replay_handshake::*;
 
-/// How often a relay in that mode looks for a request.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often a relay in `chain` or `serial` mode polls for a replay request.
+const REQUEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a relay knows about the replays to its stream.
+/// The relay's side of the handshake.
 #[derive(Clone, Debug)]
-pub struct Replays {
+pub struct ReplayHandshake {
     slot: String,
     connection: SharedConnection,
     /// Whether the relay may choose its mode.
@@ -29,7 +32,7 @@ pub struct Replays {
     is_requested: watch::Sender<bool>,
 }
 
-impl Replays {
+impl ReplayHandshake {
     pub(crate) fn new(config: &RelayOptions, connection: SharedConnection) -> Self {
         let (slot, is_automatic) = (config.source.slot.clone(), config.lane.mode == ModeChoice::Auto);
         Self { slot, connection, is_automatic, is_requested: watch::Sender::new(false) }
@@ -40,8 +43,9 @@ impl Replays {
         self.is_requested.subscribe()
     }
 
-    /// Looks for a request. If the database does not answer, the last answer stays, and the source reports the fault.
-    pub(crate) async fn look(&self) {
+    /// Polls for a request. If the database does not respond, the last result is kept, and the source reports the
+    /// fault.
+    pub(crate) async fn poll_request(&self) {
         if self.is_automatic
             && let Ok(now) = ReplayLock::Request.is_held(&self.slot, &self.connection).await
         {
@@ -49,24 +53,24 @@ impl Replays {
         }
     }
 
-    /// Answers requests while the relay reads its source.
-    pub(crate) async fn answer(
+    /// Acknowledges replay requests while the relay is reading its source.
+    pub(crate) async fn acknowledge_requests(
         &self,
         source: &SourceOptions,
         sink: watch::Receiver<SinkWatch>,
         is_reading: impl Fn() -> bool,
     ) -> Infallible {
-        let (mut consent, mut looks) = (None, beats(LOOK));
+        let (mut acknowledgement, mut ticks) = (None, beats(REQUEST_POLL_INTERVAL));
         let (mode, is_requested) = (|| sink.borrow().mode, || *self.is_requested.borrow());
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             let may_chain = matches!(mode(), Some(PublisherMode::Chain | PublisherMode::Serial));
             if (may_chain || is_requested()) && is_reading() {
-                self.look().await;
+                self.poll_request().await;
             }
-            consent = if is_requested() && mode() != Some(PublisherMode::Chain) && is_reading() {
-                let held = hold(consent, source).await;
-                held.inspect_err(|fault| debug!(error = fault.summary(), "the replay gets no answer yet")).ok()
+            acknowledgement = if is_requested() && mode() != Some(PublisherMode::Chain) && is_reading() {
+                let held = keep_acknowledgement(acknowledgement, source).await;
+                held.inspect_err(|fault| debug!(error = fault.summary(), "could not acknowledge the replay yet")).ok()
             } else {
                 None
             };
@@ -74,8 +78,12 @@ impl Replays {
     }
 }
 
-async fn hold(consent: Option<HeldReplayLock>, source: &SourceOptions) -> Result<HeldReplayLock, Fault> {
-    match consent {
+/// Takes the acknowledgement lock, or checks that it is still held.
+async fn keep_acknowledgement(
+    acknowledgement: Option<HeldReplayLock>,
+    source: &SourceOptions,
+) -> Result<HeldReplayLock, Fault> {
+    match acknowledgement {
         Some(held) => held.sees(ReplayLock::Consent).await.map(|_| held),
         None => ReplayLock::Consent.take(source).await,
     }

@@ -1,4 +1,4 @@
-//! The servers of a recovery: reads their state, and prepares the slot and the snapshot.
+//! The real backend of a catch-up: reads the state of PostgreSQL and NATS, and prepares the slot and the snapshot.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use waljet_postgres::{
     are_same_tables,
 };
 
-use super::owner::Owner;
+use super::owner::RecoveryLock;
 use crate::{RelayOptions, journal};
 
 /// How a catch-up creates its slot.
 #[derive(Clone, Copy, Debug)]
 pub struct NewSlot {
-    /// Whether standbys copy it. They also do if they have copied the slot that it replaces.
+    /// Whether it is a failover slot, synchronized to standbys. Also enabled if the slot being replaced was one.
     pub failover: Failover,
-    /// How long it waits for older transactions.
+    /// How long slot creation may wait for older transactions.
     pub wait: Duration,
 }
 
@@ -42,8 +42,9 @@ impl Default for NewSlot {
     }
 }
 
-/// PostgreSQL and the stream. With an [`Owner`], this relay is the only one that catches up; without one, it only reads.
-pub(super) struct Servers<O = Arc<Owner>> {
+/// Access to PostgreSQL and the stream. With a [`RecoveryLock`], this relay is the only one catching up. Without one,
+/// access is read-only.
+pub(super) struct RecoveryServers<O = Arc<RecoveryLock>> {
     pub(super) config: RelayOptions,
     new_slot: NewSlot,
     pub(super) owner: O,
@@ -65,11 +66,11 @@ pub(super) struct Servers<O = Arc<Owner>> {
     source: Option<TableSource>,
 }
 
-impl Servers<()> {
-    /// Finds out which rows are never published: the earlier rows, those that the first start of `waljet serve` has left
-    /// unsent, and in a copy of a database, those of the original.
+impl RecoveryServers<()> {
+    /// Determines which rows must never be published: rows that predate the relay, rows that the first start of
+    /// `waljet serve` left unsent, and, in a copy of a database, rows written in the original.
     pub(super) async fn read(config: &RelayOptions, compare: Compare) -> Result<Self, Fault> {
-        let config = config.fitted().await?;
+        let config = config.with_existing_columns().await?;
         let tables = Vec::from_iter(config.tables());
         let copied_at = Box::pin(copied_at(&config.source.connect)).await?;
         let unsent = Box::pin(Installation::inspect(&config.source)).await?.unsent_rows().await?;
@@ -105,15 +106,27 @@ impl Servers<()> {
     }
 
     /// Adds the right to run a catch-up.
-    pub(super) fn owned_by(mut self, owner: Arc<Owner>, new_slot: NewSlot) -> Servers {
+    pub(super) fn owned_by(mut self, owner: Arc<RecoveryLock>, new_slot: NewSlot) -> RecoveryServers {
         self.narrow(owner.filters().cloned());
         let Self { config, has_stream, is_dry_run, stream_before, filters, ages, slot, source, .. } = self;
         let claim = owner.claim().cloned();
-        Servers { config, new_slot, owner, claim, has_stream, is_dry_run, stream_before, filters, ages, slot, source }
+        RecoveryServers {
+            config,
+            new_slot,
+            owner,
+            claim,
+            has_stream,
+            is_dry_run,
+            stream_before,
+            filters,
+            ages,
+            slot,
+            source,
+        }
     }
 }
 
-impl<O> Servers<O> {
+impl<O> RecoveryServers<O> {
     /// Leaves out the rows that do not meet the condition of their table.
     pub(super) fn narrow(&mut self, conditions: impl IntoIterator<Item = Option<String>>) {
         for (filter, condition) in self.filters.iter_mut().zip(conditions) {
@@ -131,7 +144,7 @@ impl<O> Servers<O> {
         self.config.tables().zip(&self.filters).map(rows).collect()
     }
 
-    /// Returns the events among those rows that a routing rule drops. Only a dry run reads the rows for that.
+    /// Returns the events of `table_rows` that a routing rule drops. Only a dry run reads the rows to find them.
     pub(super) async fn dropped_events(&self, stored: Option<&Visible>) -> Result<HashSet<IdDigest>, Fault> {
         let mut dropped = HashSet::new();
         if self.is_dry_run && self.config.route.drops_events() {
@@ -147,7 +160,7 @@ impl<O> Servers<O> {
         Ok(dropped)
     }
 
-    /// Makes a source of what the slot holds up to a position.
+    /// Creates a source that reads the slot's WAL up to `to`.
     pub(super) fn slot_source(&self, slot: &KeptSlot, to: Lsn) -> ReplaySource {
         ReplaySource::new(self.config.source.clone(), Some(slot.from), to)
     }
@@ -158,22 +171,22 @@ impl<O> Servers<O> {
     }
 }
 
-impl Servers {
+impl RecoveryServers {
     /// Takes the rows of the snapshot.
     pub(super) fn take_source(&mut self) -> Result<TableSource, Fault> {
         self.source.take().ok_or_else(|| Fault::new(CATCH_UP, "no snapshot of the tables was taken"))
     }
 }
 
-impl Site for Servers {
-    type Store = Owner;
+impl Site for RecoveryServers {
+    type Store = RecoveryLock;
 
-    fn store(&self) -> &Owner {
+    fn store(&self) -> &RecoveryLock {
         &self.owner
     }
 
     async fn recorder(&self) -> Result<Option<Recorder>, Fault> {
-        if self.config.against_journal().is_some() {
+        if self.config.why_no_journal().is_some() {
             return Ok(None);
         }
         let RelayOptions { nats, stream, .. } = &self.config;
@@ -214,7 +227,7 @@ impl Site for Servers {
         if let Some(prefix) = &self.config.outbox.message_prefix {
             warn!(prefix, "logical messages that the lost slot had not sent cannot be recovered: they are in no table");
         }
-        let (Some(old), Owner::Slot(lock, _)) = (&self.slot, &*self.owner) else { return Ok(()) };
+        let (Some(old), RecoveryLock::Slot(lock, _)) = (&self.slot, &*self.owner) else { return Ok(()) };
         if old.failover == Some(true) {
             self.new_slot.failover = Failover::On;
         }
@@ -231,8 +244,8 @@ impl Site for Servers {
             if kept { SlotLifetime::Temporary } else { SlotLifetime::Kept(self.config.source.slot.clone(), failover) };
         let options = TableOptions { connect: self.config.source.connect.clone(), slot, tables, wait };
         let (source, snapshot) = match &*self.owner {
-            Owner::Slot(lock, _) => TableSource::create(options, lock).await?,
-            Owner::Poll(leased) => {
+            RecoveryLock::Slot(lock, _) => TableSource::create(options, lock).await?,
+            RecoveryLock::Poll(leased) => {
                 TableSource::without_slot(&options.connect, &options.tables, &leased.database, self.owner.server())
                     .await?
             }
