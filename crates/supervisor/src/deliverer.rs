@@ -1,4 +1,5 @@
-//! The deliverer for the life of a process: it waits for the servers, follows the configuration, and sends webhooks.
+//! Runs the deliverer (the webhook sender) for the lifetime of a process: waits for the servers, reloads the
+//! configuration when it changes, and sends webhooks.
 
 mod handle;
 mod master_key;
@@ -25,20 +26,20 @@ use waljet_relay::spans::Traces;
 pub use self::handle::DelivererHandle;
 use self::observer::ProcessObserver;
 
-/// The pause before a server is tried again at the start.
-const CONNECT_AGAIN: Duration = Duration::from_secs(1);
+/// The delay before retrying a server connection at startup.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A deliverer that has not connected to anything yet.
-pub(crate) struct Service {
+pub(crate) struct DelivererService {
     config: Arc<Config>,
-    /// Where the configuration is read again.
+    /// The sources from which the configuration is reloaded.
     inputs: Inputs,
     on_gap: OnGap,
     settings: watch::Sender<Arc<Prepared>>,
     observer: Arc<ProcessObserver>,
 }
 
-impl Service {
+impl DelivererService {
     /// Reads the keys, and creates the metrics.
     ///
     /// # Errors
@@ -61,19 +62,19 @@ impl Service {
         Ok(Self { config, inputs, on_gap, settings: watch::Sender::new(Arc::new(prepared)), observer })
     }
 
-    /// Returns what shows its state, from any thread.
+    /// Returns a handle for reading the deliverer's status from any thread.
     pub(crate) fn handle(&self) -> DelivererHandle {
         DelivererHandle::new(&self.config, &self.observer, self.settings.subscribe())
     }
 
-    /// Runs until it is stopped. If it is alone in its process, it also ends at a gap, and if it cannot start.
+    /// Runs until shutdown. A standalone deliverer also exits at a gap, and if it cannot start.
     pub(crate) fn run(self, company: Company, mut shutdown: Shutdown) -> Job<'static, ()> {
         Box::pin(async move {
             let Self { config, inputs, on_gap, settings: changes, observer } = self;
             let settings = changes.subscribe();
             let mut tasks = JoinSet::new();
             tasks.spawn(reload::follow(inputs, config.deliver.clone(), changes));
-            tasks.spawn(Arc::clone(&observer).show_life());
+            tasks.spawn(Arc::clone(&observer).record_heartbeats());
             let source = tokio::select! {
                 source = wait_for_servers(&config, company, &observer) => source?,
                 () = shutdown.draining() => return Ok(()),
@@ -98,8 +99,8 @@ impl Service {
                 halt(ABORTED, "a second signal ended the deliverer")
                     .hint("nothing is lost: the last events are sent again")
             };
-            // In a task: the future of `block_on` is polled only between groups of tasks, and each time after a system
-            // call.
+            // Spawn a task, because the future passed to `block_on` is polled only between groups of tasks, and each
+            // time after a system call.
             tokio::select! {
                 ended = tokio::spawn(deliverer.run()) => {
                     Ok(ended.map_err(|error| halt(START, "could not run the deliverer").cause(error))??)
@@ -121,7 +122,7 @@ async fn wait_for_servers(config: &Config, company: Company, observer: &ProcessO
             state.log();
         }
         observer.state(&state);
-        tokio::time::sleep(CONNECT_AGAIN).await;
+        tokio::time::sleep(CONNECT_RETRY_DELAY).await;
     }
 }
 
@@ -135,7 +136,7 @@ async fn connect(config: &Config, targets: &Targets) -> Result<Source, Fault> {
     }
     match targets.register(&config.deliver.options).await {
         Err(fault) if fault.code != SETTINGS => Err(fault),
-        // A name that a row has taken must not stop all other targets. The owner logs it.
+        // A name conflict with a target in the table must not stop all other targets. The lease holder logs it.
         _ => source(config).await,
     }
 }

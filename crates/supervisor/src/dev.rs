@@ -1,17 +1,19 @@
-//! All parts on a developer's machine, for a database that is dropped and migrated again at any time.
+//! `waljet dev`: runs all parts on a developer's machine, against a database that may be dropped and migrated again at
+//! any time.
 //!
-//! The relay polls. So PostgreSQL needs no other settings, and no slot keeps WAL or prevents `DROP DATABASE`.
+//! The relay uses polling, so PostgreSQL needs no configuration changes, and no slot retains WAL or blocks
+//! `DROP DATABASE`.
 
 mod admission;
+mod cycle;
 mod database;
+mod directory;
 mod env_file;
-mod folder;
 mod notices;
 mod project;
 mod reset;
 mod settings;
 mod stream;
-mod turn;
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -22,26 +24,26 @@ use waljet_ops::init::Parts;
 use waljet_ops::servers;
 use waljet_ops::tail::Event;
 
-use self::folder::Folder;
+use self::cycle::DevCycles;
+use self::directory::Directory;
 pub use self::notices::Notice;
 use self::project::Project;
 pub use self::reset::{Reset, config_of_dev, reset};
 pub(crate) use self::settings::CHECKPOINT;
-use self::turn::Turns;
 use crate::machine::command::UserCommand;
-use crate::nats::Nats;
-use crate::plan::{AtGap, Plan};
+use crate::nats::NatsMode;
+use crate::plan::{AtGap, SupervisorPlan};
 use crate::probes::Probes;
 use crate::process;
 use crate::role::{AtFailure, Role};
 use crate::supervisor::supervise;
 
-/// The program around a [`Dev`].
+/// The output callbacks that the CLI provides to [`Dev`].
 pub trait Host: process::Host {
-    /// Says that everything exists, and that the parts start.
+    /// Reports that setup is complete and the parts are starting.
     fn ready(&self, config: &Config);
 
-    /// Returns whether it wants to hear nothing about single events.
+    /// Returns whether output about individual events is suppressed.
     fn is_quiet(&self) -> bool;
 
     /// Shows an event that the stream has stored.
@@ -51,54 +53,55 @@ pub trait Host: process::Host {
     fn notice(&self, notice: &Notice<'_>);
 }
 
-/// A folder with its settings. Nothing is connected yet.
+/// An instance of `waljet dev`, with its directory and settings. It is not connected to anything yet.
 pub struct Dev {
-    /// The configuration with those settings.
+    /// The configuration, including the settings that `waljet dev` adds.
     pub config: Arc<Config>,
     inputs: Inputs,
-    folder: Folder,
+    directory: Directory,
     /// The port of the NATS server, if this process has to start it.
     nats_port: Option<u16>,
     nats_url: String,
-    /// What to say at the start about the project's variables.
+    /// Startup messages about the project's environment variables.
     remarks: Vec<String>,
 }
 
 impl Dev {
-    /// Takes the folder `.waljet`, and completes the configuration.
+    /// Locks the `.waljet` directory, and completes the configuration.
     ///
     /// # Errors
     ///
-    /// Another process in the folder has the same database, or the configuration is wrong.
+    /// Another process in the directory uses the same database, or the configuration is invalid.
     pub fn open(inputs: Inputs) -> Result<Self, Failure> {
         Self::open_with_port(inputs, None)
     }
 
-    /// The same, with the port on which it has to start its NATS server.
+    /// Like [`open`](Self::open), but starts the NATS server on `nats_port` if that is given.
     ///
     /// # Errors
     ///
-    /// Also a port that is not free.
+    /// The errors of [`open`](Self::open), or the port is in use.
     pub fn open_with_port(mut inputs: Inputs, nats_port: Option<u16>) -> Result<Self, Failure> {
         let given = settings::given(&inputs);
         let project = Project { nats_port, ..Project::read(&given).map_err(|fault| Failure::usage([fault]))? };
         let (mut settings, nats_port) = settings::complete(&inputs, &given, &project);
         let others: Vec<Settings> =
             Settings::running().into_iter().filter(|other| other.command == Command::Dev).collect();
-        let nats_port = settings::give_way(&mut settings, &others).or(nats_port);
+        let nats_port = settings::avoid_other_instances(&mut settings, &others).or(nats_port);
         inputs.settings = Some(settings.clone());
         let mut config = waljet_config::load(&inputs).map_err(Failure::usage)?;
         settings::check(&config)?;
         config.admin_is_open = settings::opens_admin(&config);
         let (database, nats_url) = (&config.servers.database, settings.nats_url.clone());
-        let folder = Folder::take(Settings { database: Some(database.clone()), ..settings }, database, &others)?;
+        let directory =
+            Directory::acquire(Settings { database: Some(database.clone()), ..settings }, database, &others)?;
         project.nats_port.map_or(Ok(()), |port| settings::check_nats_port(&given, port))?;
         let mut remarks = project.remarks;
         remarks.extend(servers::unread_variable(&config).map(|warning| format!("warning: {warning}")));
-        if !folder.is_first() {
-            remarks.push("another waljet dev runs in this folder: workers need the NATS_URL of this one".to_owned());
+        if !directory.is_first() {
+            remarks.push("another waljet dev runs in this directory: workers need the NATS_URL of this one".to_owned());
         }
-        Ok(Self { config: Arc::new(config), inputs, folder, nats_port, nats_url, remarks })
+        Ok(Self { config: Arc::new(config), inputs, directory, nats_port, nats_url, remarks })
     }
 
     /// Returns whether it starts a NATS server of its own.
@@ -106,29 +109,31 @@ impl Dev {
         self.nats_port.is_some()
     }
 
-    /// Runs until it is stopped, until a person has to act, or until the command has ended. Returns its exit code.
+    /// Runs until shutdown, until a fault needs the user, or until the command exits. Returns the command's exit code.
     ///
-    /// The parts stay for as long as the command runs, so that tests which are interrupted can still clean up.
+    /// The parts keep running as long as the command does, so that interrupted tests can still clean up.
     pub fn run<'a>(&'a self, line: &'a [OsString], signals: Shutdown, host: &'a dyn Host) -> Job<'a, u8> {
         Box::pin(async move {
             self.remarks.iter().for_each(|remark| host.remark(remark));
             let (name, origin) = (&self.config.relay.source.connect, &self.config.servers.database_origin);
             host.remark(&format!("using the database {name} (from {origin})"));
-            let turns = Turns::connect(self, host).await?;
-            let plan = Plan {
+            let cycles = DevCycles::connect(self, host).await?;
+            let plan = SupervisorPlan {
                 config: &self.config,
                 role: Role::Relay(Parts { dispatch: true, deliver: true }),
-                nats: self.nats_port.map_or(Nats::Shared, |port| Nats::Kept(self.folder.place_of_nats(port))),
+                nats: self
+                    .nats_port
+                    .map_or(NatsMode::Shared, |port| NatsMode::Kept(self.directory.nats_server_options(port))),
                 at_gap: AtGap::AcceptForWebhooks,
                 at_failure: AtFailure::Recover,
                 command: Some(UserCommand { line, nats_url: &self.nats_url, beside: Command::Dev }),
-                installation: &turns,
+                installation: &cycles,
                 probes: Probes::new(host, None),
                 traces: None,
             };
             tokio::select! {
                 ended = supervise(plan, signals) => ended,
-                never = self.folder.move_up() => match never {},
+                never = self.directory.promote_when_first_exits() => match never {},
             }
         })
     }

@@ -11,7 +11,9 @@ use waljet_ops::metrics::{Families, Histogram, Metric};
 use crate::health::{Health, with_hint};
 
 const OF_PROCESS: [Metric<Status>; 1] =
-    [("waljet_dispatch_ready", "1 if no server is missing and no consumer has stopped.", |of| Some(of.ready.into()))];
+    [("waljet_dispatch_ready", "1 if all servers are reachable and no consumer has stopped.", |of| {
+        Some(of.ready.into())
+    })];
 
 const OF_DATABASE: [Metric<bool>; 1] =
     [("waljet_dispatch_database_readable", "1 if the consumers of a database can be read.", |is| Some((*is).into()))];
@@ -22,11 +24,13 @@ const OF_CONSUMER: [Metric<ConsumerStatus>; 10] = [
     }),
     ("waljet_dispatch_workers", "Workers that ask for events.", |of| of_owner(of, of.workers as f64)),
     ("waljet_dispatch_idle_workers", "Workers without a task.", |of| of_owner(of, of.idle_workers as f64)),
-    ("waljet_dispatch_tasks", "Tasks that workers have not answered.", |of| of_owner(of, of.tasks as f64)),
-    ("waljet_dispatch_events_total", "Events that have taken effect.", |of| of_owner(of, of.succeeded as f64)),
+    ("waljet_dispatch_tasks", "Tasks for which workers have not replied yet.", |of| of_owner(of, of.tasks as f64)),
+    ("waljet_dispatch_events_total", "Events that were processed successfully.", |of| {
+        of_owner(of, of.succeeded as f64)
+    }),
     ("waljet_dispatch_failed_tasks_total", "Tasks that have failed.", |of| of_owner(of, of.failed as f64)),
-    // The counters of a type begin with 1, which `increase` does not see. These two begin with 0.
-    ("waljet_dispatch_failures_total", "Tries in which a handler has failed.", |of| {
+    // A per-type counter first appears with the value 1, which `increase` misses. These two totals start at 0.
+    ("waljet_dispatch_failures_total", "Attempts in which a handler has failed.", |of| {
         of_owner(of, of.failures.values().map(|of_type| of_type.failed).sum::<u64>() as f64)
     }),
     ("waljet_dispatch_dead_letters_total", "Events that have become dead letters.", |of| {
@@ -41,7 +45,7 @@ const OF_CONSUMER: [Metric<ConsumerStatus>; 10] = [
 ];
 
 const OF_FAILING_TYPE: [Metric<Failures>; 2] = [
-    ("waljet_dispatch_type_failures_total", "Failed tries, by the type of the event.", |of| Some(of.failed as f64)),
+    ("waljet_dispatch_type_failures_total", "Failed attempts, by event type.", |of| Some(of.failed as f64)),
     ("waljet_dispatch_type_dead_letters_total", "New dead letters, by their type.", |of| Some(of.dead_letters as f64)),
 ];
 
@@ -56,7 +60,7 @@ const OF_PAUSED_TYPE: [Metric<()>; 1] =
 const OF_HANDLER: [Metric<()>; 1] =
     [("waljet_dispatch_handler_state", "1 for the state that a handler is in.", |()| Some(1.0))];
 
-/// Only the owner knows the workers.
+/// Returns `value` only in the process that holds the consumer's lease, since only that one knows the workers.
 fn of_owner(consumer: &ConsumerStatus, value: f64) -> Option<f64> {
     (consumer.state == ConsumerState::Owner).then_some(value)
 }
@@ -74,11 +78,12 @@ pub(crate) fn health(monitor: &Monitor) -> Health {
     }
 }
 
-/// Returns whether it reaches NATS and a database. Other databases may be down, and consumers may have stopped.
+/// Returns whether the dispatcher can reach NATS and at least one database. Other databases may be down, and consumers
+/// may have stopped.
 pub(crate) fn can_serve(monitor: &Monitor) -> bool {
     let Status { databases, problems, .. } = monitor.status();
     let unreadable = databases.values().filter(|is_readable| !**is_readable).count();
-    // Each unreadable database has one problem. A further one is that of NATS.
+    // Each unreadable database has one problem, so any additional problem is about NATS.
     unreadable < databases.len() && problems.len() == unreadable
 }
 
@@ -94,7 +99,7 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
     let (mut unserved, mut paused) = (Families::new(&OF_UNSERVED_TYPE), Families::new(&OF_PAUSED_TYPE));
     let mut databases = Families::new(&OF_DATABASE);
     let mut attempts =
-        Histogram::new("waljet_dispatch_event_attempts", "The attempts that events needed to take effect.");
+        Histogram::new("waljet_dispatch_event_attempts", "The number of attempts that events needed to succeed.");
     process.add(&[], &status);
     status.databases.iter().for_each(|(name, is_readable)| databases.add(&[("database", name)], is_readable));
     for consumer in &status.consumers {
@@ -107,7 +112,7 @@ pub(crate) fn write_metrics(monitor: &Monitor, text: &mut String) {
         consumer.failures.iter().for_each(|(kind, counts)| failing.add(&[name, database, ("type", kind)], counts));
         consumer.unserved_types.iter().for_each(|pattern| unserved.add(&[name, database, ("type", pattern)], &()));
         consumer.report.paused_types.iter().for_each(|pattern| paused.add(&[name, database, ("type", pattern)], &()));
-        // During a deployment, two handlers can have the same types. Prometheus refuses a series that comes twice.
+        // During a deployment, two handlers can have the same types. Prometheus rejects duplicate series.
         let states: BTreeSet<(String, &str)> =
             Handler::all(&consumer.report).iter().map(|handler| (handler.name(), handler.state.into())).collect();
         for (handler, state) in &states {

@@ -1,38 +1,39 @@
-//! What a part says about itself.
+//! The liveness and readiness of a part (relay, dispatcher or deliverer), as the probes report them.
 
 use waljet_fault::{Fault, Hint, hint};
 
-/// The answers to probes.
+/// The result of the liveness and readiness probes.
 #[derive(Clone, Debug)]
 pub struct Health {
     /// Why the process should be restarted, if it should.
     pub dead: Option<&'static str>,
     /// Why events do not flow, if they do not.
     pub not_ready: Option<Hint>,
-    /// The code of that fault.
+    /// The error code that belongs to `not_ready`.
     pub code: Option<String>,
     /// Whether the reason is that another process does the work.
     pub standby: bool,
 }
 
-/// Who has to work, so that a process counts as ready.
+/// How strict the readiness probe is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// Its events flow, and no part has a fault.
+    /// Ready only if events are flowing and no part has a fault.
     Working,
-    /// It may also stand by. This is for rollouts, so one consumer or database of a dispatcher does not count.
+    /// A standby is also ready. This is for rollouts, so a single failing consumer or database of a dispatcher is
+    /// ignored.
     StandbyToo,
     /// A dispatcher may have consumers or databases that it cannot serve.
     StoppedToo,
 }
 
 impl Health {
-    /// Returns the same without a reason against readiness.
+    /// Returns this health with the reason for not being ready removed.
     pub(crate) fn excused(self) -> Self {
         Self { not_ready: None, code: None, ..self }
     }
 
-    /// A part that hangs still shows its last state, which may be ready.
+    /// Marks a dead part as not ready. A hung part still reports its last state, which may be ready.
     pub(crate) fn not_ready_if_dead(self) -> Self {
         Self { not_ready: self.not_ready.or_else(|| self.dead.map(Hint::from)), ..self }
     }
@@ -45,7 +46,7 @@ impl From<&Fault> for Health {
     }
 }
 
-/// Joins a reason and what helps.
+/// Joins a reason and its hint.
 pub(crate) fn with_hint(reason: &str, hint: Option<&Hint>) -> Hint {
     hint.map_or_else(|| reason.into(), |hint| hint!("{reason}; {}", hint))
 }

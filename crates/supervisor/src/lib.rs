@@ -1,14 +1,15 @@
-//! Starts, watches and stops the parts of a process.
+//! Starts, monitors and stops the parts of a process: the relay, the dispatcher and the deliverer.
 //!
-//! 1. [`servers`] waits until it is known which database and which NATS server the process has.
-//! 2. [`run`], [`dev`] or [`serve`] fills a `plan`, and says how its database is set up and watched.
-//! 3. The one `supervisor` runs that plan. Its `state` decides what comes next, without any I/O.
-//! 4. It starts `nats`, the `parts`, and the `probes`, which show the [`process`].
+//! 1. [`servers`] determines which database and which NATS server the process uses.
+//! 2. [`run`], [`dev`] or [`serve`] builds a `plan`, which also says how to set up and monitor the database.
+//! 3. The `supervisor` executes the plan. The state machine in `state` decides what comes next, without any I/O.
+//! 4. The supervisor starts `nats`, the `parts`, and the `probes`, which report on the [`process`].
 //!
 //! It is a crate of its own, so that no operation of `waljet-ops` can start a part or another process.
 
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod deliverer;
 pub mod dev;
 mod dispatcher;

@@ -1,15 +1,15 @@
-//! What `waljet dev` and `waljet serve` have on their own machine: other processes, ports and files.
+//! Local operating system resources of `waljet dev` and `waljet serve`: child processes, ports and files.
 
 pub(crate) mod child;
 pub(crate) mod command;
-mod family;
 mod leftovers;
-mod nats_program;
+mod nats_binary;
 pub(crate) mod nats_server;
 pub(crate) mod ports;
 mod process_table;
+mod process_tree;
 pub(crate) mod settings_file;
-pub(crate) mod temporary_folder;
+pub(crate) mod temporary_directory;
 mod termination;
 mod watchdog;
 

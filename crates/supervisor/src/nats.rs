@@ -1,6 +1,6 @@
-//! The NATS server of a process.
+//! Manages the NATS server that a process uses: an external one, or a built-in one that the process starts.
 
-mod symptoms;
+mod failure_detector;
 mod temporary;
 
 use std::future::pending;
@@ -8,60 +8,60 @@ use std::future::pending;
 use rustix::process::Signal;
 use waljet_fault::Fault;
 
-use self::symptoms::Symptoms;
+use self::failure_detector::FailureDetector;
 pub(crate) use self::temporary::Login;
-use self::temporary::Temporary;
-use crate::machine::nats_server::{NatsServer, Place};
+use self::temporary::TemporaryServer;
+use crate::machine::nats_server::{NatsServer, NatsServerOptions};
 use crate::probes::Probes;
 
 /// Which server a process uses.
-pub(crate) enum Nats<'a> {
-    /// Somebody else runs it.
+pub(crate) enum NatsMode<'a> {
+    /// An external server.
     Shared,
     /// The process starts it, and keeps its store. If the server ends, so does the process.
-    Kept(Place),
-    /// The process starts it with an empty store for each turn.
+    Kept(NatsServerOptions),
+    /// The process starts the server with an empty store for each cycle.
     Temporary(&'a Login),
 }
 
-/// That server, for the life of the process.
-pub(crate) enum Server<'a> {
+/// The runtime state of the server described by [`NatsMode`], for the lifetime of the process.
+pub(crate) enum ManagedNats<'a> {
     Shared,
-    Kept(&'a Place, Option<NatsServer>),
-    Temporary(&'a Login, Option<Temporary<'a>>, Symptoms),
+    Kept(&'a NatsServerOptions, Option<NatsServer>),
+    Temporary(&'a Login, Option<TemporaryServer<'a>>, FailureDetector),
 }
 
-impl<'a> Server<'a> {
+impl<'a> ManagedNats<'a> {
     /// Starts nothing yet.
-    pub(crate) fn new(nats: &'a Nats<'a>) -> Self {
+    pub(crate) fn new(nats: &'a NatsMode<'a>) -> Self {
         match nats {
-            Nats::Shared => Self::Shared,
-            Nats::Kept(place) => Self::Kept(place, None),
-            Nats::Temporary(login) => Self::Temporary(login, None, Symptoms::default()),
+            NatsMode::Shared => Self::Shared,
+            NatsMode::Kept(options) => Self::Kept(options, None),
+            NatsMode::Temporary(login) => Self::Temporary(login, None, FailureDetector::default()),
         }
     }
 
-    /// Makes it ready for a turn.
+    /// Starts or replaces the server, as needed for a new cycle.
     pub(crate) async fn start(&mut self) -> Result<(), Fault> {
         match self {
             Self::Shared | Self::Kept(_, Some(_)) => {}
-            Self::Kept(place, server) => *server = Some(NatsServer::start(place, |_| {}).await?),
+            Self::Kept(options, server) => *server = Some(NatsServer::start(options, |_| {}).await?),
             Self::Temporary(login, server, _) => {
                 if let Some(old) = server.take() {
                     old.remove().await;
                 }
-                *server = Some(Temporary::start(login).await?);
+                *server = Some(TemporaryServer::start(login).await?);
             }
         }
         Ok(())
     }
 
-    /// Ends when it needs another [`start`](Self::start), or with a fault if that would not help.
+    /// Completes when the server needs another [`start`](Self::start), or fails if a restart would not help.
     pub(crate) async fn until_broken(&mut self, probes: &Probes<'_>) -> Result<(), Fault> {
         match self {
             Self::Kept(_, Some(server)) => Err(server.ended().await),
-            Self::Temporary(_, Some(server), symptoms) => {
-                server.until_broken(symptoms, probes).await;
+            Self::Temporary(_, Some(server), failure_detector) => {
+                server.until_broken(failure_detector, probes).await;
                 Ok(())
             }
             _ => pending().await,

@@ -1,7 +1,7 @@
-//! Starts and stops the parts of one turn.
+//! Starts and stops the parts (relay, dispatcher, deliverer) for one cycle of the supervisor.
 //!
-//! The main part runs on the supervisor's thread. Each part beside a relay has a thread of its own, and none ends
-//! before the relay: one that has a fault shows it, and keeps trying.
+//! The main part runs on the supervisor's thread. Each part co-located with a relay has its own thread, and never exits
+//! before the relay: after a fault, it reports the fault and keeps retrying.
 
 mod threads;
 
@@ -19,20 +19,20 @@ use waljet_ops::consumers::cleanup;
 use waljet_ops::init::Parts;
 use waljet_pipeline::error::NOT_DRAINED;
 use waljet_pipeline::log_fault;
-use waljet_relay::service::Service;
+use waljet_relay::service::RelayService;
 
 use self::threads::Threads;
-use crate::plan::{AtGap, Gaps, Plan, Prepared};
+use crate::plan::{AtGap, CycleConfig, Gaps, SupervisorPlan};
 use crate::process::{CompanionHandles, MainPart};
 use crate::role::{AtFailure, Role};
 use crate::{deliverer, dispatcher};
 
-/// The pause before a relay starts again that has ended. An operator may have repaired something meanwhile.
-const START_AGAIN: Duration = Duration::from_secs(10);
+/// The delay before restarting a relay that has stopped. An operator may have fixed the cause meanwhile.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-pub(crate) struct TurnParts<'a> {
-    plan: &'a Plan<'a>,
-    prepared: &'a Prepared,
+pub(crate) struct CycleParts<'a> {
+    plan: &'a SupervisorPlan<'a>,
+    prepared: &'a CycleConfig,
     gaps: Gaps,
     main: Main<'a>,
     monitor: Monitor,
@@ -41,23 +41,23 @@ pub(crate) struct TurnParts<'a> {
     /// The dispatcher can stay longer than the `others`.
     dispatcher: Threads,
     others: Threads,
-    /// The parts beside the relay, once they are started.
+    /// The parts alongside the relay, once they are started.
     pub(crate) companions: OnceCell<CompanionHandles>,
     admin: Cell<Option<Box<dyn Any>>>,
 }
 
 enum Main<'a> {
-    Relay(Service<'a>, Parts),
+    Relay(RelayService<'a>, Parts),
     Dispatcher,
     Deliverer,
 }
 
-impl<'a> TurnParts<'a> {
+impl<'a> CycleParts<'a> {
     /// Starts nothing yet.
-    pub(crate) fn new(plan: &'a Plan<'a>, prepared: &'a Prepared, at_gap: AtGap) -> Result<Self, Fault> {
+    pub(crate) fn new(plan: &'a SupervisorPlan<'a>, prepared: &'a CycleConfig, at_gap: AtGap) -> Result<Self, Fault> {
         let gaps = at_gap.for_parts(prepared);
         let main = match plan.role {
-            Role::Relay(with) => Main::Relay(Service::new(&prepared.config.relay, gaps.relay)?, with),
+            Role::Relay(with) => Main::Relay(RelayService::new(&prepared.config.relay, gaps.relay)?, with),
             Role::Dispatcher => Main::Dispatcher,
             Role::Deliverer => Main::Deliverer,
         };
@@ -76,7 +76,7 @@ impl<'a> TurnParts<'a> {
         })
     }
 
-    pub(crate) fn relay(&self) -> Option<&Service<'a>> {
+    pub(crate) fn relay(&self) -> Option<&RelayService<'a>> {
         if let Main::Relay(relay, _) = &self.main { Some(relay) } else { None }
     }
 
@@ -87,13 +87,13 @@ impl<'a> TurnParts<'a> {
         ended
     }
 
-    /// Asks all parts to stop, except for a dispatcher beside the relay.
+    /// Asks all parts to stop, except for a dispatcher alongside the relay.
     pub(crate) fn drain(&self) {
         self.stop_main.0.drain();
         self.others.drain();
     }
 
-    /// Tells the dispatcher that the events of the user's worker may have killed it.
+    /// Tells the dispatcher that the user's worker has exited, possibly because an event crashed it.
     pub(crate) fn note_worker_exit(&self) {
         self.monitor.note_worker_exit();
     }
@@ -113,7 +113,7 @@ impl<'a> TurnParts<'a> {
         self.admin.set(None);
     }
 
-    /// Drops the work of the main part, and waits for no thread any more.
+    /// Cancels the main part's work, and stops waiting for the threads.
     pub(crate) fn abort(&self) {
         self.drain();
         self.stop_main.0.advance();
@@ -122,7 +122,7 @@ impl<'a> TurnParts<'a> {
     async fn run_main(&self, shutdown: Shutdown) -> Result<(), Failure> {
         match &self.main {
             Main::Relay(relay, with) => {
-                self.show(MainPart::Relay(relay.handle()), self.start_beside_relay(*with)?)?;
+                self.start_admin_endpoint(MainPart::Relay(relay.handle()), self.start_beside_relay(*with)?)?;
                 if self.plan.at_failure == AtFailure::Wait {
                     Ok(self.keep_relay_running(relay, shutdown).await?)
                 } else {
@@ -130,19 +130,22 @@ impl<'a> TurnParts<'a> {
                 }
             }
             Main::Dispatcher => {
-                self.show(MainPart::Dispatcher(self.monitor.clone()), CompanionHandles::default())?;
+                self.start_admin_endpoint(MainPart::Dispatcher(self.monitor.clone()), CompanionHandles::default())?;
                 Ok(waljet_dispatch::run(&self.prepared.config.dispatch.options, &self.monitor, shutdown).await?)
             }
             Main::Deliverer => {
                 let deliverer = self.deliverer()?;
-                self.show(MainPart::Deliverer(Box::new(deliverer.handle())), CompanionHandles::default())?;
+                self.start_admin_endpoint(
+                    MainPart::Deliverer(Box::new(deliverer.handle())),
+                    CompanionHandles::default(),
+                )?;
                 deliverer.run(Company::Alone, shutdown).await
             }
         }
     }
 
     fn start_beside_relay(&self, with: Parts) -> Result<CompanionHandles, Failure> {
-        let (Prepared { config, without_workers, .. }, gaps) = (self.prepared, self.gaps);
+        let (CycleConfig { config, without_workers, .. }, gaps) = (self.prepared, self.gaps);
         let mut handles = CompanionHandles { without_workers: without_workers.clone(), ..CompanionHandles::default() };
         if with.deliver {
             let deliverer = self.deliverer()?;
@@ -167,12 +170,12 @@ impl<'a> TurnParts<'a> {
         Ok(self.companions.get_or_init(|| handles).clone())
     }
 
-    fn deliverer(&self) -> Result<deliverer::Service, Failure> {
-        let Prepared { config, inputs, .. } = self.prepared;
-        deliverer::Service::new(Arc::clone(config), inputs.clone(), self.gaps.deliverer, self.plan.traces)
+    fn deliverer(&self) -> Result<deliverer::DelivererService, Failure> {
+        let CycleConfig { config, inputs, .. } = self.prepared;
+        deliverer::DelivererService::new(Arc::clone(config), inputs.clone(), self.gaps.deliverer, self.plan.traces)
     }
 
-    fn show(&self, main: MainPart, others: CompanionHandles) -> Result<(), Fault> {
+    fn start_admin_endpoint(&self, main: MainPart, others: CompanionHandles) -> Result<(), Fault> {
         self.admin.set(self.plan.probes.start_as_planned(
             (&self.prepared.config, self.plan.at_failure),
             main,
@@ -181,9 +184,10 @@ impl<'a> TurnParts<'a> {
         Ok(())
     }
 
-    /// Runs the relay. If it ends, the process shows why, and its command continues.
-    async fn keep_relay_running(&self, relay: &Service<'_>, mut shutdown: Shutdown) -> Result<(), Fault> {
-        let (Plan { traces, probes, .. }, mut logged) = (self.plan, Vec::new());
+    /// Runs the relay, and restarts it after a failure. Meanwhile the probes report why, and the user's command
+    /// continues.
+    async fn keep_relay_running(&self, relay: &RelayService<'_>, mut shutdown: Shutdown) -> Result<(), Fault> {
+        let (SupervisorPlan { traces, probes, .. }, mut logged) = (self.plan, Vec::new());
         while let Err(Failure { mut faults, .. }) = relay.run(shutdown.clone(), *traces, probes.host).await {
             // The next process continues where the checkpoint is.
             faults.retain(|fault| fault.code != NOT_DRAINED);
@@ -192,8 +196,8 @@ impl<'a> TurnParts<'a> {
             }
             logged = faults.iter().map(|fault| fault.code).collect();
             let wait = relay.idle(async |views| {
-                faults.first().into_iter().for_each(|fault| views.show_idle(fault.into()));
-                timeout(START_AGAIN, shutdown.draining()).await
+                faults.first().into_iter().for_each(|fault| views.set_idle(fault.into()));
+                timeout(RESTART_DELAY, shutdown.draining()).await
             });
             if wait.await?.is_ok() {
                 break;

@@ -1,4 +1,5 @@
-//! All that differs between `run`, `dispatch`, `deliver`, `dev` and `serve`.
+//! The [`SupervisorPlan`] that the supervisor executes. It captures everything that differs between `run`, `dispatch`,
+//! `deliver`, `dev` and `serve`.
 
 use std::cell::OnceCell;
 use std::future::{pending, ready};
@@ -8,21 +9,21 @@ use futures_util::future::LocalBoxFuture;
 use waljet_config::{Config, Inputs};
 use waljet_deliver::Company;
 use waljet_job::{Failure, Job};
-use waljet_relay::service::{OnGap, Service};
+use waljet_relay::service::{OnGap, RelayService};
 use waljet_relay::spans::Traces;
 
 use crate::machine::command::UserCommand;
-use crate::nats::Nats;
+use crate::nats::NatsMode;
 use crate::probes::Probes;
 use crate::process::CompanionHandles;
 use crate::role::{AtFailure, Role};
 
 /// What a process runs, and how.
-pub(crate) struct Plan<'a> {
+pub(crate) struct SupervisorPlan<'a> {
     /// The configuration, as far as it is known before the setup.
     pub(crate) config: &'a Arc<Config>,
     pub(crate) role: Role,
-    pub(crate) nats: Nats<'a>,
+    pub(crate) nats: NatsMode<'a>,
     pub(crate) at_gap: AtGap,
     pub(crate) at_failure: AtFailure,
     /// `None` if the process starts no other processes.
@@ -35,7 +36,7 @@ pub(crate) struct Plan<'a> {
 /// What the command line says about gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtGap {
-    /// Nothing, so the configuration and the setup decide.
+    /// No flag was given, so the configuration and the setup decide.
     AsConfigured,
     /// The relay publishes the missing events from the table.
     CatchUp,
@@ -45,30 +46,33 @@ pub enum AtGap {
     AcceptForWebhooks,
 }
 
-/// The database of a process, over all turns.
+/// The database of a process, across all cycles.
 pub(crate) trait Installation {
-    /// Admits the process, and creates what the servers lack. It may be cancelled, and is called again for each turn.
-    fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>>;
+    /// Checks that the process may use the database, and creates any missing objects on the servers. It is called once
+    /// per cycle, and may be cancelled.
+    fn set_up(&self) -> Job<'_, Box<dyn Cycle + '_>>;
 
-    /// Takes the result of a turn, and waits until the next one can begin. A failure ends the process.
+    /// Handles the result of a cycle, and waits until the next one can begin. An error ends the process.
     fn recover(&self, ended: Result<(), Failure>) -> Job<'_, ()> {
         Box::pin(ready(ended))
     }
 }
 
-/// A database that is set up. The value is dropped when no part uses the database any more.
-pub(crate) trait Turn {
-    fn prepared(&self) -> &Prepared;
+/// One cycle of the supervisor on a database that is set up: standing by, leading, and releasing the lease. The value
+/// is dropped when no part uses the database any more.
+pub(crate) trait Cycle {
+    fn prepared(&self) -> &CycleConfig;
 
     /// Waits until this process may lead. It may be cancelled.
-    fn stand_by<'a>(&'a self, _relay: &'a Service<'a>, _probes: &'a Probes<'a>) -> Job<'a, Waited> {
+    fn stand_by<'a>(&'a self, _relay: &'a RelayService<'a>, _probes: &'a Probes<'a>) -> Job<'a, Waited> {
         Box::pin(ready(Ok(Waited::MayLead)))
     }
 
-    /// Runs while the process leads, and keeps its lease. It ends when the parts must not go on with the database.
+    /// Runs while the process is the leader, and renews its lease. Completes when the parts must stop using the
+    /// database.
     fn watch<'a>(
         &'a self,
-        _relay: &'a Service<'a>,
+        _relay: &'a RelayService<'a>,
         _companions: &'a OnceCell<CompanionHandles>,
     ) -> LocalBoxFuture<'a, ()> {
         Box::pin(pending())
@@ -79,7 +83,7 @@ pub(crate) trait Turn {
         Box::pin(ready(()))
     }
 
-    /// Lets another process lead. No part takes events any more.
+    /// Releases the lease so that another process can lead. Called after all parts have stopped accepting events.
     fn release(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
@@ -89,40 +93,40 @@ pub(crate) trait Turn {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waited {
     MayLead,
-    /// The store may have events that the journal gives other sequences, or the database is another one.
+    /// The store may hold events to which the journal assigns other sequences, or the database was replaced.
     Outdated,
 }
 
 /// What the parts are started with.
 #[derive(Clone)]
-pub(crate) struct Prepared {
+pub(crate) struct CycleConfig {
     pub(crate) config: Arc<Config>,
-    /// Where the configuration is read again.
+    /// The sources from which the configuration is reloaded.
     pub(crate) inputs: Inputs,
     /// What the relay does at a gap, unless the command line says otherwise.
     pub(crate) on_gap: OnGap,
-    /// Why the process is not ready for as long as no worker has reached its dispatcher, if there is a reason.
+    /// If set, the process is not ready, for this reason, until a worker has connected to its dispatcher.
     pub(crate) without_workers: Option<String>,
 }
 
-impl Prepared {
+impl CycleConfig {
     pub(crate) fn new(config: Arc<Config>, inputs: Inputs, on_gap: OnGap) -> Self {
         Self { config, inputs, on_gap, without_workers: None }
     }
 }
 
-/// What each part does at a gap, in one turn.
+/// What each part does at a gap, in one cycle.
 #[derive(Clone, Copy)]
 pub(crate) struct Gaps {
-    /// It also holds for the consumers of a dispatcher beside the relay.
+    /// The policy of the relay, and of the consumers of a co-located dispatcher.
     pub(crate) relay: OnGap,
     pub(crate) deliverer: waljet_deliver::OnGap,
-    /// What a deliverer beside the relay may expect of it.
+    /// What a co-located deliverer can expect the relay to do at a gap.
     pub(crate) company: Company,
 }
 
 impl AtGap {
-    pub(crate) fn for_parts(self, prepared: &Prepared) -> Gaps {
+    pub(crate) fn for_parts(self, prepared: &CycleConfig) -> Gaps {
         let (relay, deliverer) = match self {
             Self::AsConfigured => (prepared.on_gap, waljet_deliver::OnGap::Stop),
             Self::CatchUp => (OnGap::CatchUp, waljet_deliver::OnGap::Stop),
@@ -133,7 +137,7 @@ impl AtGap {
         Gaps { relay, deliverer, company: if catches_up { Company::RelayThatCatchesUp } else { Company::Relay } }
     }
 
-    /// Returns what holds once the parts have run.
+    /// Returns the policy for later cycles: a gap is accepted only once.
     pub(crate) fn afterwards(self) -> Self {
         if self == Self::AcceptOnce { Self::AsConfigured } else { self }
     }

@@ -1,4 +1,4 @@
-//! The admin endpoint of a process, also while its parts cannot start.
+//! Serves the admin endpoint (status page and health probes), even while the process's parts cannot start.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -19,26 +19,26 @@ use waljet_pipeline::error::CONNECTING;
 use waljet_pipeline::log_fault;
 use waljet_postgres::slot::waits;
 use waljet_relay::assemble::RelayStatus;
-use waljet_relay::service::{OnGap, RelayHandle, Service};
+use waljet_relay::service::{OnGap, RelayHandle, RelayService};
 
 use crate::deliverer;
 use crate::process::{CompanionHandles, Host, MainPart};
 use crate::role::{AtFailure, Role};
 
-/// The pause before a step is repeated.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The delay before retrying a step.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Probes<'a> {
     pub(crate) host: &'a dyn Host,
-    /// Keeps the port from another process that starts at the same moment.
+    /// Reserves the port against another process that starts at the same moment.
     reserved: Cell<Option<TcpListener>>,
     shown: RefCell<Option<RelayHandle>>,
-    late: RefCell<Weak<Late>>,
+    late: RefCell<Weak<DeferredEndpoint>>,
     is_late: Notify,
 }
 
-/// An endpoint whose address was taken at first.
-struct Late {
+/// An admin endpoint that is waiting for its address to become free.
+struct DeferredEndpoint {
     config: Arc<Config>,
     main: MainPart,
     others: CompanionHandles,
@@ -66,7 +66,8 @@ impl<'a> Probes<'a> {
         self.host.start_admin(config, main, others)
     }
 
-    /// The same, but the work goes on without it. The process that this one is to replace may have the address.
+    /// Like `start`, but if the address is in use, continues without the endpoint and retries in the background. The
+    /// process being replaced may still hold the address.
     pub(crate) fn start_if_possible(
         &self,
         config: &Arc<Config>,
@@ -74,19 +75,19 @@ impl<'a> Probes<'a> {
         others: CompanionHandles,
     ) -> Box<dyn Any> {
         self.start(config, main.clone(), others.clone()).unwrap_or_else(|fault| {
-            log_fault!(warn, fault, "continuing without the page and the probes");
-            let late = Rc::new(Late { config: Arc::clone(config), main, others, admin: Cell::new(None) });
+            log_fault!(warn, fault, "continuing without the status page and the health probes");
+            let late = Rc::new(DeferredEndpoint { config: Arc::clone(config), main, others, admin: Cell::new(None) });
             self.late.replace(Rc::downgrade(&late));
             self.is_late.notify_one();
             Box::new(late)
         })
     }
 
-    /// Starts such an endpoint when its address is free, unless it was dropped meanwhile. It never ends.
+    /// Starts a deferred endpoint once its address is free, unless it was dropped meanwhile. Never completes.
     pub(crate) async fn keep_trying(&self) {
         loop {
             self.is_late.notified().await;
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
             let Some(late) = self.late.borrow().upgrade() else { continue };
             match self.host.start_admin(&late.config, late.main.clone(), late.others.clone()) {
                 Ok(admin) => {
@@ -98,7 +99,7 @@ impl<'a> Probes<'a> {
         }
     }
 
-    /// One of the two: an address that is taken ends the process, unless that waits at its faults.
+    /// Calls `start` or `start_if_possible`: an address in use ends the process, unless the plan is to wait at faults.
     pub(crate) fn start_as_planned(
         &self,
         (config, at_failure): (&Arc<Config>, AtFailure),
@@ -116,8 +117,8 @@ impl<'a> Probes<'a> {
         self.shown.borrow().as_ref().map(|relay| relay.views().snapshot())
     }
 
-    /// Repeats a step for as long as it has a fault that the process `waits_for`, and shows that as the relay's. It
-    /// also shows for whom a running step waits.
+    /// Retries a step while it fails with a fault that `waits_for` accepts, and reports that fault as the relay's. Also
+    /// reports what a running step is blocked on.
     pub(crate) async fn repeat_as_relay<T>(
         &self,
         planned @ (config, _): (&Arc<Config>, AtFailure),
@@ -125,7 +126,7 @@ impl<'a> Probes<'a> {
         waits_for: impl Fn(&Fault) -> bool,
     ) -> Result<T, Failure> {
         self.shown.replace(None);
-        let (relay, admin) = (Service::new(&config.relay, OnGap::AsConfigured)?, RefCell::new(None));
+        let (relay, admin) = (RelayService::new(&config.relay, OnGap::AsConfigured)?, RefCell::new(None));
         let start = || -> Result<(), Fault> {
             if admin.borrow().is_none() {
                 let main = MainPart::Relay(relay.handle());
@@ -135,11 +136,11 @@ impl<'a> Probes<'a> {
         };
         let repeated = relay.idle(async |views| {
             let show = |fault: &Fault| {
-                views.show_obstacle(fault);
+                views.set_start_fault(fault);
                 start()
             };
             let show_wait = |cause: Option<&Fault>| {
-                views.show_idle(cause.unwrap_or(&Fault::new(CONNECTING, "setting up the database")).into());
+                views.set_idle(cause.unwrap_or(&Fault::new(CONNECTING, "setting up the database")).into());
                 // The start of the parts reports an address that is taken.
                 start().ok();
             };
@@ -148,7 +149,7 @@ impl<'a> Probes<'a> {
         repeated.await?
     }
 
-    /// Repeats a step for as long as its faults may be temporary, and shows them as those of the main part.
+    /// Retries a step while its faults may be temporary, and reports them as faults of the main part.
     pub(crate) async fn wait_for<T>(
         &self,
         planned @ (config, _): (&Arc<Config>, AtFailure),
@@ -166,16 +167,20 @@ impl<'a> Probes<'a> {
             Role::Dispatcher => MainPart::Dispatcher(Monitor::default()),
             Role::Deliverer => {
                 // It never runs, so it does not read its configuration again.
-                let idle =
-                    deliverer::Service::new(Arc::clone(config), Inputs::default(), waljet_deliver::OnGap::Stop, None)?;
+                let idle = deliverer::DelivererService::new(
+                    Arc::clone(config),
+                    Inputs::default(),
+                    waljet_deliver::OnGap::Stop,
+                    None,
+                )?;
                 MainPart::Deliverer(Box::new(idle.handle()))
             }
         };
         let others = CompanionHandles::default();
-        let obstacle = others.obstacle.clone();
+        let start_failure = others.start_failure.clone();
         let _admin = self.start_as_planned(planned, main, others)?;
         let show = |fault: &Fault| -> Result<(), Fault> {
-            obstacle.send_replace(Some(fault.into()));
+            start_failure.send_replace(Some(fault.into()));
             Ok(())
         };
         repeat(step, may_heal, show).await
@@ -204,6 +209,6 @@ async fn repeat<T>(
                 error!(%code, error = fault.summary(), hint, "no event is processed until this is fixed");
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }

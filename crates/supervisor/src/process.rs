@@ -24,20 +24,22 @@ use waljet_relay::service::RelayHandle;
 
 pub use self::companions::CompanionHandles;
 use self::companions::CompanionsStatus;
+#[doc(hidden)]
+pub use crate::compat::process::*;
 use crate::deliverer::DelivererHandle;
 use crate::dispatcher;
 pub use crate::health::{Health, Readiness};
 
-/// An answer that may wait for a server, for a limited time.
-type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+/// A boxed future that may wait for a server, for a limited time.
+type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The program around the supervisor.
+/// The callbacks that the CLI provides to the supervisor.
 pub trait Host: StepReporter {
     /// Serves the status page and the probes until the result is dropped.
     ///
     /// # Errors
     ///
-    /// Its address is taken.
+    /// The endpoint's address is in use.
     fn start_admin(
         &self,
         config: &Arc<Config>,
@@ -58,14 +60,14 @@ pub enum MainPart {
 }
 
 /// A running process, as its admin endpoint sees it.
-pub struct Process {
-    /// Its configuration at the start.
+pub struct RunningProcess {
+    /// The configuration as read at startup.
     pub config: Arc<Config>,
-    /// What it was started for.
+    /// The part that the process was started for.
     pub main: MainPart,
     companions: CompanionHandles,
-    readings: Readings,
-    /// For a process without a relay.
+    samples: Readings,
+    /// The log of rejected admin requests, for a process without a relay.
     refusals: Changes,
 }
 
@@ -116,38 +118,38 @@ enum MainStatus {
 #[derive(Debug, Serialize)]
 pub struct ProcessOverview {
     process: &'static str,
-    /// Whether it allows actions.
+    /// Whether the admin endpoint allows actions.
     actions: bool,
-    /// Whether these need the token.
+    /// Whether actions need the admin token.
     needs_token: bool,
     #[serde(flatten)]
     overview: Overview,
 }
 
-/// The result of a pause, or of its end.
+/// The result of a pause or resume request.
 #[derive(Debug, Serialize)]
 pub struct PauseResult {
     done: bool,
     what: &'static str,
 }
 
-impl Process {
-    /// Begins to watch what the process shows besides its own part. The tasks for this run on the caller's runtime.
+impl RunningProcess {
+    /// Starts sampling the status of the other parts. The tasks for this run on the caller's runtime.
     ///
     /// Only an admin endpoint calls this, and it may be off. So these tasks only read. Work that must be done in every
     /// process belongs to a part.
     pub fn start(config: Arc<Config>, main: MainPart, companions: CompanionHandles) -> Self {
-        let readings = match main {
+        let samples = match main {
             MainPart::Relay(_) if companions.dispatcher().is_some() => {
                 Readings::of_relay(&config, &config.dispatch.options.databases)
             }
             MainPart::Relay(_) => Readings::of_relay(&config, &[]),
             MainPart::Dispatcher(_) | MainPart::Deliverer(_) => Readings::on_demand(&config),
         };
-        Self { config, main, companions, readings, refusals: Changes::new(now) }
+        Self { config, main, companions, samples, refusals: Changes::new(now) }
     }
 
-    /// Returns its deliverer, be it the main part or one beside the relay.
+    /// Returns the deliverer, whether it is the main part or co-located with the relay.
     pub fn deliverer(&self) -> Option<&DelivererHandle> {
         if let MainPart::Deliverer(deliverer) = &self.main { Some(deliverer) } else { self.companions.deliverer() }
     }
@@ -156,7 +158,7 @@ impl Process {
         if let MainPart::Dispatcher(monitor) = &self.main { Some(monitor) } else { self.companions.dispatcher() }
     }
 
-    /// Returns the health of all its parts. It answers from memory.
+    /// Returns the combined health of all parts, from memory and without I/O.
     pub fn health(&self, readiness: Readiness) -> Health {
         let main = self.health_of_main_part();
         let is_excused = match (readiness, &self.main) {
@@ -168,8 +170,8 @@ impl Process {
     }
 
     fn health_of_main_part(&self) -> Health {
-        if let Some(obstacle) = self.companions.obstacle.borrow().clone() {
-            return obstacle;
+        if let Some(start_failure) = self.companions.start_failure.borrow().clone() {
+            return start_failure;
         }
         match &self.main {
             MainPart::Relay(relay) => {
@@ -183,7 +185,7 @@ impl Process {
     }
 
     /// Returns the whole state.
-    pub fn status(&self) -> Answer<'_, ProcessStatus> {
+    pub fn status(&self) -> BoxedFuture<'_, ProcessStatus> {
         Box::pin(async move {
             let main = match &self.main {
                 MainPart::Relay(relay) => {
@@ -191,7 +193,7 @@ impl Process {
                     MainStatus::Relay {
                         relay: Box::new(views.snapshot()),
                         history: views.process.history(),
-                        webhooks: self.readings.webhooks_status(),
+                        webhooks: self.samples.webhooks_status(),
                         actions: self.config.allows_actions(),
                     }
                 }
@@ -212,13 +214,13 @@ impl Process {
             ProcessStatus {
                 main,
                 companions: self.companions.status(),
-                consumers: self.readings.consumers_status(),
+                consumers: self.samples.consumers_status(),
                 database,
             }
         })
     }
 
-    /// Adds a refused request to the recent changes. Returns `false` if it only repeats the last one.
+    /// Adds a rejected request to the recent changes. Returns `false` if it only repeats the last one.
     pub fn note_refusal(&self, code: Code, what: &str) -> bool {
         let changes = self.relay().map(|relay| relay.views().process.changes.clone());
         changes.as_ref().unwrap_or(&self.refusals).note(Part::Relay, Some(code.name()), what)
@@ -230,11 +232,11 @@ impl Process {
     }
 
     /// Reads all parts, also those of other processes. Only targets that match `search` are listed.
-    pub fn overview<'a>(&'a self, search: &'a str) -> Answer<'a, ProcessOverview> {
+    pub fn overview<'a>(&'a self, search: &'a str) -> BoxedFuture<'a, ProcessOverview> {
         Box::pin(async move {
             let relay = self.relay().map(|relay| relay.views().snapshot());
             let parts = self.companions.status().parts;
-            let overview = self.readings.overview_of_process(&self.config, (relay, &parts), search).await;
+            let overview = self.samples.overview_of_process(&self.config, (relay, &parts), search).await;
             let process = match self.main {
                 MainPart::Relay(_) => "relay",
                 MainPart::Dispatcher(_) => "dispatcher",
@@ -246,7 +248,7 @@ impl Process {
     }
 
     /// Returns the metrics in Prometheus' text format.
-    pub fn metrics(&self) -> Answer<'_, Result<String, prometheus::Error>> {
+    pub fn metrics(&self) -> BoxedFuture<'_, Result<String, prometheus::Error>> {
         Box::pin(async move {
             let (mut text, mut families) = (String::new(), Vec::new());
             if let Some(views) = self.relay().map(RelayHandle::views) {
@@ -260,19 +262,19 @@ impl Process {
             if let Some(deliverer) = self.deliverer() {
                 let mut own = deliverer.metrics(&mut text).await;
                 // Both count the spans of traces, with one counter.
-                own.retain(|family| families.iter().all(|known| known.name() != family.name()));
+                own.retain(|process_tree| families.iter().all(|known| known.name() != process_tree.name()));
                 families.extend(own);
             }
             TextEncoder::new().encode_utf8(&families, &mut text)?;
             if let Some(relay) = self.relay() {
-                self.readings.write_metrics(&relay.views(), &mut text).await;
+                self.samples.write_metrics(&relay.views(), &mut text).await;
             }
             Ok(text)
         })
     }
 }
 
-/// Lets the relay read no further transaction.
+/// Pauses the relay: it reads no further transactions.
 pub fn pause(relay: &RelayHandle, Caller { name, reason }: Caller) -> PauseResult {
     let process = &relay.views().process;
     let what = format!("paused by {name}{}", reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default());

@@ -12,28 +12,32 @@ use waljet_postgres::installation::Installation;
 use waljet_relay::service::{self, OnGap};
 use waljet_relay::{RelayOptions, journal};
 
+#[doc(hidden)]
+pub use crate::compat::repair::*;
 use crate::serve::Serve;
 
-/// One call of the command.
-pub struct Run<'a> {
+/// One invocation of `waljet repair`.
+pub struct RepairCommand<'a> {
     /// The configuration.
     pub config: &'a Config,
-    /// Where `waljet serve` would read its own.
+    /// The configuration sources that `waljet serve` would use.
     pub inputs: Inputs,
     /// What the command line allows.
     pub request: Request,
-    /// Who shows the progress.
+    /// Reports the progress.
     pub reporter: &'a dyn StepReporter,
 }
 
-impl Run<'_> {
-    /// Runs until all is repaired that may be, or until a signal comes. Each step survives a crash, so none is drained.
+impl RepairCommand<'_> {
+    /// Repairs everything that the request allows, unless a signal arrives first. Each step is crash-safe, so a signal
+    /// cancels it without draining.
     pub fn run(&self, mut signals: Shutdown) -> Job<'_, Outcome<Repair>> {
         Box::pin(async move {
             tokio::select! {
                 outcome = self.plan_and_repair() => outcome,
                 () = signals.draining() => {
-                    let what = "the repair was interrupted: a gap that it has not closed stays pending";
+                    let what = "the repair was interrupted: a gap that it has not closed stays pending, so events may \
+                                still be missing";
                     Err(Fault::acting(NOT_DRAINED, Action::Gap, what).hint("repeat the command").into())
                 }
             }
@@ -73,7 +77,7 @@ impl Run<'_> {
         }
         let (count, losses) = (plan.steps.len(), &mut plan.losses);
         for (index, step) in plan.steps.iter_mut().enumerate() {
-            // While this process was cut off, another one may have made the plan obsolete.
+            // If this process lost its lock meanwhile, another one may have made the plan obsolete.
             lock.check().await?;
             self.reporter.remark(&format!("step {} of {count}: {}", index + 1, step.what));
             match step.kind {
@@ -100,7 +104,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// This comes after the steps, since a service that waits at a new address then replaces the place that they use.
+    /// Lets a `waljet serve` that is waiting at a new address continue. This comes after the steps, because that
+    /// service then replaces the stored location, which the steps use.
     async fn admit_service(&self, plan: &Repair) -> Result<(), Failure> {
         if plan.steps.iter().any(|step| step.kind == StepKind::ConfirmOriginal && step.done) {
             Installation::inspect(&self.config.relay.source).await?.note_confirmation().await?;
@@ -115,7 +120,8 @@ impl Run<'_> {
         if refusal.code == OTHER_CLUSTER && self.request.is_original {
             refusal.remedy = Remedy::AcceptGap;
             refusal.set_advice(Some(hint!(
-                "a catch-up follows only a checkpoint in PostgreSQL; to continue without one: {} --accept-gap",
+                "after a move to another cluster, missing events can be recovered only with a checkpoint in \
+                 PostgreSQL; to continue without recovering them: {} --accept-gap",
                 Remedy::ConfirmOriginal
             )));
         }
@@ -131,6 +137,6 @@ impl Run<'_> {
     }
 
     async fn serve(&self) -> Result<Serve, Failure> {
-        Box::pin(Serve::in_place_of_service(self.inputs.clone())).await
+        Box::pin(Serve::on_behalf_of_service(self.inputs.clone())).await
     }
 }

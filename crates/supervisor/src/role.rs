@@ -5,7 +5,7 @@ use waljet_ops::init::Parts;
 /// The parts of a process.
 #[derive(Clone, Copy, Debug)]
 pub enum Role {
-    /// The relay, and these parts beside it.
+    /// The relay, and these parts alongside it.
     Relay(Parts),
     /// Only the dispatcher.
     Dispatcher,
@@ -13,13 +13,13 @@ pub enum Role {
     Deliverer,
 }
 
-/// What follows a fault that needs a person.
+/// What happens after a fault that needs an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AtFailure {
     /// The process ends, and its exit code says whether all events are confirmed.
     Exit,
-    /// All parts stop, and its installation decides.
+    /// All parts stop, and the plan's `Installation::recover` decides what comes next.
     Recover,
-    /// The probes show it, and the step is repeated, so that the user's command keeps running.
+    /// The probes report the fault and the step is retried, so that the user's command keeps running.
     Wait,
 }

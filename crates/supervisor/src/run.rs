@@ -1,4 +1,5 @@
-//! `waljet run`, `waljet dispatch` and `waljet deliver`: parts whose servers an operator has set up.
+//! `waljet run`, `waljet dispatch` and `waljet deliver`: runs parts against servers that an operator has already set
+//! up.
 
 use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
@@ -13,40 +14,42 @@ use waljet_ops::admission::{self, Applicant};
 use waljet_ops::error::MAY_BE_COPY;
 use waljet_ops::servers::{Choice, with_source_of_serve};
 use waljet_postgres::error::UNREACHABLE;
-use waljet_relay::service::{OnGap, unreached};
+use waljet_relay::service::{OnGap, stopped_before_connecting};
 use waljet_relay::spans::Traces;
 
-use crate::nats::Nats;
-use crate::plan::{AtGap, Installation, Plan, Prepared, Turn};
+#[doc(hidden)]
+pub use crate::compat::run::*;
+use crate::nats::NatsMode;
+use crate::plan::{AtGap, Cycle, CycleConfig, Installation, SupervisorPlan};
 use crate::probes::Probes;
 use crate::process::Host;
 use crate::role::{AtFailure, Role};
 use crate::supervisor::supervise;
 
-/// For how long the probes stay closed while the database is silent.
-const FIRST_ANSWER: Duration = Duration::from_secs(2);
+/// How long the first admission attempt may take before the probes start and report an unresponsive database.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the command line and the configuration ask for.
-pub struct Run {
+pub struct RunCommand {
     /// The configuration.
     pub config: Arc<Config>,
-    /// Where it is read again.
+    /// The sources from which the configuration is reloaded.
     pub inputs: Inputs,
     /// The parts.
     pub role: Role,
-    /// What they do at a gap.
+    /// What the parts do at a gap.
     pub at_gap: AtGap,
 }
 
-impl Run {
-    /// Runs until it is stopped, or until a person has to act.
+impl RunCommand {
+    /// Runs until shutdown, or until a fault needs an operator.
     pub fn run<'a>(&'a self, signals: Shutdown, traces: Option<&'a Traces>, host: &'a dyn Host) -> Job<'a, ()> {
         Box::pin(async move {
-            let set_up = SetUp { run: self, host, limit: Cell::new(FIRST_ANSWER), admitted: OnceCell::new() };
-            let plan = Plan {
+            let set_up = SetUp { run: self, host, limit: Cell::new(FIRST_RESPONSE_TIMEOUT), admitted: OnceCell::new() };
+            let plan = SupervisorPlan {
                 config: &self.config,
                 role: self.role,
-                nats: Nats::Shared,
+                nats: NatsMode::Shared,
                 at_gap: self.at_gap,
                 at_failure: AtFailure::Exit,
                 command: None,
@@ -55,7 +58,7 @@ impl Run {
                 traces,
             };
             supervise(plan, signals).await.map_err(|failure| set_up.with_slot(failure))?;
-            if self.has_relay() && set_up.admitted.get().is_none() { Err(unreached()) } else { Ok(()) }
+            if self.has_relay() && set_up.admitted.get().is_none() { Err(stopped_before_connecting()) } else { Ok(()) }
         })
     }
 
@@ -64,18 +67,19 @@ impl Run {
     }
 }
 
-/// The setup only admits the process. It waits for the database, since a copy often starts together with its processes.
+/// The setup for these commands only checks that the process may use the database. It waits for the database, since a
+/// copied database often starts together with its processes.
 struct SetUp<'a> {
-    run: &'a Run,
+    run: &'a RunCommand,
     host: &'a dyn Host,
-    /// How long the next try may take.
+    /// The timeout for the next attempt.
     limit: Cell<Duration>,
     /// The flags of the installation, once the process is admitted.
     admitted: OnceCell<Invocation>,
 }
 
 impl Installation for SetUp<'_> {
-    fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
+    fn set_up(&self) -> Job<'_, Box<dyn Cycle + '_>> {
         Box::pin(async move {
             let mut choice = Choice { config: Config::clone(&self.run.config), inputs: self.run.inputs.clone() };
             self.admit(&mut choice).await?;
@@ -83,7 +87,7 @@ impl Installation for SetUp<'_> {
             let polling = if self.run.has_relay() { with_source_of_serve(config, inputs).await } else { None };
             let Choice { config, inputs } = polling.unwrap_or(choice);
             self.admitted.get_or_init(|| inputs.invocation.clone());
-            Ok(Box::new(OnlyTurn(Prepared::new(Arc::new(config), inputs, OnGap::AsConfigured))) as Box<dyn Turn>)
+            Ok(Box::new(SingleCycle(CycleConfig::new(Arc::new(config), inputs, OnGap::AsConfigured))) as Box<dyn Cycle>)
         })
     }
 }
@@ -100,8 +104,8 @@ impl SetUp<'_> {
     }
 
     async fn admit(&self, choice: &mut Choice) -> Result<(), Failure> {
-        let Run { config, role, .. } = self.run;
-        // Such a dispatcher works without the database of the outbox.
+        let RunCommand { config, role, .. } = self.run;
+        // A dispatcher with its own list of databases does not need the outbox's database.
         if matches!(role, Role::Dispatcher) && config.dispatch.names_databases {
             return Ok(());
         }
@@ -113,7 +117,7 @@ impl SetUp<'_> {
         };
         match timeout(self.limit.replace(Duration::MAX), Box::pin(admitted)).await {
             Err(_) => {
-                Err(Fault::new(UNREACHABLE, format!("{} has not answered yet", config.relay.source.connect)).into())
+                Err(Fault::new(UNREACHABLE, format!("{} has not responded yet", config.relay.source.connect)).into())
             }
             Ok(Err(fault)) if fault.code == MAY_BE_COPY => Err(Failure { exit: Exit::CheckFault, faults: vec![fault] }),
             Ok(Err(fault)) if fault.action == Action::Retry => Err(fault.into()),
@@ -129,11 +133,11 @@ impl SetUp<'_> {
     }
 }
 
-/// Each part has a lease of its own, and watches its servers by itself.
-struct OnlyTurn(Prepared);
+/// The single cycle of these commands. Each part has its own lease and monitors its own servers.
+struct SingleCycle(CycleConfig);
 
-impl Turn for OnlyTurn {
-    fn prepared(&self) -> &Prepared {
+impl Cycle for SingleCycle {
+    fn prepared(&self) -> &CycleConfig {
         &self.0
     }
 }

@@ -1,15 +1,15 @@
-//! All parts in production, with nothing but PostgreSQL to keep.
+//! `waljet serve`: runs all parts in production, with PostgreSQL as the only durable state.
 //!
-//! A process sets up the database, and starts the user's command. It then stands by until no other store of NATS is in
-//! use, and leads: it runs the parts. If it loses its lease, its store breaks, or the database may have lost commits, it
-//! begins again with an empty store.
+//! A process sets up the database and starts the user's command. Leader election uses a lease in PostgreSQL: the
+//! process stands by until no other NATS store is in use, and then leads by running the parts. If it loses the lease,
+//! its store breaks, or the database may have lost commits, it starts over with an empty store.
 
 mod after_dev;
+mod cycle;
 mod own_store;
 mod set_up;
 mod settings;
 mod state;
-mod turn;
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -21,12 +21,14 @@ use waljet_ops::served::APPLICATION_NAME;
 use waljet_postgres::installation::served::Served;
 use waljet_relay::spans::Traces;
 
+use self::cycle::ServeCycle;
 use self::set_up::SetUp;
-use self::settings::Base;
-use self::turn::ServeTurn;
+use self::settings::BaseSettings;
+#[doc(hidden)]
+pub use crate::compat::serve::*;
 use crate::machine::command::UserCommand;
-use crate::nats::Nats;
-use crate::plan::{AtGap, Installation, Plan, Turn};
+use crate::nats::NatsMode;
+use crate::plan::{AtGap, Cycle, Installation, SupervisorPlan};
 use crate::probes::Probes;
 use crate::process::Host;
 use crate::role::{AtFailure, Role};
@@ -34,8 +36,8 @@ use crate::supervisor::supervise;
 
 /// What the command line asks for.
 #[derive(Debug, Default)]
-pub struct Request {
-    /// The program that runs beside the parts, with its arguments. It is empty if there is none.
+pub struct ServeRequest {
+    /// The program that runs alongside the parts, with its arguments. It is empty if there is none.
     pub command: Vec<OsString>,
     /// Whether the parts start despite a gap.
     pub accepts_gap: bool,
@@ -43,15 +45,15 @@ pub struct Request {
 
 /// The settings of a process. Nothing is connected yet.
 pub struct Serve {
-    base: Base,
+    base: BaseSettings,
     database: Served,
 }
 
 /// What all steps of a process share.
 struct Context<'a> {
-    base: &'a Base,
+    base: &'a BaseSettings,
     database: &'a Served,
-    request: &'a Request,
+    request: &'a ServeRequest,
     host: &'a dyn StepReporter,
 }
 
@@ -62,19 +64,19 @@ impl Serve {
     ///
     /// The configuration is wrong, or needs a NATS server with a disk.
     pub fn open(inputs: Inputs) -> Result<Self, Failure> {
-        let base = Base::read(inputs)?;
+        let base = BaseSettings::read(inputs)?;
         let source = &base.config.relay.source;
         let database = Served::new(source.connect.named(APPLICATION_NAME), &source.slot, &base.process);
         Ok(Self { base, database })
     }
 
-    /// Like [`open`](Self::open), for a command that acts for the service. It takes the stored place for its own, because
-    /// it may reach the database through a tunnel, or lack `serve.name`.
-    pub(crate) async fn in_place_of_service(inputs: Inputs) -> Result<Self, Failure> {
+    /// Like [`open`](Self::open), for a command that acts on behalf of the service. It adopts the stored location,
+    /// because it may reach the database through a tunnel, or lack `serve.name`.
+    pub(crate) async fn on_behalf_of_service(inputs: Inputs) -> Result<Self, Failure> {
         let mut serve = Self::open(inputs)?;
         serve.database.inherit_record().await?;
-        if let Some(place) = serve.database.record().await?.and_then(|record| record.place) {
-            Arc::make_mut(&mut serve.base.config).serve_name = Some(place);
+        if let Some(location) = serve.database.record().await?.and_then(|record| record.place) {
+            Arc::make_mut(&mut serve.base.config).serve_name = Some(location);
         }
         Ok(serve)
     }
@@ -97,17 +99,17 @@ impl Serve {
     /// Runs until it is stopped, or until the command has ended. Returns the exit code of the command.
     pub fn run<'a>(
         &'a self,
-        request: &'a Request,
+        request: &'a ServeRequest,
         signals: Shutdown,
         traces: Option<&'a Traces>,
         host: &'a dyn Host,
     ) -> Job<'a, u8> {
         Box::pin(async move {
             let (base, database) = (&self.base, &self.database);
-            let plan = Plan {
+            let plan = SupervisorPlan {
                 config: &base.while_waiting()?,
                 role: Role::Relay(Parts { dispatch: true, deliver: base.config.deliver.is_used() }),
-                nats: base.own_nats.as_ref().map_or(Nats::Shared, Nats::Temporary),
+                nats: base.own_nats.as_ref().map_or(NatsMode::Shared, NatsMode::Temporary),
                 at_gap: if request.accepts_gap { AtGap::AcceptOnce } else { AtGap::AsConfigured },
                 at_failure: AtFailure::Wait,
                 command: Some(UserCommand {
@@ -125,13 +127,13 @@ impl Serve {
 }
 
 impl Installation for Context<'_> {
-    fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
+    fn set_up(&self) -> Job<'_, Box<dyn Cycle + '_>> {
         Box::pin(async move {
             let mut prepared = Box::pin(SetUp { context: self }.attempt()).await?;
             if !self.request.command.is_empty() {
                 prepared.without_workers = self.base.why_workers_may_be_elsewhere();
             }
-            Ok(Box::new(ServeTurn::new(self, prepared)) as Box<dyn Turn>)
+            Ok(Box::new(ServeCycle::new(self, prepared)) as Box<dyn Cycle>)
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Waits until it is known which servers have the installation.
+//! Determines which PostgreSQL and NATS servers hold the installation, waiting for them if necessary.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::process::Host;
 use crate::role::{AtFailure, Role};
 use crate::supervisor::beside;
 
-/// Makes the final choice. While a server does not answer, the probes of the process say so.
+/// Makes the final choice of servers. While a server does not respond, the process's probes report that.
 pub fn settle<'a>(choice: &'a mut Choice, load: Load<'a>, role: Role, host: &'a dyn Host) -> Job<'a, ()> {
     Box::pin(async move {
         let (probes, preliminary) = (Probes::new(host, None), Arc::new(choice.config.clone()));

@@ -1,4 +1,5 @@
-//! Three processes share a database, through deployments, crashes, freezes and broken stores.
+//! A deterministic simulation of leader election: three processes share a database through deployments, crashes,
+//! freezes and broken stores. The main invariant is that two stores never lead at once.
 //!
 //! [`Lifecycle`] and [`Standby`] are the real ones. The work of each state takes a random time. Whether the ticket of a
 //! job that survives a handover can be claimed twice is the subject of the dispatcher's simulation. Here, such a job
@@ -9,17 +10,17 @@ use std::time::Duration;
 use fastrand::Rng;
 use waljet_postgres::installation::served::STORE_LEASE;
 
-use crate::standby::{Next, Standby};
-use crate::state::{Event, Lifecycle, State};
+use crate::standby::{Standby, StandbyAction};
+use crate::state::{Lifecycle, LifecycleEvent, LifecycleState};
 
-const TICK: Duration = Duration::from_millis(200);
-const FAULTS_END: Duration = Duration::from_secs(600);
-const LONGEST_WORK: Duration = Duration::from_secs(6);
-const LONGEST_JOB: Duration = Duration::from_secs(120);
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+const FAULT_PERIOD: Duration = Duration::from_secs(600);
+const MAX_WORK_PERIOD: Duration = Duration::from_secs(6);
+const MAX_JOB_PERIOD: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
-struct Process {
-    /// Its name in the lease, which no other process ever has.
+struct SimulatedProcess {
+    /// The process's unique name in the lease.
     name: u64,
     life: Lifecycle,
     standby: Standby,
@@ -34,13 +35,13 @@ struct Process {
     frozen_until: Duration,
     /// Whether it was frozen since it last renewed its lease. Only the leases of its parts protect against that.
     was_frozen: bool,
-    /// Whether a fault has cost it this turn.
-    has_lost_turn: bool,
+    /// Whether a fault has ended the current cycle.
+    has_lost_cycle: bool,
     fails_checks: bool,
 }
 
 /// What the processes share.
-struct World {
+struct SimulatedCluster {
     random: Rng,
     now: Duration,
     /// The holder, and its last renewal.
@@ -49,79 +50,88 @@ struct World {
     expired_leases: u32,
 }
 
-impl World {
-    fn within(&mut self, longest: Duration) -> Duration {
-        self.now + longest.mul_f64(self.random.f64())
+impl SimulatedCluster {
+    fn within(&mut self, max: Duration) -> Duration {
+        self.now + max.mul_f64(self.random.f64())
     }
 
-    fn start_process(&mut self) -> Process {
-        Process { name: self.random.u64(..), fails_checks: self.random.u8(..4) == 0, ..Process::default() }
+    fn start_process(&mut self) -> SimulatedProcess {
+        SimulatedProcess {
+            name: self.random.u64(..),
+            fails_checks: self.random.u8(..4) == 0,
+            ..SimulatedProcess::default()
+        }
     }
 
-    fn disturb(&mut self, process: &mut Process) {
+    fn disturb(&mut self, process: &mut SimulatedProcess) {
         match self.random.u32(..1500) {
             0 => *process = self.start_process(),
             1 => (process.frozen_until, process.was_frozen) = (self.within(4 * STORE_LEASE), true),
             2 | 3 => {
-                process.has_lost_turn |= !process.is_asked_to_stop;
-                self.tell(process, Event::StoreBroke);
+                process.has_lost_cycle |= !process.is_asked_to_stop;
+                self.send_event(process, LifecycleEvent::StoreBroke);
             }
             4..10 => {
                 process.is_asked_to_stop = true;
-                self.tell(process, Event::Stop);
+                self.send_event(process, LifecycleEvent::Stop);
             }
-            10..40 if process.life.state() == State::Leading => process.job_ends = self.within(LONGEST_JOB),
-            40 => process.standby.look_failed(),
+            10..40 if process.life.state() == LifecycleState::Leading => process.job_ends = self.within(MAX_JOB_PERIOD),
+            40 => process.standby.record_failed_poll(),
             _ => {}
         }
     }
 
-    fn tell(&mut self, process: &mut Process, event: Event) {
+    fn send_event(&mut self, process: &mut SimulatedProcess, event: LifecycleEvent) {
         let before = process.life.state();
         process.life.handle(event);
         if process.life.state() != before {
-            process.work_ends = self.within(LONGEST_WORK);
+            process.work_ends = self.within(MAX_WORK_PERIOD);
         }
     }
 
-    fn advance(&mut self, process: &mut Process) {
+    fn advance(&mut self, process: &mut SimulatedProcess) {
         if process.life.state().keeps_lease() {
             self.renew_lease(process);
         }
         if process.is_asked_to_stop && self.now >= process.job_ends {
-            self.tell(process, Event::CommandEnded);
+            self.send_event(process, LifecycleEvent::CommandEnded);
         }
         if self.now >= process.work_ends && self.finish_work(process) {
-            self.tell(process, Event::Done);
+            self.send_event(process, LifecycleEvent::Done);
         }
     }
 
-    fn renew_lease(&mut self, process: &mut Process) {
+    fn renew_lease(&mut self, process: &mut SimulatedProcess) {
         if self.lease.is_some_and(|(holder, _)| holder == process.name) {
             (self.lease, process.was_frozen) = (Some((process.name, self.now)), false);
         } else {
-            process.has_lost_turn = true;
-            self.tell(process, Event::Outdated);
-            assert_eq!(process.life.state(), State::Stopping, "it goes on without its lease");
+            process.has_lost_cycle = true;
+            self.send_event(process, LifecycleEvent::Outdated);
+            assert_eq!(process.life.state(), LifecycleState::Stopping, "it goes on without its lease");
         }
     }
 
     /// Does what the supervisor does in a state. Returns whether that is done.
-    fn finish_work(&mut self, process: &mut Process) -> bool {
+    fn finish_work(&mut self, process: &mut SimulatedProcess) -> bool {
         match process.life.state() {
-            State::Starting => (process.has_used_store, process.standby) = (false, Standby::default()),
-            State::SettingUp | State::Recovering => {}
-            State::StandingBy => return self.look(process),
-            State::Leading | State::FinishingJobs => return false,
-            State::Draining => process.leads = false,
-            State::HandingOver | State::Releasing => self.lease = self.lease.filter(|lease| lease.0 != process.name),
-            State::Stopping | State::Exiting => {
-                assert!(self.now >= process.job_ends || process.has_lost_turn, "a healthy job has lost its dispatcher");
-                let has_successor = process.life.state() == State::Exiting && self.lease.is_some();
+            LifecycleState::Starting => (process.has_used_store, process.standby) = (false, Standby::default()),
+            LifecycleState::SettingUp | LifecycleState::Recovering => {}
+            LifecycleState::StandingBy => return self.poll_lease(process),
+            LifecycleState::Leading | LifecycleState::FinishingJobs => return false,
+            LifecycleState::Draining => process.leads = false,
+            LifecycleState::HandingOver | LifecycleState::Releasing => {
+                self.lease = self.lease.filter(|lease| lease.0 != process.name);
+            }
+            LifecycleState::Stopping | LifecycleState::Exiting => {
+                assert!(
+                    self.now >= process.job_ends || process.has_lost_cycle,
+                    "a healthy job has lost its dispatcher"
+                );
+                let has_successor = process.life.state() == LifecycleState::Exiting && self.lease.is_some();
                 self.jobs_beside_new_leader += u32::from(has_successor);
                 (process.leads, process.has_dispatcher, process.job_ends) = (false, false, self.now);
             }
-            State::Ended => {
+            LifecycleState::Ended => {
                 assert!(process.is_asked_to_stop && !process.has_dispatcher, "it has ended too early");
                 assert!(self.lease.is_none_or(|(holder, _)| holder != process.name), "it has left its lease behind");
                 *process = self.start_process();
@@ -132,17 +142,17 @@ impl World {
     }
 
     /// Returns whether it has taken the lease.
-    fn look(&mut self, process: &mut Process) -> bool {
+    fn poll_lease(&mut self, process: &mut SimulatedProcess) -> bool {
         let (standby, now) = (&mut process.standby, self.now);
         let is_taken = self.lease.is_some_and(|(_, renewed)| now < renewed + STORE_LEASE);
         match if is_taken { standby.lease_is_taken(now) } else { standby.lease_is_free(now) } {
-            Next::Wait | Next::WarnOfLongWait => {}
-            Next::Check => standby.checked(now, &if process.fails_checks { Err(()) } else { Ok(()) }),
-            Next::TakeLease => {
+            StandbyAction::Wait | StandbyAction::WarnOfLongWait => {}
+            StandbyAction::Check => standby.checked(now, &if process.fails_checks { Err(()) } else { Ok(()) }),
+            StandbyAction::TakeLease => {
                 assert!(!process.has_used_store, "it leads with the store of an earlier turn");
                 self.expired_leases += u32::from(self.lease.replace((process.name, now)).is_some());
                 (process.leads, process.has_dispatcher, process.has_used_store) = (true, true, true);
-                (process.was_frozen, process.has_lost_turn) = (false, false);
+                (process.was_frozen, process.has_lost_cycle) = (false, false);
                 return true;
             }
         }
@@ -150,18 +160,19 @@ impl World {
     }
 }
 
-fn simulate(seed: u64) -> World {
+fn simulate(seed: u64) -> SimulatedCluster {
     let random = Rng::with_seed(seed);
-    let mut world = World { random, now: Duration::ZERO, lease: None, jobs_beside_new_leader: 0, expired_leases: 0 };
+    let mut world =
+        SimulatedCluster { random, now: Duration::ZERO, lease: None, jobs_beside_new_leader: 0, expired_leases: 0 };
     let mut processes = [(); 3].map(|()| world.start_process());
-    while world.now < FAULTS_END + 2 * LONGEST_JOB {
-        world.now += TICK;
+    while world.now < FAULT_PERIOD + 2 * MAX_JOB_PERIOD {
+        world.now += TICK_INTERVAL;
         world.random.shuffle(&mut processes);
         for process in &mut processes {
             if world.now >= process.frozen_until {
                 world.advance(process);
             }
-            if world.now < FAULTS_END {
+            if world.now < FAULT_PERIOD {
                 world.disturb(process);
             }
         }
@@ -169,7 +180,7 @@ fn simulate(seed: u64) -> World {
         assert!(leaders <= 1, "two stores lead at {:?}", world.now);
     }
     let count = |state| processes.iter().filter(|process| process.life.state() == state).count();
-    assert_eq!((count(State::Leading), count(State::StandingBy)), (1, 2), "they do not come to rest");
+    assert_eq!((count(LifecycleState::Leading), count(LifecycleState::StandingBy)), (1, 2), "they do not come to rest");
     assert!(processes.iter().all(|process| !process.is_asked_to_stop), "a request to stop was forgotten");
     world
 }

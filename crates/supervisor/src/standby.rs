@@ -1,36 +1,37 @@
-//! When a process that stands by checks itself, and when it takes a free lease. Nothing here does I/O.
+//! The rules of a standby process: when to run its checks, and when to take a free lease. This is pure logic without
+//! I/O.
 //!
-//! All times count from the moment at which it began to stand by.
+//! All times are relative to the moment at which the process began to stand by.
 
 use std::time::Duration;
 
 use waljet_postgres::installation::served::STORE_LEASE;
 
-/// How long a process that has failed its checks leaves a free lease to one that has passed them. If there is none,
-/// some of its parts may still be able to work.
-const GIVE_WAY: Duration = Duration::from_secs(2);
-/// The pause after checks that it has failed.
-const CHECK_AGAIN: Duration = Duration::from_secs(3);
-/// How long passed checks count. They need a login, so they are rare.
-const CHECKS_LAST: Duration = Duration::from_secs(60);
-/// A process that stands by for longer is no part of a deployment.
-const LONG: Duration = Duration::from_secs(300);
+/// How long a standby that failed its checks leaves a free lease to one that passed them. If no other standby takes the
+/// lease, it does so itself, since some of its parts may still work.
+const YIELD_DELAY: Duration = Duration::from_secs(2);
+/// The delay before repeating failed checks.
+const CHECK_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// How long passed checks stay valid. They need a login, so they are repeated rarely.
+const CHECK_TTL: Duration = Duration::from_secs(60);
+/// A process that stands by for longer than this is not part of a rolling deployment, and logs a warning.
+const LONG_WAIT_THRESHOLD: Duration = Duration::from_secs(300);
 
-/// What a standby does after a look at the lease.
+/// What a standby does after polling the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum StandbyAction {
     Wait,
-    /// It makes the checks that a leader has to pass.
+    /// Run the checks that a leader has to pass.
     Check,
     TakeLease,
-    /// It says that its workers get no events.
+    /// Warn that this process's workers get no events.
     WarnOfLongWait,
 }
 
 /// What a standby has seen so far.
 #[derive(Debug, Default)]
 pub(crate) struct Standby {
-    last_look_failed: bool,
+    last_poll_failed: bool,
     waits_until: Duration,
     next_check: Duration,
     has_failed_checks: bool,
@@ -38,51 +39,51 @@ pub(crate) struct Standby {
 }
 
 impl Standby {
-    /// Notes that a server has not answered.
-    pub(crate) fn look_failed(&mut self) {
-        self.last_look_failed = true;
+    /// Records that a server did not respond.
+    pub(crate) fn record_failed_poll(&mut self) {
+        self.last_poll_failed = true;
     }
 
-    /// Notes the result of [`Next::Check`].
+    /// Notes the result of [`StandbyAction::Check`].
     pub(crate) fn checked<E>(&mut self, now: Duration, result: &Result<(), E>) {
         self.has_failed_checks = result.is_err();
-        self.next_check = now + if self.has_failed_checks { CHECK_AGAIN } else { CHECKS_LAST };
-        self.give_way(now);
+        self.next_check = now + if self.has_failed_checks { CHECK_RETRY_DELAY } else { CHECK_TTL };
+        self.yield_if_unhealthy(now);
     }
 
-    /// Decides after it has found that no other store is in use.
-    pub(crate) fn lease_is_free(&mut self, now: Duration) -> Next {
-        self.note_look(now);
-        if now >= self.waits_until { Next::TakeLease } else { self.while_waiting(now) }
+    /// Returns the next action after finding that no other store is in use.
+    pub(crate) fn lease_is_free(&mut self, now: Duration) -> StandbyAction {
+        self.record_poll(now);
+        if now >= self.waits_until { StandbyAction::TakeLease } else { self.while_waiting(now) }
     }
 
-    /// Decides after it has found another store in use.
-    pub(crate) fn lease_is_taken(&mut self, now: Duration) -> Next {
-        self.note_look(now);
-        self.give_way(now);
+    /// Returns the next action after finding another store in use.
+    pub(crate) fn lease_is_taken(&mut self, now: Duration) -> StandbyAction {
+        self.record_poll(now);
+        self.yield_if_unhealthy(now);
         self.while_waiting(now)
     }
 
-    /// After an outage of the database, the process that leads gets the time to renew its lease.
-    fn note_look(&mut self, now: Duration) {
-        if std::mem::take(&mut self.last_look_failed) {
+    /// Records a successful poll. After a database outage, the leader is given time to renew its lease.
+    fn record_poll(&mut self, now: Duration) {
+        if std::mem::take(&mut self.last_poll_failed) {
             self.waits_until = now + STORE_LEASE;
         }
     }
 
-    fn give_way(&mut self, now: Duration) {
+    fn yield_if_unhealthy(&mut self, now: Duration) {
         if self.has_failed_checks {
-            self.waits_until = self.waits_until.max(now + GIVE_WAY);
+            self.waits_until = self.waits_until.max(now + YIELD_DELAY);
         }
     }
 
-    fn while_waiting(&mut self, now: Duration) -> Next {
+    fn while_waiting(&mut self, now: Duration) -> StandbyAction {
         if now >= self.next_check {
-            Next::Check
-        } else if now >= LONG && !std::mem::replace(&mut self.has_warned, true) {
-            Next::WarnOfLongWait
+            StandbyAction::Check
+        } else if now >= LONG_WAIT_THRESHOLD && !std::mem::replace(&mut self.has_warned, true) {
+            StandbyAction::WarnOfLongWait
         } else {
-            Next::Wait
+            StandbyAction::Wait
         }
     }
 }
@@ -95,12 +96,12 @@ mod tests {
 
     #[test]
     fn one_that_has_failed_its_checks_takes_only_a_lease_that_nobody_else_wants() {
-        for (result, at_once) in [(Ok(()), Next::TakeLease), (Err(()), Next::Wait)] {
+        for (result, at_once) in [(Ok(()), StandbyAction::TakeLease), (Err(()), StandbyAction::Wait)] {
             let mut standby = Standby::default();
-            assert_eq!(standby.lease_is_taken(Duration::ZERO), Next::Check);
+            assert_eq!(standby.lease_is_taken(Duration::ZERO), StandbyAction::Check);
             standby.checked(Duration::ZERO, &result);
             assert_eq!(standby.lease_is_free(SECOND), at_once);
-            assert_eq!(standby.lease_is_free(GIVE_WAY), Next::TakeLease);
+            assert_eq!(standby.lease_is_free(YIELD_DELAY), StandbyAction::TakeLease);
         }
     }
 
@@ -108,9 +109,9 @@ mod tests {
     fn after_an_outage_the_leader_gets_the_time_to_renew_its_lease() {
         let mut standby = Standby::default();
         standby.checked(Duration::ZERO, &Ok::<_, ()>(()));
-        standby.look_failed();
-        assert_eq!(standby.lease_is_free(30 * SECOND), Next::Wait);
-        assert_eq!(standby.lease_is_free(30 * SECOND + STORE_LEASE), Next::TakeLease);
+        standby.record_failed_poll();
+        assert_eq!(standby.lease_is_free(30 * SECOND), StandbyAction::Wait);
+        assert_eq!(standby.lease_is_free(30 * SECOND + STORE_LEASE), StandbyAction::TakeLease);
     }
 
     #[test]
@@ -118,14 +119,14 @@ mod tests {
         let (mut standby, mut checks, mut warnings) = (Standby::default(), 0, Vec::new());
         for now in (0..3600).map(Duration::from_secs) {
             match standby.lease_is_taken(now) {
-                Next::Check => {
+                StandbyAction::Check => {
                     standby.checked(now, &Ok::<_, ()>(()));
                     checks += 1;
                 }
-                Next::WarnOfLongWait => warnings.push(now),
-                other => assert_eq!(other, Next::Wait),
+                StandbyAction::WarnOfLongWait => warnings.push(now),
+                other => assert_eq!(other, StandbyAction::Wait),
             }
         }
-        assert_eq!((checks, warnings), (60, vec![LONG + SECOND]));
+        assert_eq!((checks, warnings), (60, vec![LONG_WAIT_THRESHOLD + SECOND]));
     }
 }

@@ -1,4 +1,4 @@
-//! The states of a process, and what leads from one to the next. Nothing here does I/O.
+//! The state machine of a process's lifecycle. This is pure logic without I/O.
 //!
 //! ```text
 //!  Starting ─ SettingUp ─ StandingBy ─ Leading ─ Draining ─ HandingOver ─ FinishingJobs ─ Exiting ─ Ended
@@ -6,33 +6,33 @@
 //!     └──── Recovering ─── Releasing ─ Stopping ────┘
 //! ```
 //!
-//! One way from `Starting` to `Recovering` is a *turn*. A process that is asked to stop begins no further turn.
+//! One pass from `Starting` to `Recovering` is a *cycle*. A process that is asked to stop begins no further cycle.
 
 /// What a process is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum State {
-    /// It starts its NATS server.
+pub(crate) enum LifecycleState {
+    /// Starting the NATS server.
     #[default]
     Starting,
-    /// It waits until it may use the database, and creates what the servers lack.
+    /// Waiting for permission to use the database, and creating any missing objects on the servers.
     SettingUp,
-    /// It waits for the lease.
+    /// Waiting for the lease.
     StandingBy,
     /// All parts run.
     Leading,
-    /// It takes no new events. The dispatcher stays for the running handlers.
+    /// Accepting no new events. The dispatcher keeps running for the handlers in progress.
     Draining,
-    /// Only long jobs are left, so it gives the lease back.
+    /// Releasing the lease, since only long jobs are left.
     HandingOver,
-    /// The dispatcher stays for these jobs, while another process leads.
+    /// The dispatcher keeps running for the long jobs, while another process leads.
     FinishingJobs,
-    /// The dispatcher stops after them.
+    /// Stopping the dispatcher after the long jobs.
     Exiting,
     /// All parts stop.
     Stopping,
-    /// It gives the lease back, if it has one.
+    /// Releasing the lease, if the process holds it.
     Releasing,
-    /// It finds out whether it can begin again.
+    /// Deciding whether another cycle can begin.
     Recovering,
     /// Only the user's command may still run.
     Ended,
@@ -40,10 +40,10 @@ pub(crate) enum State {
 
 /// What happens to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(crate) enum LifecycleEvent {
     /// The work of the present state is done.
     Done,
-    /// That work has failed.
+    /// The work of the present state has failed.
     Failed,
     /// The process has to end.
     Stop,
@@ -57,10 +57,10 @@ pub(crate) enum Event {
     PartEnded,
 }
 
-impl State {
+impl LifecycleState {
     /// Returns the next state, or `None` if the event changes nothing in this one.
-    fn step(self, event: Event) -> Option<Self> {
-        use Event::{CommandEnded, Done, Failed, Outdated, PartEnded, Stop, StoreBroke};
+    fn step(self, event: LifecycleEvent) -> Option<Self> {
+        use LifecycleEvent::{CommandEnded, Done, Failed, Outdated, PartEnded, Stop, StoreBroke};
         Some(match (self, event) {
             (Self::Starting, Done) => Self::SettingUp,
             (Self::SettingUp, Done) => Self::StandingBy,
@@ -71,7 +71,8 @@ impl State {
             (Self::Leading, Stop) => Self::Draining,
             (Self::Leading, Outdated | StoreBroke | PartEnded) => Self::Stopping,
             (Self::Draining, Done) => Self::HandingOver,
-            // A broken store is no reason: running handlers need only their tickets, which end with the dispatcher.
+            // `StoreBroke` is ignored here: running handlers need only their tickets (fencing tokens), which stay valid
+            // as long as the dispatcher runs.
             (Self::Draining, CommandEnded | Outdated) => Self::Stopping,
             (Self::HandingOver, Done) => Self::FinishingJobs,
             (Self::FinishingJobs, CommandEnded) => Self::Exiting,
@@ -91,21 +92,21 @@ impl State {
     }
 }
 
-/// The state of a process, and the events that a later state still has to learn of.
+/// The state of a process, and the sticky events (`Stop` and `CommandEnded`) that also apply to later states.
 #[derive(Debug, Default)]
 pub(crate) struct Lifecycle {
-    state: State,
-    lasting: Vec<Event>,
+    state: LifecycleState,
+    lasting: Vec<LifecycleEvent>,
 }
 
 impl Lifecycle {
-    pub(crate) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> LifecycleState {
         self.state
     }
 
     /// Takes all steps that follow from an event.
-    pub(crate) fn handle(&mut self, event: Event) {
-        if matches!(event, Event::Stop | Event::CommandEnded) && !self.lasting.contains(&event) {
+    pub(crate) fn handle(&mut self, event: LifecycleEvent) {
+        if matches!(event, LifecycleEvent::Stop | LifecycleEvent::CommandEnded) && !self.lasting.contains(&event) {
             self.lasting.push(event);
         }
         self.state = self.state.step(event).unwrap_or(self.state);

@@ -1,4 +1,5 @@
-//! Runs a [`Plan`]: it does the work of each [`State`], and tells the [`Lifecycle`] what happens meanwhile.
+//! Executes a [`SupervisorPlan`]: performs the work of each [`LifecycleState`], and feeds events to the [`Lifecycle`]
+//! state machine.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -14,16 +15,16 @@ use waljet_pipeline::error::NOT_DRAINED;
 use waljet_postgres::Steps;
 
 use crate::machine::command::Phases;
-use crate::nats::{Nats, Server};
-use crate::parts::TurnParts;
-use crate::plan::{AtGap, Plan, Turn, Waited};
+use crate::nats::{ManagedNats, NatsMode};
+use crate::parts::CycleParts;
+use crate::plan::{AtGap, Cycle, SupervisorPlan, Waited};
 use crate::role::AtFailure;
-use crate::state::{Event, Lifecycle, State};
+use crate::state::{Lifecycle, LifecycleEvent, LifecycleState};
 
 /// Runs until the parts and the user's command have ended. Returns the exit code of that command.
-pub(crate) fn supervise(plan: Plan<'_>, signals: Shutdown) -> Job<'_, u8> {
+pub(crate) fn supervise(plan: SupervisorPlan<'_>, signals: Shutdown) -> Job<'_, u8> {
     Box::pin(async move {
-        let mut server = Server::new(&plan.nats);
+        let mut server = ManagedNats::new(&plan.nats);
         let mut parts = async |phases| Supervisor::new(&plan, phases, &signals).run(&mut server).await;
         let ended = if let Some(command) = &plan.command {
             command.run_with(parts, signals.clone()).await
@@ -38,7 +39,7 @@ pub(crate) fn supervise(plan: Plan<'_>, signals: Shutdown) -> Job<'_, u8> {
 }
 
 struct Supervisor<'a> {
-    plan: &'a Plan<'a>,
+    plan: &'a SupervisorPlan<'a>,
     phases: Phases,
     signals: &'a Shutdown,
     life: watch::Sender<Lifecycle>,
@@ -47,7 +48,7 @@ struct Supervisor<'a> {
 }
 
 impl<'a> Supervisor<'a> {
-    fn new(plan: &'a Plan<'a>, mut phases: Phases, signals: &'a Shutdown) -> Self {
+    fn new(plan: &'a SupervisorPlan<'a>, mut phases: Phases, signals: &'a Shutdown) -> Self {
         // Tests that are interrupted need all parts for their cleanup.
         if plan.command.as_ref().is_some_and(|command| command.beside == Command::Dev) {
             phases.stop = phases.command_ended.clone();
@@ -56,68 +57,68 @@ impl<'a> Supervisor<'a> {
         Self { plan, phases, signals, life, at_gap, has_started_command: Cell::new(false) }
     }
 
-    async fn run(&self, server: &mut Server<'_>) -> Result<(), Failure> {
+    async fn run(&self, server: &mut ManagedNats<'_>) -> Result<(), Failure> {
         let requests = async {
             self.phases.stop.clone().draining().await;
-            self.tell(Event::Stop);
+            self.send_event(LifecycleEvent::Stop);
             self.phases.command_ended.clone().draining().await;
-            self.tell(Event::CommandEnded);
+            self.send_event(LifecycleEvent::CommandEnded);
         };
-        let ended = beside(beside(Box::pin(self.take_turns(server)), requests), self.plan.probes.keep_trying()).await;
+        let ended = beside(beside(Box::pin(self.run_cycles(server)), requests), self.plan.probes.keep_trying()).await;
         // The next start continues where the checkpoint is, so only an operator of `waljet run` may have to know.
         let is_harmless = |fault: &Fault| fault.code == NOT_DRAINED && self.plan.at_failure != AtFailure::Exit;
         ended.or_else(|failure| if failure.faults.iter().all(is_harmless) { Ok(()) } else { Err(failure) })
     }
 
-    async fn take_turns(&self, server: &mut Server<'_>) -> Result<(), Failure> {
-        while self.during(State::Starting, self.attempt(async || Ok(server.start().await?))).await?.is_some() {
+    async fn run_cycles(&self, server: &mut ManagedNats<'_>) -> Result<(), Failure> {
+        while self.during(LifecycleState::Starting, self.attempt(async || Ok(server.start().await?))).await?.is_some() {
             let store = async {
                 server.until_broken(&self.plan.probes).await?;
-                self.tell(Event::StoreBroke);
+                self.send_event(LifecycleEvent::StoreBroke);
                 pending::<Result<Infallible, Fault>>().await
             };
             let ended = tokio::select! {
-                ended = Box::pin(self.take_turn()) => ended,
+                ended = Box::pin(self.run_cycle()) => ended,
                 Err(fault) = store => return Err(fault.into()),
             };
-            if self.state() == State::Ended || self.plan.at_failure == AtFailure::Exit {
+            if self.state() == LifecycleState::Ended || self.plan.at_failure == AtFailure::Exit {
                 return ended;
             }
-            self.during(State::Recovering, self.plan.installation.recover(ended)).await?;
+            self.during(LifecycleState::Recovering, self.plan.installation.recover(ended)).await?;
         }
         Ok(())
     }
 
-    async fn take_turn(&self) -> Result<(), Failure> {
+    async fn run_cycle(&self) -> Result<(), Failure> {
         let set_up = self.attempt(async || {
             let _steps = Steps::begin();
             self.plan.installation.set_up().await
         });
-        let Some(turn) = self.during(State::SettingUp, set_up).await? else { return Ok(()) };
+        let Some(cycle) = self.during(LifecycleState::SettingUp, set_up).await? else { return Ok(()) };
         self.start_command();
-        let ended = match self.during(State::StandingBy, self.stand_by(&*turn)).await {
-            Ok(Some(parts)) => Box::pin(self.lead(&*turn, &parts)).await,
+        let ended = match self.during(LifecycleState::StandingBy, self.stand_by(&*cycle)).await {
+            Ok(Some(parts)) => Box::pin(self.lead(&*cycle, &parts)).await,
             other => other.map(drop),
         };
-        self.complete(State::Releasing, turn.release()).await;
+        self.complete(LifecycleState::Releasing, cycle.release()).await;
         ended
     }
 
-    async fn stand_by<'t>(&'t self, turn: &'t dyn Turn) -> Result<TurnParts<'t>, Failure> {
-        let parts = TurnParts::new(self.plan, turn.prepared(), self.at_gap.get())?;
+    async fn stand_by<'t>(&'t self, cycle: &'t dyn Cycle) -> Result<CycleParts<'t>, Failure> {
+        let parts = CycleParts::new(self.plan, cycle.prepared(), self.at_gap.get())?;
         if let Some(relay) = parts.relay()
-            && turn.stand_by(relay, &self.plan.probes).await? == Waited::Outdated
+            && cycle.stand_by(relay, &self.plan.probes).await? == Waited::Outdated
         {
-            self.tell(Event::Outdated);
+            self.send_event(LifecycleEvent::Outdated);
         }
         Ok(parts)
     }
 
-    async fn lead(&self, turn: &dyn Turn, parts: &TurnParts<'_>) -> Result<(), Failure> {
+    async fn lead(&self, cycle: &dyn Cycle, parts: &CycleParts<'_>) -> Result<(), Failure> {
         self.at_gap.set(self.at_gap.get().afterwards());
         let main = async {
             let ended = Box::pin(parts.run()).await;
-            self.tell(Event::PartEnded);
+            self.send_event(LifecycleEvent::PartEnded);
             ended
         };
         let database = async {
@@ -125,21 +126,21 @@ impl<'a> Supervisor<'a> {
             tokio::select! {
                 biased;
                 () = self.until(|state| !state.keeps_lease()) => {}
-                () = turn.watch(relay, &parts.companions) => self.tell(Event::Outdated),
+                () = cycle.watch(relay, &parts.companions) => self.send_event(LifecycleEvent::Outdated),
             }
         };
         let abort = async {
             self.phases.stop.clone().aborting().await;
             parts.abort();
         };
-        let prepare = self.until(|state| state != State::Leading).then(|()| turn.prepare_release());
-        let stop = Box::pin(beside(self.stop_in_order(turn, parts), prepare));
+        let prepare = self.until(|state| state != LifecycleState::Leading).then(|()| cycle.prepare_release());
+        let stop = Box::pin(beside(self.stop_in_order(cycle, parts), prepare));
         beside(async { tokio::join!(main, database, stop).0 }, abort).await
     }
 
-    /// Each line does nothing unless the process comes through its state.
-    async fn stop_in_order(&self, turn: &dyn Turn, parts: &TurnParts<'_>) {
-        self.until(|state| state != State::Leading).await;
+    /// Shuts the parts down in order. Each step is skipped unless the process passes through its state.
+    async fn stop_in_order(&self, cycle: &dyn Cycle, parts: &CycleParts<'_>) {
+        self.until(|state| state != LifecycleState::Leading).await;
         // Under `waljet dev`, the command is mostly a run of tests, which may end at any time.
         let is_service = self.plan.command.as_ref().is_some_and(|command| command.beside == Command::Serve);
         if is_service && self.phases.command_ended.has_begun() && !self.signals.has_begun() {
@@ -148,20 +149,20 @@ impl<'a> Supervisor<'a> {
         parts.drain();
         let drain = async {
             // With a shared server, the other processes work already.
-            if matches!(self.plan.nats, Nats::Temporary(_)) { parts.hand_over().await } else { pending().await }
+            if matches!(self.plan.nats, NatsMode::Temporary(_)) { parts.hand_over().await } else { pending().await }
         };
-        self.complete(State::Draining, drain).await;
-        self.complete(State::HandingOver, turn.release()).await;
-        self.until(|state| state != State::FinishingJobs).await;
-        self.complete(State::Exiting, parts.stop()).await;
-        self.complete(State::Stopping, parts.stop()).await;
+        self.complete(LifecycleState::Draining, drain).await;
+        self.complete(LifecycleState::HandingOver, cycle.release()).await;
+        self.until(|state| state != LifecycleState::FinishingJobs).await;
+        self.complete(LifecycleState::Exiting, parts.stop()).await;
+        self.complete(LifecycleState::Stopping, parts.stop()).await;
     }
 
-    /// Does a step before the parts start, and repeats it if the plan says so.
+    /// Runs a startup step, and retries it if the plan says so.
     async fn attempt<T>(&self, mut step: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
         let (probes, planned) = (&self.plan.probes, (self.plan.config, self.plan.at_failure));
         let waits_for = |fault: &Fault| {
-            // The answer can take days, and the command may have other work than events.
+            // The operator's decision can take days, and the command may have work other than events.
             if fault.code == MAY_BE_COPY {
                 self.start_command();
             }
@@ -180,7 +181,11 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Does the work of a state. Returns `None` if the process is in another one, or leaves it before the work is done.
-    async fn during<T, E>(&self, state: State, work: impl Future<Output = Result<T, E>>) -> Result<Option<T>, E> {
+    async fn during<T, E>(
+        &self,
+        state: LifecycleState,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Option<T>, E> {
         if self.state() != state {
             return Ok(None);
         }
@@ -192,30 +197,30 @@ impl<'a> Supervisor<'a> {
         if self.state() != state {
             return Ok(None);
         }
-        self.tell(if result.is_ok() { Event::Done } else { Event::Failed });
+        self.send_event(if result.is_ok() { LifecycleEvent::Done } else { LifecycleEvent::Failed });
         result.map(Some)
     }
 
-    /// The same for work that cannot fail.
-    async fn complete(&self, state: State, work: impl Future<Output = ()>) {
+    /// Like `during`, for work that cannot fail.
+    async fn complete(&self, state: LifecycleState, work: impl Future<Output = ()>) {
         let Ok(_) = self.during(state, work.map(Ok::<(), Infallible>)).await;
     }
 
-    async fn until(&self, is_reached: impl Fn(State) -> bool) {
+    async fn until(&self, is_reached: impl Fn(LifecycleState) -> bool) {
         // This cannot fail, because `self` has the sender.
         let _ = self.life.subscribe().wait_for(|life| is_reached(life.state())).await;
     }
 
-    fn tell(&self, event: Event) {
+    fn send_event(&self, event: LifecycleEvent) {
         self.life.send_modify(|life| life.handle(event));
     }
 
-    fn state(&self) -> State {
+    fn state(&self) -> LifecycleState {
         self.life.borrow().state()
     }
 }
 
-/// Runs `work`, and meanwhile `watcher`, whose end changes nothing.
+/// Runs `work` concurrently with `watcher`, and returns the result of `work`. Completion of `watcher` is ignored.
 pub(crate) async fn beside<T>(work: impl Future<Output = T>, watcher: impl Future<Output = ()>) -> T {
     tokio::select! {
         biased;

@@ -1,4 +1,4 @@
-//! Shows the deliverer of this process: its health, its targets and its metrics.
+//! Exposes this process's deliverer to the admin endpoint: its health, its targets and its metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use super::metrics;
 use super::observer::ProcessObserver;
 use crate::health::{Health, with_hint};
 
-/// How long an answer waits for a server. Prometheus waits for 10 s.
+/// How long an admin request waits for a server. Prometheus times out after 10 s.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Shows the deliverer of this process. It has connections of its own, so the deliverer never waits for it.
+/// A handle to this process's deliverer. It uses its own connections, so admin requests never block deliveries.
 #[derive(Clone)]
 pub struct DelivererHandle {
     config: Arc<Config>,
@@ -70,9 +70,9 @@ impl DelivererHandle {
         Some(read.unwrap_or_else(|fault| WebhooksStatus::unread(&fault)))
     }
 
-    /// Writes the metrics of the targets, and returns its own.
+    /// Appends the per-target metrics to `text`, and returns the process's own metrics.
     pub(crate) async fn metrics(&self, text: &mut String) -> Vec<MetricFamily> {
-        // Otherwise each series would be there once for each process.
+        // A standby omits them, or every series would be exported once per process.
         if self.observer.current() != Some(State::Standby) {
             let keeps = async { self.source.get_or_try_init(|| source(&self.config)).await?.keeps_for().await };
             let keeps = timeout(SERVER_TIMEOUT / 4, keeps).await.ok().and_then(Result::ok).flatten();

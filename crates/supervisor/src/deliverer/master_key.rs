@@ -1,6 +1,8 @@
-//! Compares the master key with the one that the targets have their secrets from: at the start, and after each change.
+//! Checks, at startup and after each configuration change, that the master key is the one from which the targets'
+//! signing secrets were derived.
 //!
-//! Another key does not stop the deliverer. The change may be intended, and events that a receiver refuses wait.
+//! A different key does not stop the deliverer. The change may be intended, and events that a receiver rejects are
+//! retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,17 +16,17 @@ use waljet_pipeline::log_fault;
 use waljet_postgres::ConnectOptions;
 
 /// The pause after a fault of the database.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Runs until it is dropped. It has a connection only while it compares.
+/// Runs until the future is dropped. It holds a connection only during a comparison.
 pub(super) async fn watch(database: ConnectOptions, mut settings: watch::Receiver<Arc<Prepared>>) {
     loop {
         let prepared = settings.borrow_and_update().clone();
         let compared = Box::pin(compare(&Targets::new(&database), &prepared)).await;
-        // Tables of an older version have no place for the fingerprint. The deliverer reports any other fault.
+        // Tables of an older version cannot store the key's fingerprint. The deliverer reports any other fault.
         if let Some(fault) = compared.err().filter(|fault| fault.code != TABLES) {
             debug!(error = fault.summary(), "the master key could not be compared; retrying");
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         } else if settings.changed().await.is_err() {
             return;
         }

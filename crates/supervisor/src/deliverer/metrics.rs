@@ -1,4 +1,4 @@
-//! The metrics of each target. They come from the database, so they do not begin at 0 after a takeover.
+//! Per-target metrics. They are read from the database, so the counters do not reset to 0 after a takeover.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,9 +7,9 @@ use waljet_fault::Fault;
 use waljet_ops::metrics::{Families, Metric};
 
 /// A target, and how long the stream keeps a message.
-type Sample = (TargetStatus, Option<Duration>);
+type TargetSample = (TargetStatus, Option<Duration>);
 
-const METRICS: [Metric<Sample>; 9] = [
+const METRICS: [Metric<TargetSample>; 9] = [
     (
         "waljet_target_healthy",
         "0 if the target is unhealthy, is blocked, or was paused by the deliverer.",
@@ -21,10 +21,12 @@ const METRICS: [Metric<Sample>; 9] = [
         Some(of.failed_attempts as f64)
     }),
     ("waljet_target_waiting_events", "Events that the target has not accepted yet.", |(of, _)| Some(of.waiting as f64)),
-    ("waljet_target_dead_letters", "Events that are not tried any more.", |(of, _)| Some(of.dead_letters as f64)),
-    ("waljet_target_expired_total", "Events that have left the stream before the target got them.", |(of, _)| {
-        Some(of.expired as f64)
-    }),
+    ("waljet_target_dead_letters", "Events that are no longer retried.", |(of, _)| Some(of.dead_letters as f64)),
+    (
+        "waljet_target_expired_total",
+        "Events that expired from the stream before the target received them.",
+        |(of, _)| Some(of.expired as f64),
+    ),
     ("waljet_target_lag_seconds", "The age of the oldest waiting event.", |(of, _)| lag(of)),
     ("waljet_target_expiry_seconds", "The time until the oldest waiting event leaves the stream.", |(of, kept)| {
         Some((*kept)?.as_secs_f64() - lag(of)?)

@@ -6,25 +6,25 @@ use std::time::{Duration, Instant};
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 use waljet_deliver::{Ended, Observer, State};
 
-use waljet_relay::spans::{Recorder, Request};
+use waljet_relay::spans::{Recorder, WebhookRequest};
 
-/// After this time without a sign of life, the process should be restarted.
-const DEAD_AFTER: Duration = Duration::from_secs(30);
+/// After this long without a heartbeat, the liveness probe fails.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The values of the label `attempt`.
-const TRIES: [&str; 10] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10+"];
+const ATTEMPT_LABELS: [&str; 10] = ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10+"];
 
 pub(crate) struct ProcessObserver {
     pub(crate) registry: Registry,
-    /// `None` while it starts.
+    /// `None` during startup.
     state: Mutex<Option<State>>,
     alive_at: Mutex<Instant>,
     active: IntGauge,
     ready: IntGauge,
     requests: IntCounterVec,
     delivered: IntCounter,
-    /// By the number of the try: the delivered ones, and the failed ones.
-    attempts: [[IntCounter; 2]; TRIES.len()],
+    /// For each attempt number, the counters of delivered and of failed requests.
+    attempts: [[IntCounter; 2]; ATTEMPT_LABELS.len()],
     dead_letters: IntCounter,
     seconds: Histogram,
     traces: Option<Arc<Recorder>>,
@@ -44,8 +44,7 @@ impl ProcessObserver {
         let seconds = HistogramOpts::new("waljet_deliver_request_seconds", "How long requests have taken.");
         let seconds =
             Histogram::with_opts(seconds.buckets(vec![0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0]))?;
-        let attempts =
-            Opts::new("waljet_deliver_attempts_total", "Requests of this process, by the number of the try.");
+        let attempts = Opts::new("waljet_deliver_attempts_total", "Requests of this process, by attempt number.");
         let attempts = IntCounterVec::new(attempts, &["attempt", "outcome"])?;
         let dead_letters =
             IntCounter::new("waljet_deliver_dead_letters_total", "Events that became dead letters in this process.")?;
@@ -63,23 +62,24 @@ impl ProcessObserver {
             ready,
             delivered: requests.with_label_values(&["delivered"]),
             requests,
-            attempts: TRIES.map(|tried| ["delivered", "failed"].map(|end| attempts.with_label_values(&[tried, end]))),
+            attempts: ATTEMPT_LABELS
+                .map(|label| ["delivered", "failed"].map(|end| attempts.with_label_values(&[label, end]))),
             dead_letters,
             seconds,
             traces,
         })
     }
 
-    /// Shows that the deliverer's thread runs its tasks, until it is dropped.
-    pub(super) async fn show_life(self: Arc<Self>) {
+    /// Records heartbeats, which prove that the deliverer's thread still runs its tasks. Runs until dropped.
+    pub(super) async fn record_heartbeats(self: Arc<Self>) {
         loop {
             *self.alive_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
-            tokio::time::sleep(DEAD_AFTER / 10).await;
+            tokio::time::sleep(LIVENESS_TIMEOUT / 10).await;
         }
     }
 
     pub(super) fn is_alive(&self) -> bool {
-        self.alive_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < DEAD_AFTER
+        self.alive_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < LIVENESS_TIMEOUT
     }
 
     pub(crate) fn current(&self) -> Option<State> {
@@ -109,12 +109,12 @@ impl Observer for ProcessObserver {
             None => self.delivered.inc(),
             Some(reason) => self.requests.with_label_values(&[reason.to_string()]).inc(),
         }
-        let of_try = &self.attempts[(request.attempt.attempt as usize).clamp(1, TRIES.len()) - 1];
-        of_try[usize::from(request.attempt.reason.is_some())].inc();
+        let counters = &self.attempts[(request.attempt.attempt as usize).clamp(1, ATTEMPT_LABELS.len()) - 1];
+        counters[usize::from(request.attempt.reason.is_some())].inc();
         if let Some((traces, (parent, traceparent))) = self.traces.as_ref().zip(request.trace) {
             let Ended { target, attempt, .. } = request;
             let [event_id, _] = attempt.id_and_type();
-            traces.end_request(Request {
+            traces.end_request(WebhookRequest {
                 parent,
                 traceparent,
                 target: &target.name,

@@ -1,4 +1,4 @@
-//! Reads the targets of the configuration again when one of their files changes.
+//! Hot reload: polls the configuration files, and reloads the webhook targets when one changes.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use waljet_pipeline::log_fault;
 
 use waljet_config::{DEFAULT_FILE, Deliver, Inputs, load};
 
-/// A file is read when it has been the same twice, so that half of a file is not taken for the whole.
-const EVERY: Duration = Duration::from_millis(200);
+/// A file is reloaded only after it is unchanged for two polls (debouncing), so that a half-written file is not read.
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs until it is dropped. Wrong settings are logged, and the earlier ones stay.
+/// Runs until the future is dropped. An invalid configuration is logged, and the previous one stays in effect.
 pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch::Sender<Arc<Prepared>>) {
-    let mut read = stamps(&inputs, &current);
+    let mut read = file_fingerprints(&inputs, &current);
     let mut seen = read.clone();
     loop {
-        tokio::time::sleep(EVERY).await;
-        let before = std::mem::replace(&mut seen, stamps(&inputs, &current));
+        tokio::time::sleep(FILE_POLL_INTERVAL).await;
+        let before = std::mem::replace(&mut seen, file_fingerprints(&inputs, &current));
         if seen != before || seen == read {
             continue;
         }
@@ -36,20 +36,20 @@ pub(crate) async fn follow(inputs: Inputs, mut current: Deliver, settings: watch
                 settings.send_replace(Arc::new(prepared));
             }
             Err(faults) => faults.iter().for_each(|fault| {
-                log_fault!(warn, fault, "the changed configuration is not used");
+                log_fault!(warn, fault, "the changed configuration is not used, and the previous one stays in effect");
             }),
         }
     }
 }
 
 fn prepare(inputs: &Inputs, current: &mut Deliver) -> Result<Prepared, Vec<Fault>> {
-    // Even if a file is missing: it is watched from now on.
+    // Update `current` even if one of its files is missing, so that the file is watched from now on.
     *current = load(inputs)?.deliver;
     Prepared::new(current.options.clone()).map_err(|fault| vec![fault])
 }
 
-/// Returns something for each file that changes when it is written or replaced.
-fn stamps(inputs: &Inputs, deliver: &Deliver) -> Vec<Option<(u64, u64, i64, i64)>> {
+/// Returns a fingerprint of each file (inode, size and change time), which changes when it is written or replaced.
+fn file_fingerprints(inputs: &Inputs, deliver: &Deliver) -> Vec<Option<(u64, u64, i64, i64)>> {
     let file = inputs.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
     let files =
         deliver.options.files().into_iter().chain(deliver.secret_files.iter().map(PathBuf::as_path)).chain([file]);

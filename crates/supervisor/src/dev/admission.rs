@@ -1,6 +1,6 @@
 //! Keeps `waljet dev` out of the database of another installation, and out of an unprepared copy of one.
 //!
-//! There it would publish all rows of the outbox, send them to the customers' targets, and take leases.
+//! In such a database, it would publish all outbox rows, send them to customers' webhook targets, and take leases.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use waljet_postgres::installation::{Counted, Installation};
 
 use super::settings::APPLICATION_NAME;
 
-/// The pause between two looks at a restore, and for another installation while the parts run.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often to poll for the end of a restore, and for another installation while the parts run.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks that the databases may be used. No part of this process may run meanwhile.
 pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<Standing, Fault> {
@@ -28,7 +28,7 @@ pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<St
         (_, Some(fault)) | (Err(fault), None) => return Err(fault),
         (Ok(None), None) => {}
     }
-    // These have no checkpoint that could show whose they are. But their consumers stop if the stream is another one.
+    // These databases have no checkpoint to identify their owner. But their consumers stop if the stream is different.
     for database in config.dispatch.options.databases.iter().filter(|database| database_name(database) != name) {
         let other = Installation::open(&database.named(APPLICATION_NAME), source).await?;
         if let Some(process) = other.running_process(Counted::Program).await? {
@@ -38,19 +38,19 @@ pub(super) async fn admit(config: &Config, reporter: &dyn Reporter) -> Result<St
     Ok(standing)
 }
 
-/// Ends when another installation has begun to use the database.
+/// Completes when another installation starts using the database.
 pub(super) async fn until_used_by_another(config: &Config) {
     let source = &config.relay.source;
     let watch = async || {
         let installation = Installation::open(&source.connect, source).await?;
         while installation.trace_of_another().await?.is_none() {
-            sleep(LOOK).await;
+            sleep(ADMISSION_POLL_INTERVAL).await;
         }
         Ok::<_, Fault>(())
     };
-    // The parts report a database that does not answer.
+    // The parts report an unresponsive database.
     while watch().await.is_err() {
-        sleep(LOOK).await;
+        sleep(ADMISSION_POLL_INTERVAL).await;
     }
 }
 
@@ -66,7 +66,7 @@ async fn restored(config: &Config, reporter: &dyn Reporter) -> Result<(Installat
         if !std::mem::replace(&mut has_said, true) {
             reporter.remark("waiting: a restore is not finished; primary keys are missing in schema waljet");
         }
-        sleep(LOOK).await;
+        sleep(ADMISSION_POLL_INTERVAL).await;
     }
 }
 

@@ -14,16 +14,16 @@ use waljet_postgres::SqlSession;
 use waljet_postgres::installation::Installation;
 use waljet_postgres::sql::quote_literal;
 
-use super::stream::{self, Owner, Stream};
+use super::stream::{self, DevStream, StreamOwner};
 
-/// The pause between two looks at the database.
-const LOOK: Duration = Duration::from_millis(200);
-/// Migrations count as finished when the number of tables and indexes has not changed for so long.
-const QUIET: Duration = Duration::from_secs(1);
-/// The pause between two looks for a reset. Each test that begins with one waits for half of this time.
-const LOOK_FOR_RESET: Duration = Duration::from_millis(50);
+/// How often to poll the database for changes.
+const DATABASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Migrations count as finished when the number of tables and indexes has been stable for this long.
+const MIGRATION_QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// How often to poll for a reset request. A test that starts with a reset waits half of this on average.
+const RESET_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) struct Database<'a> {
+pub(super) struct DevDatabase<'a> {
     config: &'a Config,
     session: SqlSession,
 }
@@ -35,8 +35,8 @@ pub(super) struct Identity {
     outbox: Vec<String>,
 }
 
-/// A database in which nothing is missing.
-pub(super) struct Prepared {
+/// The result of setting up the database.
+pub(super) struct PreparedDatabase {
     pub(super) identity: Identity,
     pub(super) standing: Standing,
     pub(super) is_stream_new: bool,
@@ -56,7 +56,7 @@ impl Identity {
     }
 }
 
-impl<'a> Database<'a> {
+impl<'a> DevDatabase<'a> {
     pub(super) async fn connect(config: &'a Config) -> Result<Self, Fault> {
         Ok(Self { config, session: SqlSession::read_only(&config.relay.source.connect).await? })
     }
@@ -82,20 +82,20 @@ impl<'a> Database<'a> {
         owns_server: bool,
         shutdown: Shutdown,
         reporter: &dyn StepReporter,
-    ) -> Result<Prepared, Failure> {
+    ) -> Result<PreparedDatabase, Failure> {
         let (config, source) = (self.config, &self.config.relay.source);
         let installation = Installation::open(&source.connect, source).await?;
         let is_reset = installation.is_reset().await?;
         let is_new = is_reset || standing.is_new();
-        // `init` says what is wrong with a server that does not answer.
-        let owner = async { Stream::connect(config).await?.owner().await };
-        let owner = if owns_server { Ok(Owner::Dev) } else { owner.await };
-        let owner = if is_reset { owner? } else { owner.unwrap_or(Owner::Other) };
-        if is_reset && owner == Owner::Other {
+        // `init` reports an unresponsive server.
+        let owner = async { DevStream::connect(config).await?.owner().await };
+        let owner = if owns_server { Ok(StreamOwner::Dev) } else { owner.await };
+        let owner = if is_reset { owner? } else { owner.unwrap_or(StreamOwner::Other) };
+        if is_reset && owner == StreamOwner::Other {
             return Err(stream::not_own(config).into());
         }
         let is_stream_new = is_reset || is_new && owns_server;
-        if is_stream_new && Stream::connect(config).await?.delete().await? && !is_reset {
+        if is_stream_new && DevStream::connect(config).await?.delete().await? && !is_reset {
             reporter.remark("the database is new, so the stream was emptied");
         }
         if is_reset {
@@ -103,7 +103,7 @@ impl<'a> Database<'a> {
             installation.end_reset().await?;
         }
 
-        // Tests reset all the time, and nobody wants to read each time that stream and checkpoint were created.
+        // Tests reset constantly, so do not report each time that the stream and the checkpoint were created.
         let host: &dyn StepReporter = if is_reset { &Silent } else { reporter };
         let warnings = Warnings(host);
         let reporter = &Changes(if is_new { &warnings } else { host });
@@ -117,10 +117,10 @@ impl<'a> Database<'a> {
         for database in &config.dispatch.options.databases {
             init::consumer(database, &Roles::default(), reporter).await?;
         }
-        let mut is_stream_own = owner != Owner::Other;
-        if !owns_server && (is_reset || owner == Owner::Nobody) {
-            // A user of NATS who may not change streams can do everything but a reset, as with `nats.notes = false`.
-            is_stream_own = config.relay.stream.notes && Stream::connect(config).await?.mark_as_own().await.is_ok();
+        let mut is_stream_own = owner != StreamOwner::Other;
+        if !owns_server && (is_reset || owner == StreamOwner::Nobody) {
+            // A NATS user that may not update streams can do everything except a reset, as with `nats.notes = false`.
+            is_stream_own = config.relay.stream.notes && DevStream::connect(config).await?.mark_as_own().await.is_ok();
         }
         let identity = self.identity().await?;
         if backfill {
@@ -129,7 +129,7 @@ impl<'a> Database<'a> {
         if is_new {
             host.step(Step::Created("the tables of waljet"));
         }
-        Ok(Prepared { identity, standing, is_stream_new, is_stream_own })
+        Ok(PreparedDatabase { identity, standing, is_stream_new, is_stream_own })
     }
 
     /// Returns whether `waljet reset` wants the parts to stop.
@@ -137,14 +137,15 @@ impl<'a> Database<'a> {
         Ok(Held::read(&self.session).await?.has(Lock::Stop))
     }
 
-    /// Ends when it does.
+    /// Completes when `waljet reset` wants the parts to stop.
     pub(super) async fn reset_wanted(&self) {
         while !self.is_reset_wanted().await.unwrap_or(false) {
-            sleep(LOOK_FOR_RESET).await;
+            sleep(RESET_POLL_INTERVAL).await;
         }
     }
 
-    /// Ends when an outbox table was truncated, as by the command `flush` of Django. The table then has another file.
+    /// Completes when an outbox table is truncated, as by Django's `flush` command. Truncation changes its
+    /// `relfilenode`.
     pub(super) async fn truncated(&self) {
         let names: Vec<_> = self.config.relay.tables().map(|(_, name)| quote_literal(&name.quoted())).collect();
         let query = format!(
@@ -160,14 +161,14 @@ impl<'a> Database<'a> {
             {
                 return;
             }
-            sleep(QUIET).await;
+            sleep(MIGRATION_QUIET_PERIOD).await;
         }
     }
 
-    /// Ends when the database is away, or is another one.
+    /// Completes when the database becomes unreachable, or when it or its tables are replaced.
     pub(super) async fn changed(&self, known: &Identity) {
         while self.identity().await.is_ok_and(|now| now.continues(known)) {
-            sleep(LOOK).await;
+            sleep(DATABASE_POLL_INTERVAL).await;
         }
     }
 
@@ -188,7 +189,7 @@ impl<'a> Database<'a> {
                         return now;
                     }
                     relations = count;
-                    sleep(QUIET).await;
+                    sleep(MIGRATION_QUIET_PERIOD).await;
                     continue;
                 }
             };
@@ -196,7 +197,7 @@ impl<'a> Database<'a> {
                 reporter.remark(&format!("waiting: {reason}"));
             }
             (said, relations) = (Some(reason), None);
-            sleep(LOOK).await;
+            sleep(DATABASE_POLL_INTERVAL).await;
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The files `.env` and `.env.local` of a project.
+//! Parses a project's dotenv files, `.env` and `.env.local`.
 //!
-//! They have no standard, and other programs read them, too. So a line that we do not understand is passed over, and only
-//! the variables that we ask for can cause an error. They do so if their form means more to a shell or to another
-//! reader than it does here, since we would then use another server than the project does. In the password of a URL,
-//! such a form causes only a warning: a password can have any characters, and chooses no server.
+//! The format has no standard, and other programs read the same files. So unrecognized lines are skipped, and only the
+//! variables that we ask for can cause an error. That happens if a shell or another parser would interpret the value
+//! differently, since we would then connect to a different server than the project does. Inside the password of a URL,
+//! such syntax causes only a warning: a password can contain any characters, and does not select a server.
 
 use std::io;
 use std::ops::Range;
@@ -16,7 +16,8 @@ use waljet_job::halt;
 /// A later file has priority, as in Next.js and Vite.
 pub(super) const ENV_FILES: [&str; 2] = [".env", ".env.local"];
 
-/// The limits for one value, in bytes and in references to other variables. References can double a text with each line.
+/// The limits for one value, in bytes and in references to other variables. References can double a text with each
+/// line.
 const MAX_BYTES: usize = 16 << 10;
 const MAX_REFERENCES: usize = 100;
 
@@ -41,12 +42,12 @@ struct Assignment {
     text: Result<String, &'static str>,
     /// Whether the text was in single quotes, in which `$` has no meaning.
     is_literal: bool,
-    /// Whether other readers would see more in the text.
+    /// Whether other parsers would interpret the text differently.
     is_ambiguous: bool,
 }
 
 impl EnvFile {
-    /// Reads the files of the current folder. Each may be missing, or be a folder with a virtual environment of Python.
+    /// Reads the files in the current directory. Each may be missing, or be a directory (a Python virtual environment).
     pub(super) fn read() -> Result<Self, Fault> {
         let mut all = Self::default();
         for file in ENV_FILES {
@@ -100,7 +101,7 @@ impl EnvFile {
         self.0.iter().map(|assignment| assignment.name.as_str())
     }
 
-    /// Returns the file that has the last word on a variable.
+    /// Returns the file that contains the last assignment of a variable.
     pub(super) fn file_of(&self, name: &str) -> &'static str {
         self.0.iter().rfind(|assignment| assignment.name == name).map_or(ENV_FILES[0], |assignment| assignment.file)
     }
@@ -154,7 +155,8 @@ fn password(url: &str) -> Option<Range<usize>> {
     Some(user + url.get(user..end)?.find(':')? + 1..end)
 }
 
-/// Says what other readers would see in a value. `written` begins with its quote, and `text` is without the quotes.
+/// Describes syntax that other parsers would interpret differently. `written` is the raw value with its opening quote,
+/// and `text` is the value without quotes.
 fn other_meaning(written: &str, text: &str) -> Option<&'static str> {
     let has_command = text.match_indices("$(").any(|(at, _)| !text[..at].ends_with('\\') && text[at..].contains(')'));
     let is_next_statement = |word: &str| {
@@ -188,14 +190,14 @@ fn is_in_name(c: char) -> bool {
 /// Returns the value at the start of `text`, and where its last line ends. A value in quotes can have several lines.
 fn unquote(text: &str) -> (Option<&str>, usize) {
     let line = &text[..line_end(text)];
-    let (opening, closing, room) = match text.chars().next() {
+    let (opening, closing, scope) = match text.chars().next() {
         Some(quote @ ('"' | '\'' | '`')) => (quote, quote, text),
-        // Editors for prose replace quotes while people type.
+        // Word processors replace straight quotes with typographic ones.
         Some('“') => ('“', '”', line),
         Some('‘') => ('‘', '’', line),
         _ => return (Some(without_comment(line)), line.len()),
     };
-    let inner = &room[opening.len_utf8()..];
+    let inner = &scope[opening.len_utf8()..];
     let is_escaped = |at: usize| opening == '"' && inner[..at].ends_with('\\');
     let closed = inner.match_indices(closing).map(|(at, _)| at).find(|at| !is_escaped(*at)).and_then(|at| {
         let after = opening.len_utf8() + at + closing.len_utf8();
@@ -206,7 +208,7 @@ fn unquote(text: &str) -> (Option<&str>, usize) {
     closed.unwrap_or((None, line.len()))
 }
 
-/// A `#` inside of a word begins no comment, since passwords have it.
+/// Strips a trailing comment. A `#` inside a word does not start one, since passwords may contain it.
 fn without_comment(text: &str) -> &str {
     let begins_word = |at: &usize| text[..*at].chars().next_back().is_none_or(char::is_whitespace);
     text[..text.match_indices('#').map(|(at, _)| at).find(begins_word).unwrap_or(text.len())].trim()
@@ -222,12 +224,12 @@ struct Expansion<'a> {
 
 impl Expansion<'_> {
     fn last_value(&mut self, name: &str, assignments: &[Assignment]) -> Result<Option<String>, Fault> {
-        let place = assignments.iter().rposition(|assignment| assignment.name == name);
-        place.map(|place| self.value(&assignments[place], &assignments[..place])).transpose()
+        let index = assignments.iter().rposition(|assignment| assignment.name == name);
+        index.map(|index| self.value(&assignments[index], &assignments[..index])).transpose()
     }
 
     fn value(&mut self, assignment: &Assignment, earlier: &[Assignment]) -> Result<String, Fault> {
-        // No message has the value, which may be a password.
+        // Messages never include the value, which may be a password.
         let Assignment { file, line, name, text, is_literal, is_ambiguous } = assignment;
         let wrong = |what: &str| halt(CONFIG_VALUE, format!("{name} ({file}:{line}) {what}"));
         let mut rest = text.as_deref().map_err(|why| wrong(why).hint(WRITE_PLAINLY))?;
@@ -292,7 +294,7 @@ impl Expansion<'_> {
 struct Reference<'a> {
     name: &'a str,
     operator: Operator<'a>,
-    /// Whether the operator takes an empty variable for one that is not set.
+    /// Whether the operator treats an empty variable as unset.
     has_colon: bool,
     has_braces: bool,
     /// The text after the reference.
@@ -311,7 +313,8 @@ enum Operator<'a> {
 }
 
 impl<'a> Reference<'a> {
-    /// Returns whether `$NAME` is a whole part of a URL, as the host is in `@$HOST/`, and not some letters of a password.
+    /// Returns whether `$NAME` is a whole part of a URL, as the host is in `@$HOST/`, and not some letters of a
+    /// password.
     fn is_part_of_url(&self, before: &str) -> bool {
         let is_border = |c: Option<char>| c.is_none_or(|c| "/:@?=&,".contains(c));
         is_usual_name(self.name) && is_border(before.chars().next_back()) && is_border(self.rest.chars().next())
@@ -419,7 +422,7 @@ mod tests {
                 error.starts_with("URL (.env:3) ") && error.contains(expected) && !error.contains("hunter2")
             };
             assert!(read.as_ref().is_err_and(is_right), "{line}: {read:?}");
-            // The same form is no obstacle in a variable that nobody asks for.
+            // The same syntax is harmless in a variable that is not requested.
             assert_eq!(url_in(&format!("URL=a\n{}", line.replace("URL", "OTHER"))), Ok(Some("a".to_owned())));
         }
     }

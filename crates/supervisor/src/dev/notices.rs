@@ -1,5 +1,5 @@
-//! Finds the events that have had no effect after a moment, and the reason. Without a line for them, a developer would
-//! see an event and then nothing.
+//! Explains why an event has not been processed after a few seconds. Without these notices, a developer would see an
+//! event and then nothing.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -14,14 +14,14 @@ use waljet_ops::counted;
 use waljet_ops::trace::{self, Effects, Names, Step, StepState};
 use waljet_postgres::installation::{Installation, Pending};
 
-/// An event is looked at when it is this old. By then, the dispatcher has stored why it waits.
-const FIRST_LOOK: Duration = Duration::from_secs(2);
-/// If nothing is known to hold it back, it is only slow. That is worth a line after this time.
-const SLOW: Duration = Duration::from_secs(10);
-/// The pause between two looks.
-const PAUSE: Duration = Duration::from_secs(1);
-/// So many events are watched. Of a larger burst, the first ones show the reason.
-const MOST_WATCHED: usize = 200;
+/// An event is first checked at this age. By then, the dispatcher has recorded why the event is waiting.
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(2);
+/// An event that nothing is known to block is merely slow, and is reported after this long.
+const SLOW_THRESHOLD: Duration = Duration::from_secs(10);
+/// How often the watched events are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of watched events. In a larger burst, the first events are enough to show the reason.
+const MAX_WATCHED: usize = 200;
 
 /// Why an event has had no effect.
 #[derive(Debug)]
@@ -35,30 +35,30 @@ pub struct Notice<'a> {
 struct Watched {
     sequence: u64,
     since: Instant,
-    /// The consumers and targets that had their line.
-    told: Vec<String>,
+    /// The consumers and targets for which a notice was already shown.
+    reported: Vec<String>,
 }
 
-/// The events that the stream has stored lately.
+/// The recently stored events that are being watched.
 #[derive(Default)]
 pub(super) struct Watch(RefCell<VecDeque<Watched>>);
 
 impl Watch {
     pub(super) fn add(&self, sequence: u64) {
         let mut watched = self.0.borrow_mut();
-        if watched.len() < MOST_WATCHED {
-            watched.push_back(Watched { sequence, since: Instant::now(), told: Vec::new() });
+        if watched.len() < MAX_WATCHED {
+            watched.push_back(Watched { sequence, since: Instant::now(), reported: Vec::new() });
         }
     }
 
     /// Gives each notice to `show`, once.
     pub(super) async fn run(&self, config: &Config, show: &dyn Fn(&Notice<'_>)) -> Infallible {
         loop {
-            sleep(PAUSE).await;
-            let count = self.0.borrow().iter().take_while(|event| event.since.elapsed() >= FIRST_LOOK).count();
+            sleep(CHECK_INTERVAL).await;
+            let count = self.0.borrow().iter().take_while(|event| event.since.elapsed() >= FIRST_CHECK_DELAY).count();
             let due: Vec<Watched> = self.0.borrow_mut().drain(..count).collect();
             let sequences: Vec<u64> = due.iter().map(|event| event.sequence).collect();
-            // The parts report a server that does not answer. The events then stay for the next look.
+            // The parts report an unresponsive server. The events are then kept for the next poll.
             let found = trace::stored(config, &sequences).await.unwrap_or_default();
             let mut unexplained = Vec::new();
             for mut event in due {
@@ -74,19 +74,19 @@ impl Watch {
 }
 
 impl Watched {
-    /// Returns whether everything is said about the event. A failed attempt has its own line already.
+    /// Shows the notices for an event, and returns whether none is outstanding. Failed attempts are logged elsewhere.
     fn explain(&mut self, event: &Names, effects: &Effects, show: &dyn Fn(&Notice<'_>)) -> bool {
         if effects.unwanted.is_some() {
             show(&Notice { event, waits_at: None });
         }
         let mut is_explained = true;
         for step in effects.consumers.iter().chain(&effects.targets) {
-            if step.state != StepState::Waiting || self.told.contains(&step.name) {
+            if step.state != StepState::Waiting || self.reported.contains(&step.name) {
                 continue;
             }
-            if step.hint.is_some() || self.since.elapsed() >= SLOW {
+            if step.hint.is_some() || self.since.elapsed() >= SLOW_THRESHOLD {
                 show(&Notice { event, waits_at: Some(step) });
-                self.told.push(step.name.clone());
+                self.reported.push(step.name.clone());
             } else {
                 is_explained = false;
             }
@@ -95,15 +95,15 @@ impl Watched {
     }
 }
 
-/// Says what is left of earlier events. Tools that reset a project's tables leave schema `waljet` as it is. The ids of
-/// aggregates then begin again, and a new order would wait behind the dead letter of an old one.
+/// Describes state left over from earlier events. Tools that reset a project's tables leave the `waljet` schema alone.
+/// Aggregate ids then restart, and a new order would wait behind the dead letter of an old one with the same id.
 pub(super) async fn leftovers(config: &Config) -> Option<Hint> {
     let source = &config.relay.source;
     let pending = Installation::open(&source.connect, source).await.ok()?.pending().await.ok()?;
     let Pending { dead_letters, waiting, timers } = pending;
     (pending != Pending::default()).then(|| {
         hint!(
-            "left from earlier: {}, {} waiting, and {}; if your own tables begin anew, forget these, too: {}",
+            "left from earlier: {}, {} waiting, and {}; if you have reset your own tables, remove these, too: {}",
             counted(dead_letters, "dead letter"),
             counted(waiting, "event"),
             counted(timers, "timer"),

@@ -1,4 +1,4 @@
-//! The variables with which a project names its servers. They are exported, or in its files `.env` and `.env.local`.
+//! Reads a project's `DATABASE_URL` and `NATS_URL`, from the environment or from `.env` and `.env.local`.
 
 use waljet_config::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use waljet_config::error::CONFIG_MISSING;
@@ -13,13 +13,13 @@ use super::env_file::{ENV_FILES, EnvFile};
 pub(super) struct Project {
     /// `None` if the configuration names the database.
     pub(super) database_url: Option<String>,
-    /// The setting that names the database, for people.
+    /// Which setting specifies the database, for messages.
     pub(super) database_origin: String,
     /// `None` if the configuration names the NATS server, or if nothing does.
     pub(super) nats_url: Option<String>,
     /// The port that `--nats-port` names.
     pub(super) nats_port: Option<u16>,
-    /// What the developer should know about how these were found.
+    /// Messages that tell the developer where these values came from.
     pub(super) remarks: Vec<String>,
 }
 
@@ -60,7 +60,9 @@ impl Project {
                 Some(project.translate(&url, given)?)
             }
             (None, None) if has_database => None,
-            (None, None) => project.take(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?,
+            (None, None) => {
+                project.read_variable(DATABASE_URL, &file)?.map(|url| project.translate(&url, given)).transpose()?
+            }
         };
         if project.database_url.is_some() && !has_database && exported(DATABASE_URL).is_none() {
             project.database_origin = file.file_of(DATABASE_URL).to_owned();
@@ -73,12 +75,13 @@ impl Project {
             return Err(halt(CONFIG_MISSING, what).hint(hint));
         }
         if !given.is_given("nats.url") {
-            project.nats_url = exported(NATS_URL).map_or_else(|| project.take(NATS_URL, &file), |url| Ok(Some(url)))?;
+            project.nats_url =
+                exported(NATS_URL).map_or_else(|| project.read_variable(NATS_URL, &file), |url| Ok(Some(url)))?;
         }
         Ok(project)
     }
 
-    fn take(&mut self, name: &str, file: &EnvFile) -> Result<Option<String>, Fault> {
+    fn read_variable(&mut self, name: &str, file: &EnvFile) -> Result<Option<String>, Fault> {
         let value = file.get(name, &exported, &mut self.remarks)?;
         self.remarks.extend(value.as_ref().map(|_| format!("{name} is read from {}", file.file_of(name))));
         Ok(value)

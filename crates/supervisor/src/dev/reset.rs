@@ -1,7 +1,7 @@
-//! `waljet reset`: lets an installation of `waljet dev` forget all events.
+//! `waljet reset`: removes all events from an installation of `waljet dev`.
 //!
-//! The command changes only the database of the outbox. A running `waljet dev` stops its parts for that time, and then replaces the
-//! stream. One that does not run replaces the stream at its next start.
+//! The command itself changes only the outbox's database. A running `waljet dev` stops its parts during the reset, and
+//! then replaces the stream. If it is not running, it replaces the stream at its next start.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use super::settings::{self, APPLICATION_NAME, CHECKPOINT};
 use super::stream;
 
 /// How long `waljet dev` may take to stop its parts, and to start them again.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a reset removes. Scripts rely on the member names.
 #[derive(Debug, Serialize)]
@@ -33,18 +33,18 @@ pub struct Reset {
     pub database: String,
     /// The rows of its outbox tables.
     pub events: u64,
-    /// Its timers.
+    /// The number of timers.
     pub timers: u64,
     /// The dead letters of its relay, consumers and targets.
     pub dead_letters: u64,
-    /// Their other events that wait in the database.
+    /// The other events that are waiting in the database for a consumer or target.
     pub waiting: u64,
     /// `false` in a dry run.
     pub done: bool,
 }
 
-/// Returns the configuration of the `waljet dev` that runs in this folder with the command's database, or else the one
-/// that it would have.
+/// Returns the configuration of the `waljet dev` that is running in this directory with the command's database. If none
+/// is running, returns the configuration that it would use.
 ///
 /// # Errors
 ///
@@ -52,7 +52,8 @@ pub struct Reset {
 pub fn config_of_dev(inputs: &Inputs) -> Result<Config, Failure> {
     if let Some(config) = waljet_config::load(inputs).ok().filter(|config| config.relay.source.slot == CHECKPOINT) {
         let [first, second, ..] = config.servers.found.as_slice() else { return Ok(config) };
-        let what = format!("nothing was changed: waljet dev runs in this folder with {first}, and also with {second}");
+        let what =
+            format!("nothing was changed: waljet dev runs in this directory with {first}, and also with {second}");
         return Err(Failure::usage([
             halt(DEV, what).hint(hint!("name the database: DATABASE_URL=URL {}", command("reset --yes")))
         ]));
@@ -111,7 +112,7 @@ pub fn reset<'a>(config: &'a Config, effect: Effect, reporter: &'a dyn Reporter)
     })
 }
 
-/// Refuses a database unless `waljet dev`, and no other installation, has used it.
+/// Rejects a database unless `waljet dev`, and no other installation, has used it.
 async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault> {
     let why = match standing(installation, config, Applicant::Dev).await? {
         Standing::Own | Standing::DeclaredCopy { is_new: false } => return Ok(()),
@@ -121,10 +122,10 @@ async fn admit(config: &Config, installation: &Installation) -> Result<(), Fault
     };
     let name = database_name(&config.relay.source.connect);
     Err(halt(NOT_OF_DEV, format!("nothing was changed: {name} is not a database of waljet dev: {why}"))
-        .hint("start waljet dev with a database of your own, and run this command in the same folder"))
+        .hint("start waljet dev with a database of your own, and run this command in the same directory"))
 }
 
-/// Refuses while a consumer in another database reads the stream. That database may belong to another installation, so
+/// Fails if a consumer in another database reads the stream. That database may belong to another installation, so
 /// it is never changed, and its consumer could not continue in a new stream.
 async fn refuse_other_databases(config: &Config) -> Result<(), Fault> {
     let (source, stream) = (&config.relay.source, &config.relay.stream.stream);
@@ -169,9 +170,9 @@ async fn step(reporter: &dyn Reporter, what: &str, done: impl Future<Output = Re
         }
     };
     tokio::select! {
-        done = timeout(PATIENCE, done) => done.unwrap_or_else(|_| {
-            let what = format!("waited {} s for {what}", PATIENCE.as_secs());
-            Err(halt(DEV, what).hint("the output of waljet dev says what it does"))
+        done = timeout(STEP_TIMEOUT, done) => done.unwrap_or_else(|_| {
+            let what = format!("waited {} s for {what}", STEP_TIMEOUT.as_secs());
+            Err(halt(DEV, what).hint("check the output of waljet dev to see what it is waiting for"))
         }),
         never = show => never,
     }

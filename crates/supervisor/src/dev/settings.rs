@@ -8,16 +8,17 @@ use waljet_config::error::CONFIG_CONFLICT;
 use waljet_config::{Config, Effective, Inputs, Settings, nats_server};
 use waljet_job::{Failure, halt};
 
-use super::folder::MASTER_KEY;
+use super::directory::MASTER_KEY;
 use super::project::Project;
 use crate::machine::ports::{ADMIN_PORT, candidates, reserve, reserve_from};
 
 /// The name of the checkpoint. It tells a developer's database from that of a server, in all releases.
 pub(crate) const CHECKPOINT: &str = "waljet_dev";
-/// The name of the sessions. Commands in a second terminal get it, too, so they do not look like another installation.
+/// The `application_name` of the sessions. Commands in a second terminal use it too, so that they do not look like
+/// another installation.
 pub(super) const APPLICATION_NAME: &str = "waljet dev";
 
-/// These have priority over the file, which may have been written for a server.
+/// Settings that override the configuration file, which may have been written for production.
 const FIXED: [(&str, &str); 6] = [
     ("postgres.source", "poll"),
     ("checkpoint.store", "postgres"),
@@ -41,8 +42,8 @@ const DEFAULTS: [(&str, &str); 7] = [
 
 const NATS_PORT: u16 = 4222;
 
-/// Reads what the developer has set, without the settings of another process in the folder. Faults are reported when
-/// the whole configuration is loaded.
+/// Reads what the developer has set, ignoring the settings of other processes in the directory. Faults are reported
+/// when the whole configuration is loaded.
 pub(super) fn given(inputs: &Inputs) -> Effective {
     waljet_config::read(&Inputs { settings: Some(Settings::default()), ..inputs.clone() }).0
 }
@@ -82,9 +83,10 @@ pub(super) fn complete(inputs: &Inputs, given: &Effective, project: &Project) ->
     (settings, port)
 }
 
-/// Leaves the page and the NATS server to the processes that have them. All in one folder read the same variables and
-/// files, but two databases cannot share a stream. Returns the port of a NATS server that we have to start therefore.
-pub(super) fn give_way(settings: &mut Settings, others: &[Settings]) -> Option<u16> {
+/// Avoids the admin address and the NATS server of other instances. All instances in a directory read the same
+/// variables and files, but two databases cannot share a stream. Returns a port if this instance must start its own
+/// NATS server.
+pub(super) fn avoid_other_instances(settings: &mut Settings, others: &[Settings]) -> Option<u16> {
     let pages: Vec<String> = others.iter().filter_map(|other| other.values.get("admin.listen").cloned()).collect();
     let brokers: Vec<String> = others.iter().flat_map(|other| other.nats_url.split(',')).map(nats_server).collect();
     // A process does not listen while it starts or resets.
@@ -113,17 +115,19 @@ pub(super) fn opens_admin(config: &Config) -> bool {
     config.admin_token.is_none() && config.admin_listen.as_deref().is_some_and(is_local)
 }
 
-/// Refuses what an environment variable has changed although it must not change.
+/// Rejects overrides, from variables or flags, of the settings that `waljet dev` depends on.
 pub(super) fn check(config: &Config) -> Result<(), Failure> {
     let slot = &config.relay.source.slot;
     let (what, hint) = if !config.relay.polls() {
         (
-            "waljet dev polls, so that no slot stays behind, but postgres.source is \"wal\"".to_owned(),
+            "waljet dev polls, so that it leaves no replication slot behind, but postgres.source is \"wal\"".to_owned(),
             "unset WALJET_POSTGRES__SOURCE",
         )
     } else if slot != CHECKPOINT {
         (
-            format!("waljet dev knows its database by the checkpoint {CHECKPOINT:?}, but postgres.slot is {slot:?}"),
+            format!(
+                "waljet dev identifies its database by the checkpoint {CHECKPOINT:?}, but postgres.slot is {slot:?}"
+            ),
             "unset WALJET_POSTGRES__SLOT, and leave out --slot",
         )
     } else {
@@ -132,12 +136,12 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
     Err(Failure::usage([halt(CONFIG_CONFLICT, what).hint(hint)]))
 }
 
-/// Refuses a port that `--nats-port` names, if a server of our own cannot have it.
+/// Rejects `--nats-port` if the port is in use, or if another NATS server is configured.
 pub(super) fn check_nats_port(given: &Effective, port: u16) -> Result<(), Failure> {
     let (what, hint) = if given.is_given("nats.url") {
         ("--nats-port starts a NATS server, but nats.url names another one".to_owned(), "remove one of the two")
     } else if reserve(port).is_none() {
-        (format!("port {port} of --nats-port is not free"), "name another port, or leave the flag out")
+        (format!("port {port} of --nats-port is not free"), "specify another port, or omit the flag")
     } else {
         return Ok(());
     };
@@ -176,7 +180,7 @@ mod tests {
         let mut first = Settings::default();
         first.set("admin.listen", defaults.admin_listen.as_deref().unwrap());
         let mut second = Settings { nats_url: "nats://127.0.0.1:1".to_owned(), ..first.clone() };
-        give_way(&mut second, &[first]);
+        avoid_other_instances(&mut second, &[first]);
         let of_parts = [defaults.dispatch.listen, defaults.deliver.listen].map(|listen| listen.unwrap().address);
         let page = &second.values["admin.listen"];
         assert!(!of_parts.contains(page) && Some(page) != defaults.admin_listen.as_ref(), "{page}");

@@ -1,4 +1,4 @@
-//! The stream of `waljet dev`, which it removes when its database begins anew.
+//! The stream of `waljet dev`, which is deleted when the database is recreated or reset.
 //!
 //! On a server that somebody else has started, a stream may be that of another installation. So `waljet dev` marks the
 //! stream that it creates there, and never removes one without that mark.
@@ -13,10 +13,10 @@ use waljet_ops::error::DEV;
 /// The error code of JetStream for a stream that does not exist.
 const NO_STREAM: u64 = 10059;
 
-/// Whose the configured stream is.
+/// Who created the configured stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
-    /// It does not exist.
+pub(super) enum StreamOwner {
+    /// The stream does not exist.
     Nobody,
     /// `waljet dev` has created it for this database.
     Dev,
@@ -24,21 +24,21 @@ pub(super) enum Owner {
     Other,
 }
 
-pub(super) struct Stream<'a> {
+pub(super) struct DevStream<'a> {
     config: &'a Config,
     client: Client,
 }
 
-impl<'a> Stream<'a> {
+impl<'a> DevStream<'a> {
     pub(super) async fn connect(config: &'a Config) -> Result<Self, Fault> {
         Ok(Self { config, client: Box::pin(waljet_jetstream::connect(&config.relay.nats)).await? })
     }
 
-    pub(super) async fn owner(&self) -> Result<Owner, Fault> {
+    pub(super) async fn owner(&self) -> Result<StreamOwner, Fault> {
         Ok(match self.request("read", "INFO", String::new()).await? {
-            None => Owner::Nobody,
-            Some(info) if description(&info["config"]).contains(&self.mark()) => Owner::Dev,
-            Some(_) => Owner::Other,
+            None => StreamOwner::Nobody,
+            Some(info) if description(&info["config"]).contains(&self.mark()) => StreamOwner::Dev,
+            Some(_) => StreamOwner::Other,
         })
     }
 
@@ -50,7 +50,8 @@ impl<'a> Stream<'a> {
         self.request("mark", "UPDATE", settings.to_string()).await.map(drop)
     }
 
-    /// Returns whether there was one. A purge would keep the ids of its messages, and refuse new events with them.
+    /// Deletes the stream, and returns whether it existed. A purge would keep the message ids in the duplicate window,
+    /// and NATS would drop new events with the same ids.
     pub(super) async fn delete(&self) -> Result<bool, Fault> {
         Ok(self.request("empty", "DELETE", String::new()).await?.is_some())
     }
@@ -65,10 +66,10 @@ impl<'a> Stream<'a> {
         let (nats, stream) = (&self.config.relay.nats, &self.config.relay.stream.stream);
         let failed = || halt(DEV, format!("could not {verb} stream {stream:?}"));
         let subject = format!("{}.STREAM.{action}.{stream}", nats.js_prefix().trim_end_matches('.'));
-        let answer = self.client.request(subject, body.into()).await.map_err(|error| failed().cause(error))?;
-        let answer: Value = serde_json::from_slice(&answer.payload).map_err(|error| failed().cause(error))?;
-        match &answer["error"] {
-            Value::Null => Ok(Some(answer)),
+        let response = self.client.request(subject, body.into()).await.map_err(|error| failed().cause(error))?;
+        let response: Value = serde_json::from_slice(&response.payload).map_err(|error| failed().cause(error))?;
+        match &response["error"] {
+            Value::Null => Ok(Some(response)),
             error if error["err_code"] == NO_STREAM => Ok(None),
             error => Err(failed().cause(error["description"].to_string())),
         }

@@ -1,4 +1,5 @@
-//! The dispatcher in the process of a relay: nobody else starts it again, and it follows the relay's `--accept-gap`.
+//! Runs the dispatcher inside a relay's process. It is restarted here, since no process manager would do that, and it
+//! honours the relay's `--accept-gap`.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use waljet_job::Shutdown;
 use waljet_ops::consumers::gaps_at_start;
 use waljet_relay::service::OnGap;
 
-/// The pause before a dispatcher is started again that could not connect.
-const START_AGAIN: Duration = Duration::from_secs(2);
+/// The delay before restarting a dispatcher that could not connect.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// Serves the consumers until the shutdown.
 pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shutdown: Shutdown) {
@@ -29,7 +30,7 @@ pub(crate) async fn run(options: &Options, monitor: &Monitor, on_gap: OnGap, shu
 async fn keep_running(options: &Options, monitor: &Monitor, mut shutdown: Shutdown) {
     while let Err(fault) = waljet_dispatch::run(options, monitor, shutdown.clone()).await {
         monitor.not_connected(&fault);
-        if timeout(START_AGAIN, shutdown.draining()).await.is_ok() {
+        if timeout(RESTART_DELAY, shutdown.draining()).await.is_ok() {
             return;
         }
     }

@@ -1,4 +1,4 @@
-//! Other processes that end with this one, also if it is killed.
+//! Child processes that terminate with this process, even if it is killed.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -12,33 +12,33 @@ use rustix::process::{Pid, RawPid, Signal, WaitOptions, getpid, kill_process, ki
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::process_table::{self, Process};
+use super::process_table::{self, ProcessInfo};
 use super::watchdog::Watchdog;
 
-/// The pause between two looks for orphans.
-const REAP_EVERY: Duration = Duration::from_secs(2);
+/// How often orphaned zombies are reaped.
+const REAP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The processes whose exit status a [`Child`] waits for.
 static CHILDREN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
-/// How a process is ended if this one is killed.
+/// How a child is terminated if this process is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// It gets SIGINT, and can close its files.
+    /// The child gets SIGINT, and can close its files.
     Interrupted,
-    /// It is killed, too.
+    /// The child gets SIGKILL.
     Killed,
 }
 
 /// What can happen to a [`Child`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ChildEvent {
     Ended,
     /// Somebody has sent SIGTERM to all processes, as Heroku does, and systemd by default.
     AllSignalled,
 }
 
-/// A process in a group of its own. So it does not get Ctrl-C before its turn.
+/// A child in its own process group, so that Ctrl-C does not reach it before the supervisor decides to stop it.
 pub(crate) struct Child {
     process: tokio::process::Child,
     id: Pid,
@@ -52,12 +52,12 @@ impl Child {
         // No shell comes in between: it would drop the variables whose names it cannot use, such as `app.mode`.
         let mut command = Command::new(program);
         prepare(&mut command);
-        // `process_table::Input` says why it is open for writing.
+        // `process_table::Input` explains why stdin is also opened for writing.
         let input = File::options().read(true).write(true).open("/dev/null")?;
         let process = command.process_group(0).stdin(input).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).ok_or(io::ErrorKind::NotFound)?;
         children().push(id);
-        // An image without a shell has waljet as its first process, and all others end with that one.
+        // This fails in an image without a shell. There waljet is PID 1, and all other processes end with it anyway.
         let watchdog = Watchdog::start(id, if ending == Ending::Killed { "KILL" } else { "INT" }).ok();
         Ok(Self { process, id, ending, watchdog })
     }
@@ -66,19 +66,19 @@ impl Child {
         self.id.as_raw_nonzero().get()
     }
 
-    /// Lists the processes of the machine without its watchdog. It is among them until its end was awaited, even if no
-    /// list can be read.
-    pub(super) fn process_table(&self) -> Vec<Process> {
+    /// Lists the machine's processes, except the watchdog. The child is always included until its exit has been
+    /// awaited, even if the process table cannot be read.
+    pub(super) fn process_table(&self) -> Vec<ProcessInfo> {
         let mut table = process_table::read();
         table.retain(|process| !self.watchdog.as_ref().is_some_and(|watchdog| watchdog.includes(process)));
         if self.process.id().is_some() && !table.iter().any(|process| process.id == self.id()) {
-            table.push(Process { id: self.id(), group: self.id(), ..Process::default() });
+            table.push(ProcessInfo { id: self.id(), group: self.id(), ..ProcessInfo::default() });
         }
         table
     }
 
     /// Waits for the next change. Cancel safe.
-    pub(super) async fn changed(&mut self) -> Change {
+    pub(super) async fn changed(&mut self) -> ChildEvent {
         let is_running = self.process.id().is_some();
         let signalled = async {
             match &mut self.watchdog {
@@ -87,8 +87,8 @@ impl Child {
             }
         };
         tokio::select! {
-            _ = self.process.wait(), if is_running => Change::Ended,
-            () = signalled => Change::AllSignalled,
+            _ = self.process.wait(), if is_running => ChildEvent::Ended,
+            () = signalled => ChildEvent::AllSignalled,
         }
     }
 
@@ -123,10 +123,10 @@ impl Drop for Child {
     }
 }
 
-/// Removes the processes that have ended after their parents. In a container, that is the task of the first process.
+/// Reaps orphaned zombie processes if this process is PID 1, as it may be in a container.
 pub(crate) async fn reap_orphans() -> Infallible {
     while getpid().is_init() {
-        sleep(REAP_EVERY).await;
+        sleep(REAP_INTERVAL).await;
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let all = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
         for id in all.filter(|id| !children().contains(id)) {

@@ -21,7 +21,7 @@ use super::watchdog::SHELL;
 /// Tells the libraries to ignore a repeated SIGTERM. With the prefix `WALJET_`, it would be taken for a setting.
 const SUPERVISED: &str = "SUPERVISED_BY_WALJET";
 
-/// A command line, and what it runs beside.
+/// The user's command line, and the waljet command that supervises it.
 pub(crate) struct UserCommand<'a> {
     /// The program and its arguments. It is empty if there is no command.
     pub(crate) line: &'a [OsString],
@@ -29,9 +29,9 @@ pub(crate) struct UserCommand<'a> {
     pub(crate) beside: Command,
 }
 
-/// What the command and the parts of waljet tell each other.
+/// The signals that coordinate the user's command with waljet's parts.
 pub(crate) struct Phases {
-    /// The parts drain it when the command may start.
+    /// Fired (drained) by the supervisor when the command may start.
     pub(crate) tables_exist: Trigger,
     /// Begins at a signal, or when the command has ended.
     pub(crate) stop: Shutdown,
@@ -114,14 +114,15 @@ impl UserCommand<'_> {
         })
     }
 
-    /// Tests that have never begun must not look as if they had passed.
+    /// The exit code if the command never started. Tests that never ran must not look as if they had passed.
     fn code_without_start(&self) -> u8 {
         let is_interrupted = self.beside == Command::Dev && !self.line.is_empty();
         if is_interrupted { exit_code(ExitStatus::from_raw(Signal::INT.as_raw()), false) } else { 0 }
     }
 }
 
-/// At the `stop`, it does what Ctrl-C does. A test runner then cleans up, and says which tests it has not run.
+/// Waits for the child. At `stop`, sends SIGINT as Ctrl-C would, so that a test runner can clean up and report the
+/// tests that it did not run.
 async fn wait_or_interrupt(child: &mut Child, stop: &mut Shutdown) -> io::Result<ExitStatus> {
     tokio::select! {
         status = child.ended() => return status,
@@ -134,7 +135,7 @@ async fn wait_or_interrupt(child: &mut Child, stop: &mut Shutdown) -> io::Result
     child.ended().await
 }
 
-/// Returns the code that a shell would. But a service that has no handler for our SIGTERM has not failed.
+/// Returns the exit code as a shell would, except that a service killed by our own SIGTERM counts as a success.
 fn exit_code(status: ExitStatus, expects_sigterm: bool) -> u8 {
     let code = match status.signal() {
         Some(signal) if expects_sigterm && signal == Signal::TERM.as_raw() => 0,

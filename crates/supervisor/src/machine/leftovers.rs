@@ -1,7 +1,7 @@
-//! Decides when a shutdown no longer waits for the processes that a worker has left behind. It has no I/O.
+//! Decides when a shutdown stops waiting for processes that a worker has left behind. This is pure logic without I/O.
 //!
-//! In the process table, a leftover that catches SIGTERM and stays looks like a worker that finishes a long job after its
-//! wrapper has ended. But a worker has sockets.
+//! In the process table, a leftover that catches SIGTERM and stays looks like a worker that finishes a long job after
+//! its wrapper has ended. But a worker has sockets.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::RawPid;
 
 /// How long leftovers may take after the end of the command and of the last worker.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub(super) struct Leftovers {
     command: RawPid,
@@ -23,7 +23,7 @@ impl Leftovers {
         Self { command, workers: BTreeSet::new(), alone_since: None }
     }
 
-    /// Takes the processes that have yet to end. Returns whether they are all leftovers that have had their time.
+    /// Returns whether the `awaited` processes are all leftovers whose grace period has expired.
     pub(super) fn are_overdue(
         &mut self,
         awaited: &[RawPid],
@@ -34,7 +34,7 @@ impl Leftovers {
         // If no worker was recognized, each process may be one.
         let is_needed = |id: &RawPid| *id == self.command || self.workers.is_empty() || self.workers.contains(id);
         self.alone_since = if awaited.iter().any(is_needed) { None } else { self.alone_since.or(Some(now)) };
-        self.alone_since.is_some_and(|since| now >= since + GRACE)
+        self.alone_since.is_some_and(|since| now >= since + GRACE_PERIOD)
     }
 }
 
@@ -53,8 +53,8 @@ mod tests {
         ] {
             let (mut leftovers, start) = (Leftovers::new(command), Instant::now());
             assert!(!leftovers.are_overdue(&[command, worker, other], |id| Some(id) == with_socket, start));
-            assert!(!leftovers.are_overdue(&rest, |_| false, start + GRACE));
-            assert_eq!(leftovers.are_overdue(&rest, |_| false, start + 2 * GRACE), expected, "{rest:?}");
+            assert!(!leftovers.are_overdue(&rest, |_| false, start + GRACE_PERIOD));
+            assert_eq!(leftovers.are_overdue(&rest, |_| false, start + 2 * GRACE_PERIOD), expected, "{rest:?}");
         }
     }
 }

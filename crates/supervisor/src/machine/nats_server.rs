@@ -1,4 +1,4 @@
-//! A nats-server that ends with this process.
+//! Runs nats-server as a child process that terminates with this process.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,22 +13,22 @@ use waljet_fault::{Code, Fault, hint};
 use waljet_job::halt;
 
 use super::child::{Child, Ending};
-use super::nats_program::{PROGRAM, find, install_command};
+use super::nats_binary::{PROGRAM, find, install_command};
 
 /// The variable with which a project names its NATS servers.
 pub(crate) const NATS_URL: &str = "NATS_URL";
 
 /// How long a start or a stop may take.
-const LIMIT: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(20);
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Where a server listens, and where it has its files.
-pub(crate) struct Place {
+pub(crate) struct NatsServerOptions {
     pub(crate) port: u16,
     pub(crate) store: PathBuf,
     pub(crate) log: PathBuf,
     pub(crate) ending: Ending,
-    /// The code of its faults.
+    /// The error code to use for the server's faults.
     pub(crate) code: Code,
 }
 
@@ -40,13 +40,13 @@ pub(crate) struct NatsServer {
 
 impl NatsServer {
     /// Starts it, and waits until it is ready. `prepare` adds arguments and variables.
-    pub(crate) async fn start(place: &Place, prepare: impl FnOnce(&mut Command)) -> Result<Self, Fault> {
-        let Place { port, store, log, ending, code } = place;
+    pub(crate) async fn start(options: &NatsServerOptions, prepare: impl FnOnce(&mut Command)) -> Result<Self, Fault> {
+        let NatsServerOptions { port, store, log, ending, code } = options;
         let program = find().ok_or_else(|| {
             let hint = hint!("set {NATS_URL} to a running server with JetStream, or run: {}", install_command());
             halt(*code, format!("{PROGRAM} is not on PATH")).hint(hint)
         })?;
-        let started = timeout(LIMIT, async {
+        let started = timeout(START_STOP_TIMEOUT, async {
             let failed = |error| halt(*code, format!("could not start {}", program.display())).cause(error);
             let output = locked(log).await.map_err(failed)?;
             let child = Child::start(program.as_os_str(), *ending, |command| {
@@ -55,17 +55,18 @@ impl NatsServer {
             });
             let mut server = Self { child: child.map_err(failed)?, log: log.clone(), code: *code };
             while !fs::read_to_string(log).is_ok_and(|text| text.contains("Server is ready")) {
-                if let Ok(fault) = timeout(LOOK, server.ended()).await {
+                if let Ok(fault) = timeout(READY_POLL_INTERVAL, server.ended()).await {
                     return Err(fault);
                 }
             }
             Ok(server)
         });
-        let late = || halt(*code, format!("{PROGRAM} was not ready after {LIMIT:?}")).hint(read_the_log(log));
+        let late =
+            || halt(*code, format!("{PROGRAM} was not ready after {START_STOP_TIMEOUT:?}")).hint(read_the_log(log));
         started.await.map_err(|_| late())?
     }
 
-    /// Waits until it ends by itself. Cancel safe.
+    /// Waits until the server exits unexpectedly. Cancel safe.
     pub(crate) async fn ended(&mut self) -> Fault {
         let status = self.child.ended().await.map_or_else(|error| error.to_string(), |status| status.to_string());
         let log = fs::read_to_string(&self.log).unwrap_or_default();
@@ -73,26 +74,26 @@ impl NatsServer {
         fault.cause(log.lines().next_back().unwrap_or("it has logged nothing").to_owned())
     }
 
-    /// Ends it with a signal, and waits for that.
+    /// Stops the server with a signal, and waits for it to exit.
     pub(crate) async fn stop(mut self, signal: Signal) {
         self.child.signal(signal);
-        if timeout(LIMIT, self.child.ended()).await.is_err() {
+        if timeout(START_STOP_TIMEOUT, self.child.ended()).await.is_err() {
             self.child.signal(Signal::KILL);
         }
     }
 }
 
 fn read_the_log(log: &Path) -> String {
-    format!("its log is {}", log.display())
+    format!("see its log: {}", log.display())
 }
 
-/// Opens the log, and empties it. The server inherits its lock, so this waits for one that is still ending.
+/// Opens, locks and truncates the log. The server inherits the lock, so this waits for a previous server to exit.
 async fn locked(log: &Path) -> io::Result<File> {
     let file = File::options().create(true).append(true).open(log)?;
     loop {
         match file.try_lock() {
             Ok(()) => return file.set_len(0).map(|()| file),
-            Err(fs::TryLockError::WouldBlock) => sleep(LOOK).await,
+            Err(fs::TryLockError::WouldBlock) => sleep(READY_POLL_INTERVAL).await,
             Err(error) => return Err(error.into()),
         }
     }

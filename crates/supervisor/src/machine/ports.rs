@@ -1,4 +1,4 @@
-//! Finds free ports of this machine.
+//! Finds and reserves free local TCP ports.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -8,7 +8,8 @@ use tokio::net::TcpSocket;
 
 /// The default of `admin.listen`.
 pub(crate) const ADMIN_PORT: u16 = 9464;
-/// The defaults of `deliver.listen` and `dispatch.listen`. Those processes end if their port is taken.
+/// The defaults of `deliver.listen` and `dispatch.listen`. They are skipped, since those processes exit if their port
+/// is taken.
 const OF_OTHER_PARTS: [u16; 2] = [9465, 9466];
 
 /// Returns the first free port from `first` on, so that it is the same after a restart. The port stays taken until the
@@ -26,15 +27,15 @@ pub(crate) fn candidates(first: u16) -> impl Iterator<Item = u16> {
 pub(crate) fn reserve(port: u16) -> Option<TcpListener> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     // macOS lets us bind this address although a server listens on all addresses, as one in Docker does.
-    let answers =
+    let has_listener =
         cfg!(not(target_os = "linux")) && TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok();
-    TcpListener::bind(address).ok().filter(|_| !answers)
+    TcpListener::bind(address).ok().filter(|_| !has_listener)
 }
 
 /// A port for a server that this process starts. On Linux, no other `waljet serve` takes it while the server is down.
 pub(crate) struct HeldPort {
     pub(crate) number: u16,
-    /// It is bound to the port, but does not listen.
+    /// A socket that is bound to the port but does not listen.
     _socket: Option<TcpSocket>,
 }
 
@@ -47,10 +48,10 @@ impl HeldPort {
     fn take(number: u16) -> io::Result<Self> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
         let socket = TcpSocket::new_v4()?;
-        // In this order, the binding fails beside another holder, and a server can still listen beside this one.
+        // With `SO_REUSEADDR` set only after the bind, a second holder fails, but a server can still listen.
         socket.bind(address)?;
         socket.set_reuseaddr(true)?;
-        // Linux allows that. Where the socket would keep our own server out, the port is not held.
+        // Linux behaves that way. On systems where the socket would block our own server, the port is not held.
         Ok(Self { number, _socket: TcpListener::bind(address).is_ok().then_some(socket) })
     }
 }

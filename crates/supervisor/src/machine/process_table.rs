@@ -1,4 +1,4 @@
-//! Lists the living processes of this machine.
+//! Lists the machine's live processes, from `/proc` or else from `ps`.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,7 @@ const SHELLS: [&str; 7] = ["sh", "ash", "bash", "busybox", "dash", "ksh", "zsh"]
 
 /// A process. Without `/proc`, as on macOS, only its ids and its name are known.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Process {
+pub(super) struct ProcessInfo {
     pub(super) id: RawPid,
     pub(super) parent: RawPid,
     pub(super) group: RawPid,
@@ -34,16 +34,16 @@ pub(super) enum Disposition {
 /// The standard input of a process, which shows how a shell has started it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Input {
-    /// Our command's, which is open for reading and writing. A job in the background gets one that is only for reading.
+    /// Inherited from the user's command, so open for reading and writing. A background job gets a read-only stdin.
     Inherited,
     Pipe,
     #[default]
     Other,
 }
 
-pub(super) fn read() -> Vec<Process> {
-    let folders = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all: Vec<_> = folders.filter_map(|folder| from_proc(&folder.path())).collect();
+pub(super) fn read() -> Vec<ProcessInfo> {
+    let directories = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let all: Vec<_> = directories.filter_map(|directory| from_proc(&directory.path())).collect();
     if !all.is_empty() {
         return all;
     }
@@ -63,16 +63,17 @@ pub(super) fn may_have_socket(id: RawPid) -> bool {
     files.map_or_else(is_hidden, |files| files.flatten().any(|file| is_socket(&file.path())))
 }
 
-fn from_proc(folder: &Path) -> Option<Process> {
-    let id = folder.file_name()?.to_str()?.parse().ok()?;
-    let process = from_stat(id, &String::from_utf8_lossy(&fs::read(folder.join("stat")).ok()?))?;
+fn from_proc(directory: &Path) -> Option<ProcessInfo> {
+    let id = directory.file_name()?.to_str()?.parse().ok()?;
+    let process = from_stat(id, &String::from_utf8_lossy(&fs::read(directory.join("stat")).ok()?))?;
     // The name of a script's process is that of the script.
-    let is_shell = fs::read_link(folder.join("exe")).is_ok_and(|path| SHELLS.iter().any(|name| path.ends_with(name)));
-    Some(Process { is_shell, input: input(&folder.join("fd/0")), ..process })
+    let is_shell =
+        fs::read_link(directory.join("exe")).is_ok_and(|path| SHELLS.iter().any(|name| path.ends_with(name)));
+    Some(ProcessInfo { is_shell, input: input(&directory.join("fd/0")), ..process })
 }
 
-/// The fields have their numbers of `man proc_pid_stat`.
-fn from_stat(id: RawPid, line: &str) -> Option<Process> {
+/// Parses `/proc/PID/stat`. Field numbers are as in `man proc_pid_stat`.
+fn from_stat(id: RawPid, line: &str) -> Option<ProcessInfo> {
     let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
     let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
     let has_sigterm = |number| Some(field(number)?.parse::<u64>().ok()? & (1 << (Signal::TERM.as_raw() - 1)) != 0);
@@ -82,7 +83,14 @@ fn from_stat(id: RawPid, line: &str) -> Option<Process> {
         _ => Disposition::Ends,
     };
     let (parent, group) = (field(4)?.parse().ok()?, field(5)?.parse().ok()?);
-    is_alive(field(3)?).then(|| Process { id, parent, group, name: name.to_owned(), sigterm, ..Process::default() })
+    is_alive(field(3)?).then(|| ProcessInfo {
+        id,
+        parent,
+        group,
+        name: name.to_owned(),
+        sigterm,
+        ..ProcessInfo::default()
+    })
 }
 
 fn input(link: &Path) -> Input {
@@ -96,15 +104,15 @@ fn input(link: &Path) -> Input {
     }
 }
 
-fn from_ps(line: &str) -> Option<Process> {
+fn from_ps(line: &str) -> Option<ProcessInfo> {
     let mut words = line.split_whitespace();
     let mut number = || words.next()?.parse().ok();
     let (id, parent, group) = (number()?, number()?, number()?);
     let (state, name) = (words.next()?, words.collect::<Vec<_>>().join(" "));
-    is_alive(state).then(|| Process { id, parent, group, name, ..Process::default() })
+    is_alive(state).then(|| ProcessInfo { id, parent, group, name, ..ProcessInfo::default() })
 }
 
-/// A zombie can stay for ever, if the first process of a container removes none.
+/// Excludes zombies, which can stay forever if a container's PID 1 does not reap them.
 fn is_alive(state: &str) -> bool {
     !state.starts_with(['Z', 'X'])
 }

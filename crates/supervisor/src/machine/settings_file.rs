@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 use waljet_config::Settings;
 
-/// Other commands believe the file while this value holds its lock.
+/// A published settings file. Other commands trust it only while this value holds its lock.
 pub(crate) struct SettingsFile {
     file: File,
     path: PathBuf,
 }
 
 impl SettingsFile {
-    /// Writes it into a folder that only this user may read, since the settings can have passwords.
-    pub(crate) fn write(folder: &Path, settings: &Settings) -> io::Result<Self> {
-        create_private(folder)?;
-        fs::write(folder.join(".gitignore"), "*\n")?;
+    /// Writes the file into a directory that only this user can read, since the settings can contain passwords.
+    pub(crate) fn write(directory: &Path, settings: &Settings) -> io::Result<Self> {
+        create_private(directory)?;
+        fs::write(directory.join(".gitignore"), "*\n")?;
         // A process that has handed over may still have the lock of the old file.
-        let (new, path) = (folder.join(format!("{}.new", std::process::id())), folder.join(Settings::FILE));
+        let (new, path) = (directory.join(format!("{}.new", std::process::id())), directory.join(Settings::FILE));
         let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
         file.write_all(&serde_json::to_vec_pretty(settings)?)?;
         file.lock()?;
@@ -39,15 +39,15 @@ impl Drop for SettingsFile {
     }
 }
 
-/// Creates a folder that only this user may read, unless it exists.
-pub(crate) fn create_private(folder: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)
+/// Creates a directory that only this user can read, unless it exists.
+pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
-/// Creates such a folder among those of all users, and checks that no other user has been there first.
-pub(crate) fn create_own(folder: &Path) -> io::Result<()> {
-    create_private(folder)?;
-    let found = folder.symlink_metadata()?;
+/// Creates a private directory in a shared location, and checks that another user did not create it first.
+pub(crate) fn create_own(directory: &Path) -> io::Result<()> {
+    create_private(directory)?;
+    let found = directory.symlink_metadata()?;
     if found.is_dir() && found.uid() == geteuid().as_raw() {
         Ok(())
     } else {

@@ -8,13 +8,13 @@ use rustix::process::{Pid, RawPid};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 
-use super::process_table::Process;
+use super::process_table::ProcessInfo;
 
 pub(super) const SHELL: &str = "/bin/sh";
 /// Sends the signal `$1` to its group when its input is closed, and writes a line whenever SIGTERM ends its subshell.
 ///
-/// A signal to our own children does not reach that subshell, just as it does not reach a worker behind a wrapper. The
-/// command line lacks our name for the same reason.
+/// A signal sent only to our direct children does not reach that subshell, just as it does not reach a worker behind a
+/// wrapper. For the same reason, the command line does not contain "waljet", so a signal sent by name misses it.
 const SCRIPT: &str =
     r#"trap '' HUP INT PIPE QUIT; trap : TERM; until (read -r _; true); do echo; done; kill -s "$1" 0"#;
 
@@ -38,7 +38,7 @@ impl Watchdog {
     }
 
     /// Returns whether a process is the shell or its subshell.
-    pub(super) fn includes(&self, process: &Process) -> bool {
+    pub(super) fn includes(&self, process: &ProcessInfo) -> bool {
         let id = self.0.id().and_then(|id| RawPid::try_from(id).ok());
         id.is_some_and(|id| process.id == id || process.parent == id)
     }

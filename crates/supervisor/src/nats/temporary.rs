@@ -1,4 +1,4 @@
-//! A NATS server whose store is in a temporary folder. Nothing of it is kept.
+//! The built-in NATS server of `waljet serve`. Its store is in a temporary directory, and is discarded on exit.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,26 +19,26 @@ use waljet_job::halt;
 use waljet_ops::error::SERVE;
 use waljet_relay::assemble::RelayStatus;
 
-use super::symptoms::{Room, Symptoms};
+use super::failure_detector::{FailureDetector, FreeSpace};
 use crate::machine::child::Ending;
-use crate::machine::nats_server::{NatsServer, Place};
+use crate::machine::nats_server::{NatsServer, NatsServerOptions};
 use crate::machine::ports::HeldPort;
 use crate::machine::settings_file::{create_own, create_private};
-use crate::machine::temporary_folder;
+use crate::machine::temporary_directory;
 use crate::probes::Probes;
 
-/// The pause between two looks at the server.
-const LOOK: Duration = Duration::from_secs(1);
-/// Without a limit, Go lets the heap grow to twice of what is in use. The server may exceed this one if it has to.
+/// How often the server's health is checked.
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The `GOMEMLIMIT`. Without it, Go lets the heap grow to twice its live size. It is a soft limit.
 const MEMORY: &str = "128MiB";
-/// The same if its files are in memory, too.
+/// The `GOMEMLIMIT` if the server's files are also in memory.
 const MEMORY_BESIDE_FILES: &str = "64MiB";
 const CONFIGURATION: &str = "nats-server.conf";
 const STORE: &str = "store";
 const USER: &str = "waljet";
 
-/// The address and the password of the server. They stay the same for the life of the process, since its command has
-/// them.
+/// The server's address and password. They stay the same for the lifetime of the process, because the user's command
+/// has them in its environment.
 pub(crate) struct Login {
     pub(crate) port: HeldPort,
     pub(crate) password: String,
@@ -50,32 +50,33 @@ impl Login {
     }
 }
 
-/// A server with its folder.
-pub(crate) struct Temporary<'a> {
+/// A server with its directory.
+pub(crate) struct TemporaryServer<'a> {
     login: &'a Login,
     server: Option<NatsServer>,
-    folder: Folder,
+    directory: Directory,
     /// The free bytes when the server was started.
-    room: u64,
+    free_space: u64,
 }
 
-impl<'a> Temporary<'a> {
+impl<'a> TemporaryServer<'a> {
     /// Starts one with an empty store.
     pub(super) async fn start(login: &'a Login) -> Result<Self, Fault> {
-        let folder = Folder::create(login.port.number).map_err(unwritable)?;
-        let mut new = Self { login, server: None, folder, room: 0 };
+        let directory = Directory::create(login.port.number).map_err(unwritable)?;
+        let mut new = Self { login, server: None, directory, free_space: 0 };
         new.start_server().await?;
         Ok(new)
     }
 
-    /// Starts the server again whenever it ends, for as long as its store is of use.
-    pub(super) async fn until_broken(&mut self, symptoms: &mut Symptoms, probes: &Probes<'_>) {
+    /// Restarts the server whenever it exits, and completes when its store is no longer usable.
+    pub(super) async fn until_broken(&mut self, failure_detector: &mut FailureDetector, probes: &Probes<'_>) {
         let reason = loop {
             let Some(server) = &mut self.server else { return };
-            let ended = timeout(LOOK, server.ended()).await;
-            // The server notices that only when it needs a file. A cleanup by age removes the oldest one first.
-            if ![CONFIGURATION, STORE].iter().all(|name| self.folder.path.join(name).exists()) {
-                break format!("files were removed from folder {:?}", self.folder.path);
+            let ended = timeout(HEALTH_POLL_INTERVAL, server.ended()).await;
+            // The server notices a deleted file only when it needs it. An age-based cleanup removes the oldest file
+            // first.
+            if ![CONFIGURATION, STORE].iter().all(|name| self.directory.path.join(name).exists()) {
+                break format!("files were removed from directory {:?}", self.directory.path);
             }
             if let Ok(fault) = ended {
                 warn!(code = %fault.code, error = fault.summary(), "starting nats-server again");
@@ -84,7 +85,9 @@ impl<'a> Temporary<'a> {
                 }
             } else if let Some(relay) = probes.relay_status() {
                 let (code, reason) = self.symptom(&relay).await.unzip();
-                if symptoms.look(code, Room { at_start: self.room, now: self.folder.room() }) {
+                if failure_detector
+                    .record_poll(code, FreeSpace { at_start: self.free_space, now: self.directory.free_space() })
+                {
                     break reason.unwrap_or_default().to_owned();
                 }
             }
@@ -92,7 +95,7 @@ impl<'a> Temporary<'a> {
         warn!(code = %SERVE, reason, "the built-in NATS server is broken: a new one is filled from the database");
     }
 
-    /// Ends the server, and removes its folder.
+    /// Kills the server, and removes its directory.
     pub(super) async fn remove(mut self) {
         if let Some(server) = self.server.take() {
             server.stop(Signal::KILL).await;
@@ -102,10 +105,10 @@ impl<'a> Temporary<'a> {
     /// Returns the code and the text of the fault that keeps the relay from working, if there is one.
     async fn symptom<'r>(&self, relay: &'r RelayStatus) -> Option<(&'r str, &'r str)> {
         let address = (Ipv4Addr::LOCALHOST, self.login.port.number);
-        // A standby uses its server only when the journal grows. A server speaks first on each new connection.
+        // A standby uses its server only when the journal grows, so probe it: NATS greets every new connection.
         let greeting = async { TcpStream::connect(address).await?.read_u8().await };
-        if relay.is_standby() && !matches!(timeout(LOOK, greeting).await, Ok(Ok(_))) {
-            return Some((UNREACHABLE.name(), "it does not answer"));
+        if relay.is_standby() && !matches!(timeout(HEALTH_POLL_INTERVAL, greeting).await, Ok(Ok(_))) {
+            return Some((UNREACHABLE.name(), "it does not respond"));
         }
         let code = relay.refill_fault.map(Code::name).or(relay.pipeline.code.as_deref())?;
         Some((code, relay.pipeline.reason.as_deref().unwrap_or_default()))
@@ -117,21 +120,21 @@ impl<'a> Temporary<'a> {
         if self.start_server().await.is_ok() {
             return Ok(());
         }
-        sleep(LOOK).await;
+        sleep(HEALTH_POLL_INTERVAL).await;
         self.start_server().await
     }
 
     async fn start_server(&mut self) -> Result<(), Fault> {
-        self.room = self.folder.room();
-        let (Login { port, password }, folder) = (self.login, &self.folder.path);
-        // Every user of the machine can read the arguments of a process.
-        let file = folder.join(CONFIGURATION);
+        self.free_space = self.directory.free_space();
+        let (Login { port, password }, directory) = (self.login, &self.directory.path);
+        // The password goes into a file, because every user of the machine can read a process's arguments.
+        let file = directory.join(CONFIGURATION);
         let login = format!("authorization {{ user: {USER}, password: \"{password}\" }}\n");
         fs::write(&file, login).map_err(unwritable)?;
-        let (store, log) = (folder.join(STORE), folder.join("nats-server.log"));
-        let place = Place { port: port.number, store, log, ending: Ending::Killed, code: SERVE };
-        let memory = if temporary_folder::is_in_memory() { MEMORY_BESIDE_FILES } else { MEMORY };
-        let server = NatsServer::start(&place, |command| {
+        let (store, log) = (directory.join(STORE), directory.join("nats-server.log"));
+        let options = NatsServerOptions { port: port.number, store, log, ending: Ending::Killed, code: SERVE };
+        let memory = if temporary_directory::is_in_memory() { MEMORY_BESIDE_FILES } else { MEMORY };
+        let server = NatsServer::start(&options, |command| {
             command.arg("--config").arg(file).env("GOMEMLIMIT", exported("GOMEMLIMIT").as_deref().unwrap_or(memory));
         });
         self.server = Some(server.await?);
@@ -139,24 +142,24 @@ impl<'a> Temporary<'a> {
     }
 }
 
-/// A temporary folder. Its lock shows that its process runs, to later processes and to systemd's cleanup of old files.
-struct Folder {
+/// A temporary directory. Its lock tells later processes, and systemd's cleanup of old files, that it is still in use.
+struct Directory {
     path: PathBuf,
     _lock: File,
 }
 
-impl Folder {
+impl Directory {
     const PREFIX: &str = "nats-";
 
     /// Creates one, and removes those that killed processes have left.
     fn create(port: u16) -> io::Result<Self> {
         let parent = Settings::spare_folder();
         create_own(&parent)?;
-        // So no process sees a folder between its creation and its lock.
-        let turn = File::open(&parent)?;
-        turn.lock()?;
+        // Lock the parent, so that no process sees a directory between its creation and its lock.
+        let parent_lock = File::open(&parent)?;
+        parent_lock.lock()?;
         for entry in fs::read_dir(&parent)?.flatten() {
-            let is_left = || File::open(entry.path()).is_ok_and(|folder| folder.try_lock().is_ok());
+            let is_left = || File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok());
             if entry.file_name().to_string_lossy().starts_with(Self::PREFIX) && is_left() {
                 // The next process tries again.
                 let _ = fs::remove_dir_all(entry.path());
@@ -170,12 +173,12 @@ impl Folder {
     }
 
     /// Returns the free bytes of its file system.
-    fn room(&self) -> u64 {
+    fn free_space(&self) -> u64 {
         rustix::fs::statvfs(&self.path).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize))
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
         // The next process tries again.
         let _ = fs::remove_dir_all(&self.path);
@@ -183,7 +186,7 @@ impl Drop for Folder {
 }
 
 fn unwritable(error: io::Error) -> Fault {
-    halt(SERVE, format!("folder {:?} cannot be written", Settings::spare_folder()))
+    halt(SERVE, format!("directory {:?} cannot be written", Settings::spare_folder()))
         .cause(error)
-        .hint("set TMPDIR to a folder for the store of NATS; in a read-only container, mount an empty volume at /tmp")
+        .hint("set TMPDIR to a directory for the NATS store; in a read-only container, mount an empty volume at /tmp")
 }

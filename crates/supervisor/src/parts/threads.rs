@@ -1,4 +1,4 @@
-//! Parts that have a thread and a runtime each, and stop together.
+//! A group of parts that each run on their own thread and Tokio runtime, and stop together.
 
 use tokio::sync::watch;
 use waljet_fault::Fault;
@@ -44,7 +44,7 @@ impl Threads {
         self.trigger.drain();
     }
 
-    /// Waits until none of them runs. Cancel safe.
+    /// Waits until all threads have ended. Cancel safe.
     pub(super) async fn ended(&self) {
         self.running.closed().await;
     }

@@ -1,4 +1,4 @@
-//! Shows the dispatcher and the deliverer beside a relay.
+//! Reports the health and status of the dispatcher and the deliverer when they are co-located with a relay.
 
 use serde::Serialize;
 use tokio::sync::watch;
@@ -11,18 +11,18 @@ use crate::deliverer::DelivererHandle;
 use crate::dispatcher;
 use crate::health::{Health, Readiness};
 
-/// What a process shows besides its main part.
+/// Handles to the parts that run alongside the main part.
 #[derive(Clone, Default)]
 pub struct CompanionHandles {
     pub(crate) dispatcher: Option<Monitor>,
     pub(crate) deliverer: Option<DelivererHandle>,
-    /// Why the dispatcher is not ready for as long as it has no workers, if there is a reason.
+    /// If set, the dispatcher is not ready, for this reason, while it has no workers.
     pub(crate) without_workers: Option<String>,
     /// Why the main part has not been started.
-    pub(crate) obstacle: watch::Sender<Option<Health>>,
+    pub(crate) start_failure: watch::Sender<Option<Health>>,
 }
 
-/// The members that they add to a status.
+/// The JSON members that the co-located parts add to the status.
 #[derive(Debug, Serialize)]
 pub(super) struct CompanionsStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -40,7 +40,7 @@ impl CompanionHandles {
         self.dispatcher.as_ref()
     }
 
-    /// Adds these parts to the health of the relay. One that starts or stands by does not count against it.
+    /// Merges these parts' health into the relay's. A part that is starting or standing by does not make it unready.
     pub(super) fn add_to(&self, mut relay: Health, readiness: Readiness) -> Health {
         let dispatcher = self.dispatcher().map(|monitor| match self.health_of_dispatcher(monitor) {
             health if readiness != Readiness::Working && dispatcher::can_serve(monitor) => health.excused(),

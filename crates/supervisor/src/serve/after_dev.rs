@@ -1,4 +1,5 @@
-//! Continues in a database that only `waljet dev` has used, as when a developer tries the command of production.
+//! Lets `waljet serve` take over a database that only `waljet dev` has used, as when a developer tries out the
+//! production command.
 //!
 //! The consumers there have their positions in the stream of `waljet dev`. A new installation would have another
 //! stream, and they would stop at a gap.
@@ -12,14 +13,14 @@ use waljet_ops::error::DATABASE_IN_USE;
 use waljet_postgres::installation::served::Served;
 use waljet_relay::journal;
 
-use super::settings::Base;
+use super::settings::BaseSettings;
 use crate::dev::CHECKPOINT;
 
-/// Makes the checkpoint of `waljet dev` that of this process. It does nothing in any other database.
-pub(super) async fn take_over(base: &Base, database: &Served) -> Result<(), Failure> {
+/// Adopts the checkpoint of `waljet dev` for this process. Does nothing in any other database.
+pub(super) async fn take_over(base: &BaseSettings, database: &Served) -> Result<(), Failure> {
     let mut of_dev = base.config.relay.clone();
     CHECKPOINT.clone_into(&mut of_dev.source.slot);
-    if of_dev.against_refill().is_some()
+    if of_dev.why_no_refill().is_some()
         || !database.has_only_checkpoint(CHECKPOINT).await?
         || !journal::covers_stream(&of_dev).await?
     {
@@ -31,8 +32,8 @@ pub(super) async fn take_over(base: &Base, database: &Served) -> Result<(), Fail
         return Err(fault.hint("stop it with Ctrl-C, or give this process another DATABASE_URL").into());
     }
     // This comes first, so that the installation gets its cleanup even if the process is killed in between.
-    database.store_place(&base.place(), true).await?;
+    database.store_place(&base.location(), true).await?;
     database.continue_checkpoint(CHECKPOINT).await?;
-    info!(database = name, "continuing where waljet dev has stopped; from now on, waljet dev refuses this database");
+    info!(database = name, "continuing where waljet dev has stopped; from now on, waljet dev rejects this database");
     Ok(())
 }

@@ -9,11 +9,12 @@ use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_relay::RelayOptions;
 
 use super::set_up::SetUp;
-use super::{Context, Request, Serve};
-use crate::nats::{Nats, Server};
+use super::{Context, Serve, ServeRequest};
+use crate::nats::{ManagedNats, NatsMode};
 
 impl Serve {
-    /// Sets up as a start does, and runs `work` with the lease of the store. `stored` has the settings of the service.
+    /// Runs the normal startup setup, then runs `work` while holding the store's lease. `stored` has the service's
+    /// settings.
     pub(crate) async fn with_own_store(
         &self,
         stored: &RelayOptions,
@@ -25,19 +26,23 @@ impl Serve {
         let is_same = own.outbox == stored.outbox && own.stream.stream == stored.stream.stream;
         let Some(login) = base.own_nats.as_ref().filter(|_| is_same) else {
             let fault = halt(SERVE, "waljet serve has other settings for the outbox or for NATS than this command");
-            return Err(fault.hint("repeat it with the variables and the configuration file of that service").into());
+            return Err(fault
+                .hint("repeat the command with the environment variables and the configuration file of that service")
+                .into());
         };
-        let (nats, place) = (Nats::Temporary(login), base.place());
-        let mut server = Server::new(&nats);
+        let (nats, location) = (NatsMode::Temporary(login), base.location());
+        let mut server = ManagedNats::new(&nats);
         server.start().await?;
-        let context = &Context { base, database, request: &Request::default(), host };
+        let context = &Context { base, database, request: &ServeRequest::default(), host };
         let prepared = Box::pin(SetUp { context }.attempt()).await?;
-        let taken = || halt(SERVE, "a process of waljet serve has taken over").hint("stop it, and repeat this command");
-        if !database.take_lease(base.store(), &place).await? {
+        let taken = || {
+            halt(SERVE, "a process of waljet serve has taken over").hint("stop that process, and repeat this command")
+        };
+        if !database.take_lease(base.store(), &location).await? {
             return Err(taken().into());
         }
         let keep_lease = async {
-            while database.renew_lease(&place, None).await? {
+            while database.renew_lease(&location, None).await? {
                 sleep(STORE_LEASE / 4).await;
             }
             Err::<(), Fault>(taken())

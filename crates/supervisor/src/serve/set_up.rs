@@ -1,4 +1,5 @@
-//! Makes sure that the database is this installation's, and creates or upgrades what it lacks.
+//! The setup of `waljet serve`: checks that the database belongs to this installation, and creates or upgrades whatever
+//! is missing.
 
 use tracing::info;
 use waljet_config::Config;
@@ -17,37 +18,40 @@ use waljet_postgres::installation::served::{LastStart, Served, Source};
 use waljet_postgres::provision::set_up_alone;
 use waljet_relay::{RelayOptions, journal};
 
-use super::settings::{Base, Installed};
+use super::settings::{BaseSettings, Installed};
 use super::{Context, after_dev};
-use crate::plan::Prepared;
+use crate::plan::CycleConfig;
 
 pub(super) struct SetUp<'a> {
     pub(super) context: &'a Context<'a>,
 }
 
 impl SetUp<'_> {
-    pub(super) async fn attempt(&self) -> Result<Prepared, Failure> {
+    pub(super) async fn attempt(&self) -> Result<CycleConfig, Failure> {
         match Box::pin(self.resume()).await {
             Ok(Some(prepared)) => Ok(prepared),
             Err(failure) if failure.faults.iter().all(|fault| fault.action == Action::Retry) => Err(failure),
             Ok(None) => Box::pin(self.install()).await,
-            // The whole setup repairs the fault, or reports it together with all others.
+            // The full setup either repairs the fault, or reports it together with all others.
             Err(failure) => Box::pin(self.install()).await.inspect(|_| {
                 for fault in &failure.faults {
-                    info!(reason = fault.summary(), "this start has needed the whole setup");
+                    info!(
+                        reason = fault.summary(),
+                        "the fast restart was not possible, so this start ran the full setup"
+                    );
                 }
             }),
         }
     }
 
-    /// Continues an installation whose relay lacks nothing, as at most starts. Events wait meanwhile, and the database
-    /// may be far away. So this uses the two connections that the process needs next, and both at once.
+    /// The fast path for a restart, when the relay's objects already exist. Events wait during startup and the database
+    /// may be far away, so this uses only the two connections that the process needs anyway, concurrently.
     ///
-    /// It needs no lock for setting up, which guards the choice of the source and the record. A missing part is created
-    /// under the lock of `waljet init`, in a transaction that reads its version again.
-    async fn resume(&self) -> Result<Option<Prepared>, Failure> {
+    /// It does not take the setup lock, which guards the choice of the source and the installation record. A missing
+    /// part is created under the lock of `waljet init`, in a transaction that reads its version again.
+    async fn resume(&self) -> Result<Option<CycleConfig>, Failure> {
         let Context { base, database, host, .. } = self.context;
-        let last = database.last_start(&base.place()).await?.filter(|_| !base.is_creating.get());
+        let last = database.last_start(&base.location()).await?.filter(|_| !base.is_creating.get());
         let Some(LastStart { polls, created_at, fence }) = last else { return Ok(None) };
         let fence = base.own_nats.is_some().then_some(fence);
         let mut config = Config::clone(&base.complete(Installed { polls, ..Installed::default() })?.config);
@@ -75,12 +79,12 @@ impl SetUp<'_> {
         Ok(Some(prepared))
     }
 
-    async fn install(&self) -> Result<Prepared, Failure> {
+    async fn install(&self) -> Result<CycleConfig, Failure> {
         let Context { base, database, .. } = self.context;
         set_up_alone(&database.options(None), &base.config.relay.source.slot, Box::pin(self.install_alone())).await
     }
 
-    async fn install_alone(&self) -> Result<Prepared, Failure> {
+    async fn install_alone(&self) -> Result<CycleConfig, Failure> {
         let Context { base, database, host, .. } = self.context;
         if let Err(refusal) = Box::pin(admit(&base.config, Applicant::Serve)).await {
             if refusal.code == MAY_BE_COPY {
@@ -96,7 +100,8 @@ impl SetUp<'_> {
         let gives_up_slot = matches!(source, Source::NoSlotHere(_)) && base.own_nats.is_some();
         let polls = gives_up_slot || matches!(source, Source::Kept { polls: true } | Source::Polling(_));
         let is_new = matches!(source, Source::Slot | Source::Polling(_));
-        // After a lost connection, the next attempt finds the checkpoint. Without the record, nothing is ever cleaned up.
+        // After a lost connection, the next attempt finds the checkpoint. Without the record, nothing is ever cleaned
+        // up.
         base.is_creating.set(is_new || base.is_creating.get());
         // A configuration that is read again needs a new login.
         let config = if polls { base.complete(Installed { polls, ..Installed::default() })?.config } else { with_slot };
@@ -122,7 +127,7 @@ impl SetUp<'_> {
         }
         self.add_tables_of_readers(&config).await?;
         let is_resumed = backfill && database.record().await?.is_some();
-        database.store_place(&base.place(), base.is_creating.get() && !is_resumed).await.map_err(
+        database.store_place(&base.location(), base.is_creating.get() && !is_resumed).await.map_err(
             |fault| match fault.action {
                 Action::Retry => fault,
                 _ => fault.hint(hint!("let the owner of the tables upgrade them: {}", Init)),
@@ -144,7 +149,8 @@ impl SetUp<'_> {
         Ok(prepared)
     }
 
-    /// Creates the tables that `init` leaves out: for webhooks that may come, and for consumers in other databases.
+    /// Creates the tables that `init` leaves out: for webhooks that may be added later, and for consumers in other
+    /// databases.
     async fn add_tables_of_readers(&self, config: &Config) -> Result<(), Failure> {
         let reporter = &Changes(self.context.host);
         if !config.deliver.is_used() {
@@ -156,10 +162,10 @@ impl SetUp<'_> {
         Ok(())
     }
 
-    /// Looks at the outbox and the address, and returns the configuration of the parts.
-    async fn prepare(&self, config: &Config, installed: Installed) -> Result<Prepared, Failure> {
+    /// Inspects the outbox and the database address, and returns the configuration for the parts.
+    async fn prepare(&self, config: &Config, installed: Installed) -> Result<CycleConfig, Failure> {
         let Context { base, database, .. } = self.context;
-        let has_own_outbox = first_start::has_own_outbox(&config.relay.fitted().await?);
+        let has_own_outbox = first_start::has_own_outbox(&config.relay.with_existing_columns().await?);
         // The relay can rely on a direct connection if the dispatcher needs one at the same address.
         let is_direct =
             config.relay.polls() && !config.dispatch.names_databases && Box::pin(database.is_direct()).await;
@@ -167,9 +173,9 @@ impl SetUp<'_> {
     }
 }
 
-/// Stores the present place.
-pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<String, Failure> {
-    let (place, address) = (base.place(), database_name(&base.config.relay.source.connect));
+/// Records the current location as that of the original database.
+pub(super) async fn confirm_original(base: &BaseSettings, database: &Served) -> Result<String, Failure> {
+    let (location, address) = (base.location(), database_name(&base.config.relay.source.connect));
     database.inherit_record().await?;
     if database.record().await?.is_none() {
         let fault = halt(SERVE, format!("waljet serve has never run with {address}"));
@@ -178,18 +184,19 @@ pub(super) async fn confirm_original(base: &Base, database: &Served) -> Result<S
     if base.own_nats.is_some() {
         database.note_dump().await?;
     }
-    database.store_place(&place, false).await?;
+    database.store_place(&location, false).await?;
     Ok(format!("{address} now counts as the original; a waiting waljet serve continues by itself\n{AFTER_RESTORE}"))
 }
 
-/// Refuses an installation whose events would not all come back in an empty store.
+/// Rejects an installation whose events could not all be restored into an empty store.
 async fn check_journal(relay: &RelayOptions) -> Result<(), Fault> {
     if journal::covers_stream(relay).await.map_err(explain_slot_without_checkpoint)? {
         return Ok(());
     }
     let stream = &relay.stream.stream;
     let what = format!(
-        "the journal does not have all events of stream {stream:?}, so an empty NATS server cannot continue it"
+        "the journal does not have all events of stream {stream:?}, so an empty NATS server cannot continue it: the \
+         built-in server is refilled from that record in PostgreSQL at each start"
     );
     Err(halt(SERVE, what).hint(
         "set NATS_URL to the server that has the stream, and let waljet serve run until it logs that the journal is \
@@ -203,8 +210,8 @@ fn explain_slot_without_checkpoint(fault: Fault) -> Fault {
         return fault;
     }
     fault.hint(hint!(
-        "the slot is that of an earlier relay; to continue its stream, set NATS_URL; to begin anew, without the present \
-         rows of the outbox ({DROP_SLOT_WARNING}): {}",
+        "the slot belongs to an earlier relay; to continue its stream, set NATS_URL; to start over, without the \
+         current rows of the outbox ({DROP_SLOT_WARNING}): {}",
         command("slot drop --yes")
     ))
 }

@@ -21,40 +21,40 @@ use waljet_relay::{DeadLetterStore, RelayOptions};
 
 use crate::machine::nats_server::NATS_URL;
 use crate::machine::ports::{ADMIN_PORT, HeldPort, reserve_from};
-use crate::machine::{random_bytes, temporary_folder};
+use crate::machine::{random_bytes, temporary_directory};
 use crate::nats::Login;
-use crate::plan::Prepared;
+use crate::plan::CycleConfig;
 
-/// The ports of the own NATS server. They are below those that Linux gives to outgoing connections, so the port is
+/// The port range for the built-in NATS server. It is below the ephemeral ports of Linux, so the port is
 /// still free if the server has to start again.
 const NATS_PORTS: std::ops::Range<u16> = 20_000..30_000;
-/// The least value of `serve.max_store`.
+/// The minimum value of `serve.max_store`.
 const SMALLEST_STORE: u64 = 5 << 20;
-/// Its default if the files are in memory. A smaller store would slow a backlog down.
+/// The default of `serve.max_store` if temporary files are in memory. A smaller store would slow down a backlog.
 const STORE_IN_MEMORY: u64 = 32 << 20;
-/// How many bytes of events each consumer keeps in memory beside such a store.
+/// How many bytes of events each consumer keeps in memory if the store is in memory too.
 const QUEUE_BESIDE_STORE: usize = 16 << 20;
 /// How long PostgreSQL keeps the slot for a leader that is cut off. The lease of a polling relay lasts as long.
 const SLOT_LEASE: Duration = waljet_pipeline::poll::LEASE;
 
 /// The settings that do not depend on the database.
-pub(super) struct Base {
+pub(super) struct BaseSettings {
     pub(super) config: Arc<Config>,
     pub(super) own_nats: Option<Login>,
     /// A name that no other process has, also not in another container.
     pub(super) process: String,
-    /// Keeps the port of the admin endpoint from another process that starts at the same moment.
+    /// Reserves the admin port against another process that starts at the same moment.
     pub(super) admin_port: Cell<Option<TcpListener>>,
     /// Whether this process has begun to create the installation, and has not recorded that yet.
     pub(super) is_creating: Cell<bool>,
-    /// What the last store that was replaced for a consumer had lacked.
+    /// The events that were missing from the last store that was replaced for a consumer.
     pub(super) last_shortfall: Cell<Option<Shortfall>>,
     given: Effective,
     inputs: Inputs,
     settings: Settings,
 }
 
-/// What the database decides.
+/// The settings that depend on the state of the database.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Installed {
     pub(super) polls: bool,
@@ -64,14 +64,14 @@ pub(super) struct Installed {
     pub(super) created_at: Option<Timestamp>,
     /// Whether the outbox is waljet's own table.
     pub(super) has_own_outbox: bool,
-    /// Ties the parts to the database from which the built-in store is filled.
+    /// Fencing: ties the parts' connections to the database instance from which the built-in store was filled.
     pub(super) fence: Option<Fence>,
 }
 
-impl Base {
+impl BaseSettings {
     pub(super) fn read(mut inputs: Inputs) -> Result<Self, Failure> {
         let mut settings = Settings { command: Command::Serve, file: inputs.file.clone(), ..Settings::default() };
-        // This hides the settings of another process in the same folder. Faults are reported by the next reading.
+        // This hides the settings of another process in the same directory. Faults are reported by `load` below.
         inputs.settings = Some(settings.clone());
         let (given, _) = waljet_config::read(&inputs);
         let random: [u8; 26] =
@@ -95,7 +95,7 @@ impl Base {
         let (port, admin_port) = if given.is_given("admin.listen") { (0, None) } else { reserve_from(ADMIN_PORT) };
         let (nats_url, listen) = (settings.nats_url.clone(), format!("127.0.0.1:{port}"));
         let mut defaults = vec![("nats.url", &*nats_url), ("admin.listen", &listen), ("postgres.on_gap", "catch-up")];
-        // NATS keeps each id in memory for so long. The relay does not rely on that to store an event once.
+        // NATS keeps each id in memory for this window. The relay does not rely on it to avoid duplicates.
         defaults.extend(own_nats.is_some().then_some(("nats.duplicate_window", "2s")));
         add_defaults(&mut settings, &given, defaults);
 
@@ -131,18 +131,19 @@ impl Base {
         &self.settings.nats_url
     }
 
-    /// Returns the name of its store. All processes with a shared server have the same.
+    /// Returns the name of this process's store. All processes that use an external server have the same name.
     pub(super) fn store(&self) -> &str {
         if self.own_nats.is_some() { &self.process } else { SHARED_STORE }
     }
 
-    /// Returns where the installation runs, according to this process.
-    pub(super) fn place(&self) -> String {
+    /// Returns the installation's location according to this process: `serve.name`, or else the database address.
+    pub(super) fn location(&self) -> String {
         self.config.serve_name.clone().unwrap_or_else(|| database_name(&self.config.relay.source.connect))
     }
 
-    /// Says so if the process has kept the database of `PGHOST`, while its command gets a `DATABASE_URL` of another one.
-    /// That is right for a worker that reads `PGHOST`, too, and for an installation that only sends webhooks.
+    /// Returns a warning if this process uses the database from `PGHOST`, while the user's command gets a different one
+    /// in `DATABASE_URL`. That is correct for a worker that also reads `PGHOST`, and for an installation that only
+    /// sends webhooks.
     pub(super) fn why_workers_may_be_elsewhere(&self) -> Option<String> {
         if !self.inputs.kept.database || self.config.dispatch.names_databases {
             return None;
@@ -161,11 +162,11 @@ impl Base {
         self.given.is_given(key)
     }
 
-    /// Returns the configuration for what the database has.
-    pub(super) fn complete(&self, installed: Installed) -> Result<Prepared, Failure> {
+    /// Returns the final configuration, given the state of the database.
+    pub(super) fn complete(&self, installed: Installed) -> Result<CycleConfig, Failure> {
         let mut defaults = vec![("postgres.source", if installed.polls { "poll" } else { "wal" })];
         let (relay, mut rows_since) = (&self.config.relay, None);
-        if installed.created_at.is_some() && relay.against_refill().is_none() {
+        if installed.created_at.is_some() && relay.why_no_refill().is_none() {
             defaults.extend([("retention.stream", "true"), ("retention.keep", "7d")]);
             let keeps_for_readers = relay.retention.stream || !self.is_given("retention.stream");
             if installed.has_own_outbox && keeps_for_readers && !self.is_given("retention.mode") {
@@ -177,13 +178,13 @@ impl Base {
         defaults.extend(
             (self.own_nats.is_some() && relay.retention.mode.is_some()).then_some(("retention.stream", "true")),
         );
-        // A replay beside this process has to know the lower limit, too.
-        let is_small = !self.is_given("serve.max_store") && temporary_folder::is_in_memory();
-        let room = if is_small { room_for_store().min(STORE_IN_MEMORY) } else { room_for_store() };
-        let (is_lowered, lowered) = (relay.max_store > Some(room), format!("{}MiB", room >> 20));
+        // A replay alongside this process has to know the lower limit, too.
+        let is_small = !self.is_given("serve.max_store") && temporary_directory::is_in_memory();
+        let max_store_bytes = if is_small { space_for_store().min(STORE_IN_MEMORY) } else { space_for_store() };
+        let (is_lowered, lowered) = (relay.max_store > Some(max_store_bytes), format!("{}MiB", max_store_bytes >> 20));
         defaults.extend((self.own_nats.is_some() && is_lowered).then_some(("serve.max_store", &*lowered)));
         let (mut config, inputs) = self.load_with(defaults)?;
-        config.relay.max_store = config.relay.max_store.map(|bytes| bytes.min(room));
+        config.relay.max_store = config.relay.max_store.map(|bytes| bytes.min(max_store_bytes));
         config.relay.source.longest_sender_timeout = Some(SLOT_LEASE);
         config.relay.retention.rows_since = rows_since;
         for database in &mut config.dispatch.options.databases {
@@ -199,7 +200,7 @@ impl Base {
         }
         // The setup has made sure that the database is no copy.
         let on_gap = if config.relay.catches_up { OnGap::CatchUp } else { OnGap::AsConfigured };
-        Ok(Prepared::new(Arc::new(config), inputs, on_gap))
+        Ok(CycleConfig::new(Arc::new(config), inputs, on_gap))
     }
 
     /// Returns the configuration of a process that only waits.
@@ -216,20 +217,20 @@ impl Base {
     }
 }
 
-/// Returns half of the temporary folder's free space. The command and the next process need some, too.
-fn room_for_store() -> u64 {
-    temporary_folder::free_space().map_or(u64::MAX, |free| (free / 2).max(SMALLEST_STORE))
+/// Returns half of the temporary directory's free space. The user's command and the next process need some too.
+fn space_for_store() -> u64 {
+    temporary_directory::free_space().map_or(u64::MAX, |free| (free / 2).max(SMALLEST_STORE))
 }
 
 fn add_defaults(settings: &mut Settings, given: &Effective, defaults: Vec<(&str, &str)>) {
     defaults.into_iter().filter(|(key, _)| !given.is_given(key)).for_each(|(key, value)| settings.set(key, value));
 }
 
-/// Adds what variables say, so that a command in a shell without them has the same configuration.
+/// Adds the values of environment variables, so that a command in a shell without them gets the same configuration.
 fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failure> {
     settings.add_variables();
     settings.database_origin = Some(given.database_origin());
-    // Beside a kept `PGHOST`, the variable names another database, and must not lead a command to this process.
+    // If `PGHOST` is used, the variable names another database, and must not lead a command to this process.
     settings.database_url = exported(DATABASE_URL).filter(|_| given.is_set("postgres.url"));
     if given.is_set("postgres.url") && !given.is_given("postgres.url") {
         let url = DatabaseUrl::of_project(settings.database_url.as_deref().unwrap_or_default(), false);
@@ -240,7 +241,7 @@ fn add_variables(settings: &mut Settings, given: &Effective) -> Result<(), Failu
 
 fn refuse_what_a_refill_lacks(relay: &RelayOptions) -> Result<(), Failure> {
     let reasons = [
-        relay.against_refill(),
+        relay.why_no_refill(),
         relay.outbox.message_prefix.as_ref().map(|_| "outbox.message_prefix is set, and logical messages have no rows"),
         (relay.dead_letter_store == DeadLetterStore::Nats).then_some("dead_letter.store is \"nats\""),
     ];

@@ -1,7 +1,8 @@
-//! The folder `.waljet`: the settings for other commands, the key of the webhooks' secrets, and the streams.
+//! The `.waljet` directory, which holds the settings for other commands, the master key for webhook secrets, and the
+//! NATS stores.
 //!
-//! One `waljet dev` can run for each database, so that tests can run beside the one for development. Commands find
-//! all of them. Workers without `NATS_URL` find the first one.
+//! One `waljet dev` can run per database, so that tests can run alongside the instance used for development. Commands
+//! find all instances. Workers without `NATS_URL` find only the first one.
 
 use std::cell::OnceCell;
 use std::convert::Infallible;
@@ -20,50 +21,50 @@ use waljet_job::halt;
 use waljet_ops::error::DEV;
 
 use crate::machine::child::Ending;
-use crate::machine::nats_server::Place;
+use crate::machine::nats_server::NatsServerOptions;
 use crate::machine::random_bytes;
 use crate::machine::settings_file::{SettingsFile, create_private};
 
 pub(super) const MASTER_KEY: &str = ".waljet/master.key";
 
-/// The pause between two looks whether the first process has ended.
-const LOOK: Duration = Duration::from_millis(100);
+/// How often to check whether the first instance has exited.
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// File systems allow 255 bytes for a name.
-const LONGEST_NAME: usize = 240;
+const MAX_NAME_BYTES: usize = 240;
 
-/// The folder of a database, while this process has it.
-pub(super) struct Folder {
+/// The directory of one database, locked by this process.
+pub(super) struct Directory {
     path: PathBuf,
     settings: Settings,
     store: PathBuf,
     /// Set while workers find this process.
-    first: OnceCell<Claim>,
-    _own: Claim,
+    first: OnceCell<DirectoryLock>,
+    _own: DirectoryLock,
 }
 
-/// The settings in a folder. The lock is dropped last, so that the next process keeps its file.
-struct Claim {
+/// A locked directory with its settings file. The lock is dropped last, so that the next process's file is not removed.
+struct DirectoryLock {
     _settings: SettingsFile,
     _lock: File,
 }
 
-impl Folder {
-    /// Takes the folder. `others` are the processes that run here already.
-    pub(super) fn take(settings: Settings, database: &Address, others: &[Settings]) -> Result<Self, Fault> {
+impl Directory {
+    /// Locks the directory. `others` are the instances that already run here.
+    pub(super) fn acquire(settings: Settings, database: &Address, others: &[Settings]) -> Result<Self, Fault> {
         let failed = |error| {
-            let hint = "start waljet dev in your project's folder, where you may write";
-            halt(DEV, format!("folder {:?} cannot be written", Settings::FOLDER)).cause(error).hint(hint)
+            let hint = "start waljet dev in your project's directory, where you have write permission";
+            halt(DEV, format!("directory {:?} cannot be written", Settings::FOLDER)).cause(error).hint(hint)
         };
-        // The helpers for tests would run its program, which resets its own database whatever they name.
+        // The test helpers would run the older binary, which resets its own database no matter which one they name.
         if others.iter().any(|other| other.database.is_none()) {
-            return Err(halt(DEV, "an older waljet dev is running in this folder already")
+            return Err(halt(DEV, "an older waljet dev is already running in this directory")
                 .hint("stop it with Ctrl-C, and start it again"));
         }
         let path = Path::new(Settings::DATABASES).join(file_name(&database.to_string()));
         let Some(own) = claim(&path, &settings).map_err(failed)? else {
             return Err(halt(
                 DEV,
-                format!("waljet dev is running in this folder already, with the database {database}"),
+                format!("waljet dev is already running in this directory, with the database {database}"),
             )
             .hint(
                 "use that one, or stop it with Ctrl-C; tests can run beside it with a database of their own: \
@@ -71,7 +72,7 @@ impl Folder {
             ));
         };
         create_master_key().map_err(failed)?;
-        // A store goes by the name of its database, so that it survives a new port. But two servers cannot share one.
+        // A store is named after its database, so that it survives a change of port. But two servers cannot share one.
         let has_namesake = others.iter().flat_map(|other| &other.database).any(|other| other.name == database.name);
         let by_name =
             || Path::new(Settings::FOLDER).join("nats").join(file_name(database.name.as_deref().unwrap_or_default()));
@@ -86,10 +87,10 @@ impl Folder {
         self.first.get().is_some()
     }
 
-    /// Takes the place of the first process when that ends.
-    pub(super) async fn move_up(&self) -> Infallible {
+    /// Becomes the first instance when the current first one exits.
+    pub(super) async fn promote_when_first_exits(&self) -> Infallible {
         while !self.is_first() {
-            sleep(LOOK).await;
+            sleep(PROMOTION_POLL_INTERVAL).await;
             if let Ok(Some(claim)) = claim(Path::new(Settings::FOLDER), &self.settings) {
                 self.first.get_or_init(|| claim);
             }
@@ -97,34 +98,34 @@ impl Folder {
         std::future::pending().await
     }
 
-    /// Returns the place of the NATS server.
-    pub(super) fn place_of_nats(&self, port: u16) -> Place {
-        let folder = if self.is_first() { Path::new(Settings::FOLDER) } else { &self.path };
-        Place {
+    /// Returns the port and the paths for the NATS server.
+    pub(super) fn nats_server_options(&self, port: u16) -> NatsServerOptions {
+        let directory = if self.is_first() { Path::new(Settings::FOLDER) } else { &self.path };
+        NatsServerOptions {
             port,
             store: self.store.clone(),
-            log: folder.join("nats-server.log"),
+            log: directory.join("nats-server.log"),
             ending: Ending::Interrupted,
             code: DEV,
         }
     }
 }
 
-/// Writes the settings into a folder, unless another process has it.
-fn claim(folder: &Path, settings: &Settings) -> io::Result<Option<Claim>> {
-    create_private(folder)?;
-    let lock = File::create(folder.join("lock"))?;
+/// Locks a directory and writes the settings into it. `None` if another process holds the lock.
+fn claim(directory: &Path, settings: &Settings) -> io::Result<Option<DirectoryLock>> {
+    create_private(directory)?;
+    let lock = File::create(directory.join("lock"))?;
     match lock.try_lock() {
-        Ok(()) => Ok(Some(Claim { _settings: SettingsFile::write(folder, settings)?, _lock: lock })),
+        Ok(()) => Ok(Some(DirectoryLock { _settings: SettingsFile::write(directory, settings)?, _lock: lock })),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-/// Keeps the end of a long text, where an address has its port and its database.
+/// Encodes text as a file name. A long name keeps its end, which is where an address has its port and database.
 fn file_name(text: &str) -> String {
     let mut name = utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-    name.split_off(name.len().saturating_sub(LONGEST_NAME))
+    name.split_off(name.len().saturating_sub(MAX_NAME_BYTES))
 }
 
 fn create_master_key() -> io::Result<()> {

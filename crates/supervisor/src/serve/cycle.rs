@@ -1,4 +1,5 @@
-//! One turn of `waljet serve`: how it gets the lease for its store, keeps it, and gives it back.
+//! Lease-based leader election for `waljet serve`: how a process acquires, renews and releases the lease for its store
+//! during one cycle. While it waits, it keeps its store filled as a warm standby.
 
 use std::cell::{Cell, OnceCell};
 use std::path::Path;
@@ -19,55 +20,55 @@ use waljet_pipeline::journal::Progress;
 use waljet_pipeline::log_fault;
 use waljet_postgres::installation::served::STORE_LEASE;
 use waljet_postgres::{RepairLock, SharedControl};
-use waljet_relay::assemble::{Idle, Views};
-use waljet_relay::journal::{self, Filled, Spare};
-use waljet_relay::service::Service;
+use waljet_relay::assemble::{Idle, StatusViews};
+use waljet_relay::journal::{self, Filled, StandbyStream};
+use waljet_relay::service::RelayService;
 use waljet_relay::{gap, is_outage};
 
-use super::state::State;
+use super::state::StatusPublisher;
 use super::{APPLICATION_NAME, Context};
 use crate::machine::settings_file::{SettingsFile, create_own};
-use crate::plan::{Prepared, Turn, Waited};
+use crate::plan::{Cycle, CycleConfig, Waited};
 use crate::probes::Probes;
 use crate::process::{CompanionHandles, MainPart};
-use crate::standby::{Next, Standby};
+use crate::standby::{Standby, StandbyAction};
 
-/// The pause between two looks of a process that stands by.
-const LOOK: Duration = Duration::from_millis(200);
+/// How often a standby polls the lease.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause between two renewals of the lease, and after a fault.
-const RENEW: Duration = Duration::from_secs(1);
-/// In a smaller folder, the files of NATS leave so little room that the relay evicts after every few events.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// In a smaller store, the files of NATS leave so little space that the relay evicts after every few events.
 const SMALL_STORE: u64 = 12 << 20;
 
-pub(super) struct ServeTurn<'a> {
+pub(super) struct ServeCycle<'a> {
     context: &'a Context<'a>,
-    prepared: Prepared,
-    place: String,
+    prepared: CycleConfig,
+    location: String,
     has_lease: Cell<bool>,
     /// Whether commands take the state of this process from the database.
     shows_state: Cell<bool>,
 }
 
-/// What a process has while it stands by.
-struct Waiting<'a> {
-    views: &'a Views,
-    spare: Option<Spare<'a>>,
+/// The state of a process while it stands by.
+struct StandbyState<'a> {
+    views: &'a StatusViews,
+    spare: Option<StandbyStream<'a>>,
     since: Instant,
     rules: Standby,
     checks: StandbyChecks,
-    /// Set if the last look has found another store in use, and has filled the own one. It has the progress of the
-    /// leader before that look, or is empty.
+    /// Set if the last poll found another store in use, and filled this process's store. It holds the leader's progress
+    /// from before that poll, or is empty.
     followed: Option<String>,
-    /// The result of its last checks.
+    /// The result of the last standby checks.
     checked: Option<Result<(), Fault>>,
 }
 
-impl Turn for ServeTurn<'_> {
-    fn prepared(&self) -> &Prepared {
+impl Cycle for ServeCycle<'_> {
+    fn prepared(&self) -> &CycleConfig {
         &self.prepared
     }
 
-    fn stand_by<'a>(&'a self, relay: &'a Service<'a>, probes: &'a Probes<'a>) -> Job<'a, Waited> {
+    fn stand_by<'a>(&'a self, relay: &'a RelayService<'a>, probes: &'a Probes<'a>) -> Job<'a, Waited> {
         Box::pin(async move {
             let main = MainPart::Relay(relay.handle());
             let _admin = probes.start_if_possible(&self.prepared.config, main, CompanionHandles::default());
@@ -86,13 +87,13 @@ impl Turn for ServeTurn<'_> {
 
     fn watch<'a>(
         &'a self,
-        relay: &'a Service<'a>,
+        relay: &'a RelayService<'a>,
         companions: &'a OnceCell<CompanionHandles>,
     ) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
             let _settings = self.prepared.inputs.settings.as_ref().and_then(publish);
             tokio::select! {
-                () = self.keep_lease(State::new(relay, companions)) => {}
+                () = self.keep_lease(StatusPublisher::new(relay, companions)) => {}
                 // This cannot wait until the parts have stopped: the lease may have ended by then.
                 () = self.database_changed() => self.complete_journal().await,
                 () = self.keep_stream(relay) => {}
@@ -115,31 +116,31 @@ impl Turn for ServeTurn<'_> {
     }
 }
 
-impl<'a> ServeTurn<'a> {
-    pub(super) fn new(context: &'a Context<'a>, prepared: Prepared) -> Self {
+impl<'a> ServeCycle<'a> {
+    pub(super) fn new(context: &'a Context<'a>, prepared: CycleConfig) -> Self {
         Self {
             context,
             prepared,
-            place: context.base.place(),
+            location: context.base.location(),
             has_lease: Cell::new(false),
             shows_state: Cell::new(false),
         }
     }
 
-    /// Keeps the store filled until the process has a lease, or has to begin again.
-    async fn wait_for_lease(&self, views: &Views) -> Waited {
+    /// Keeps the store filled until the process acquires the lease, or has to start over.
+    async fn wait_for_lease(&self, views: &StatusViews) -> Waited {
         let (Context { base, database, .. }, relay) = (self.context, &self.prepared.config.relay);
-        // On the common connection, the first readings of the admin endpoint would slow the filling down. A store that
-        // has passed the fence this way is never used, because no part could log in.
+        // Avoid the common connection, where the admin endpoint's first queries would slow the filling down. This
+        // bypasses the fence, but an outdated store is still never used, because no part could log in.
         let common = &relay.source.connect;
         let of_journal = if database.has_settings_of(common) { database.options(None) } else { common.clone() };
-        let spare = base.own_nats.is_some().then(|| Spare::new(relay, of_journal));
+        let spare = base.own_nats.is_some().then(|| StandbyStream::new(relay, of_journal));
         let max_store = relay.max_store;
         if spare.is_some() && max_store.is_some_and(|bytes| bytes < SMALL_STORE) {
-            let hint = "give serve.max_store 32MiB or more, and the temporary folder twice as much free space";
+            let hint = "give serve.max_store 32MiB or more, and the temporary directory twice as much free space";
             warn!(code = %SERVE, max_store, hint, "the built-in store is so small that events are published slowly");
         }
-        let mut waiting = Waiting {
+        let mut waiting = StandbyState {
             views,
             spare,
             since: Instant::now(),
@@ -149,47 +150,47 @@ impl<'a> ServeTurn<'a> {
             checked: None,
         };
         let mut logged = None;
-        views.show_idle(Idle::Filling(Progress::default()));
+        views.set_idle(Idle::Filling(Progress::default()));
         loop {
-            match Box::pin(self.look(&mut waiting)).await {
+            match Box::pin(self.poll_lease(&mut waiting)).await {
                 Ok(Some(waited)) => return waited,
                 Ok(None) => {
                     logged = None;
                     if let Some(checked) = &waiting.checked {
-                        views.show_idle(checked.as_ref().map_or_else(Idle::from, |()| Idle::StandingBy));
+                        views.set_idle(checked.as_ref().map_or_else(Idle::from, |()| Idle::StandingBy));
                     }
-                    sleep(LOOK).await;
+                    sleep(LEASE_POLL_INTERVAL).await;
                 }
                 Err(fault) => {
                     if logged.replace(fault.code) != Some(fault.code) {
                         log_fault!(warn, fault, "waiting until this is fixed");
                     }
-                    waiting.rules.look_failed();
+                    waiting.rules.record_failed_poll();
                     // An outage affects the leader too, so it is no reason to replace a standby that passed its checks.
                     let stays_ready = matches!(waiting.checked, Some(Ok(()))) && is_outage(fault.code.name());
-                    views.show_idle(if stays_ready { Idle::StandingBy } else { Idle::from(&fault) });
-                    sleep(RENEW).await;
+                    views.set_idle(if stays_ready { Idle::StandingBy } else { Idle::from(&fault) });
+                    sleep(RENEW_INTERVAL).await;
                     self.create_missing_stream().await;
                 }
             }
         }
     }
 
-    /// Returns `None` if the process goes on standing by.
-    async fn look(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
+    /// Polls the lease once, and fills the store. Returns `None` if the process remains a standby.
+    async fn poll_lease(&self, waiting: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
         let Context { base, database, .. } = self.context;
         let (relay, followed) = (&self.prepared.config.relay, waiting.followed.take());
         let database = database.sharing(&relay.source.connect);
         let progress = match followed {
-            Some(_) => database.leader_progress(base.store(), &self.place).await?,
+            Some(_) => database.leader_progress(base.store(), &self.location).await?,
             None => None,
         };
-        // While the leader is idle, that one query is the whole look.
+        // While the leader is idle, a poll costs only that one query.
         let is_unchanged = progress.is_some() && progress == followed;
         let mut has_leader = true;
         if !is_unchanged {
             let leader = async {
-                let is_installed = database.is_installed_at(&self.place).await?;
+                let is_installed = database.is_installed_at(&self.location).await?;
                 if is_installed { database.is_used_by_another(base.store()).await.map(Some) } else { Ok(None) }
             };
             let (leader, filled) = tokio::join!(leader, self.fill(waiting));
@@ -204,25 +205,25 @@ impl<'a> ServeTurn<'a> {
         let is_taken = has_leader || base.own_nats.is_some() && RepairLock::reader(&relay.source).await?.is_some();
         let now = waiting.since.elapsed();
         match if is_taken { waiting.rules.lease_is_taken(now) } else { waiting.rules.lease_is_free(now) } {
-            Next::Wait => {}
-            Next::Check => self.check(waiting).await,
-            Next::WarnOfLongWait => {
+            StandbyAction::Wait => {}
+            StandbyAction::Check => self.check(waiting).await,
+            StandbyAction::WarnOfLongWait => {
                 let hint = "to let workers on several machines share the work, set NATS_URL to the same server for all \
-                            processes; a spare process needs no change";
+                            processes; if this process is only meant as a standby, no change is needed";
                 warn!(code = %SERVE, hint, "still standing by: the workers of this process get no events");
             }
-            Next::TakeLease => return self.take_lease(waiting).await,
+            StandbyAction::TakeLease => return self.take_lease(waiting).await,
         }
         Ok(None)
     }
 
     /// Adds the newest events to the store. Only the first time takes long, and keeps the process from being ready.
-    async fn fill(&self, Waiting { views, spare, checked, .. }: &mut Waiting<'_>) -> Result<Filled, Fault> {
+    async fn fill(&self, StandbyState { views, spare, checked, .. }: &mut StandbyState<'_>) -> Result<Filled, Fault> {
         let Some(spare) = spare else { return Ok(Filled::UpToDate) };
         let (host, is_first, mut shown) = (self.context.host, checked.is_none(), None);
         let mut show = |progress: Progress| {
             if is_first {
-                views.show_idle(Idle::Filling(progress));
+                views.set_idle(Idle::Filling(progress));
                 shown
                     .get_or_insert_with(|| host.begin("filling the store of NATS"))
                     .show(progress.done, progress.total);
@@ -231,7 +232,7 @@ impl<'a> ServeTurn<'a> {
         spare.fill(&mut show).await
     }
 
-    async fn check(&self, waiting: &mut Waiting<'_>) {
+    async fn check(&self, waiting: &mut StandbyState<'_>) {
         let result = waiting.checks.could_lead(&self.prepared.config).await;
         let code = |result: &Result<(), Fault>| result.as_ref().err().map(|fault| fault.code);
         match &result {
@@ -245,21 +246,21 @@ impl<'a> ServeTurn<'a> {
         waiting.checked = Some(result);
     }
 
-    async fn take_lease(&self, waiting: &mut Waiting<'_>) -> Result<Option<Waited>, Fault> {
+    async fn take_lease(&self, waiting: &mut StandbyState<'_>) -> Result<Option<Waited>, Fault> {
         // A repair needs the lease for a store of its own. With a shared server, only the relay stands by for it.
         let source = &self.prepared.config.relay.source;
         if waiting.spare.is_some()
             && let Some(holder) = RepairLock::holder(source, &SharedControl::default()).await?
         {
             let fault = Fault::new(SLOT_ACTIVE, format!("a repair is running: {holder}"));
-            return Err(fault.hint("nothing has to be done: this process starts when the repair has ended"));
+            return Err(fault.hint("no action is needed: this process starts when the repair has ended"));
         }
-        if !self.context.database.take_lease(self.context.base.store(), &self.place).await? {
+        if !self.context.database.take_lease(self.context.base.store(), &self.location).await? {
             return Ok(None);
         }
         self.has_lease.set(true);
-        // The other process has written the end of its journal since the last look. Nobody renews the lease yet, so
-        // what takes longer is left to the relay.
+        // The previous leader has written the end of its journal since the last poll. The lease is not being renewed
+        // yet, so the fill has a timeout, and the relay does the rest.
         let (stored, filled) = tokio::join!(self.store_settings(), timeout(STORE_LEASE / 2, self.fill(waiting)));
         stored?;
         Ok(Some(if matches!(filled, Ok(Ok(Filled::Outdated))) { Waited::Outdated } else { Waited::MayLead }))
@@ -274,7 +275,8 @@ impl<'a> ServeTurn<'a> {
         Ok(())
     }
 
-    /// Ends when the built-in store may have events that the database has lost. No part can connect to it from then on.
+    /// Completes when the built-in store may hold events that the database has lost. From then on, the fence keeps all
+    /// parts from connecting to the database.
     async fn database_changed(&self) {
         let Some(fence) = &self.prepared.config.relay.source.connect.fence else { return std::future::pending().await };
         fence.outdated().await;
@@ -291,7 +293,7 @@ impl<'a> ServeTurn<'a> {
         *connect =
             if database.has_settings_of(connect) { database.options(None) } else { connect.named(APPLICATION_NAME) };
         let complete = async {
-            if database.renew_lease(&self.place, None).await? { journal::complete(&relay).await } else { Ok(()) }
+            if database.renew_lease(&self.location, None).await? { journal::complete(&relay).await } else { Ok(()) }
         };
         // After that time, another process may lead.
         let error = match timeout(STORE_LEASE, complete).await {
@@ -302,10 +304,11 @@ impl<'a> ServeTurn<'a> {
         warn!(code = %JOURNAL, error, "the journal may lack the last events of the store");
     }
 
-    /// Ends when the lease is lost. While the database does not answer, no part can do anything, so that is no reason.
-    async fn keep_lease(&self, mut state: State<'_>) {
+    /// Renews the lease, and completes when it is lost. An unresponsive database does not end it, since no part can do
+    /// anything during that time anyway.
+    async fn keep_lease(&self, mut state: StatusPublisher<'_>) {
         let database = self.context.database.beside_parts(&self.prepared.config.relay.source.connect).await;
-        let mut next = Instant::now() + RENEW;
+        let mut next = Instant::now() + RENEW_INTERVAL;
         loop {
             tokio::select! {
                 () = sleep_until(next) => {}
@@ -316,13 +319,13 @@ impl<'a> ServeTurn<'a> {
             } else {
                 None
             };
-            let renewed = database.renew_lease(&self.place, changed.as_ref()).await;
+            let renewed = database.renew_lease(&self.location, changed.as_ref()).await;
             // The pause includes the next request, which may have to wait for the connection.
-            next = Instant::now() + RENEW;
+            next = Instant::now() + RENEW_INTERVAL;
             match renewed {
                 Ok(true) => changed.into_iter().for_each(|changed| state.note_stored(changed)),
                 Ok(false) => break,
-                // The parts report the database.
+                // The parts report the database fault.
                 Err(fault) if fault.action == Action::Retry => continue,
                 Err(fault) => break warn!(code = %fault.code, error = fault.summary(), "the lease cannot be renewed"),
             }
@@ -341,10 +344,10 @@ impl<'a> ServeTurn<'a> {
         );
     }
 
-    /// Creates the stream again whenever NATS has lost it. Ends if a consumer needs a store that begins earlier.
-    async fn keep_stream(&self, relay: &Service<'_>) {
+    /// Recreates the stream whenever NATS has lost it. Completes if a consumer needs a store with earlier events.
+    async fn keep_stream(&self, relay: &RelayService<'_>) {
         loop {
-            sleep(2 * RENEW).await;
+            sleep(2 * RENEW_INTERVAL).await;
             // If a new store lacks the same events, another one would, too.
             if let Some(shortfall) = relay.handle().views().shortfall()
                 && self.context.base.last_shortfall.replace(Some(shortfall.clone())).as_ref() != Some(&shortfall)
@@ -379,6 +382,6 @@ fn publish(settings: &Settings) -> Option<SettingsFile> {
     let spare = Settings::spare_folder();
     let written = SettingsFile::write(Path::new(Settings::FOLDER), settings)
         .or_else(|_| create_own(&spare).and_then(|()| SettingsFile::write(&spare, settings)));
-    let hint = "start waljet serve in a folder where it may write, or set TMPDIR to one";
+    let hint = "start waljet serve in a writable directory, or set TMPDIR to one";
     written.inspect_err(|error| warn!(code = %SERVE, %error, hint, "other commands will not find this process")).ok()
 }

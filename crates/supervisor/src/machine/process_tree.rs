@@ -1,49 +1,49 @@
-//! Decides which processes of the user's command get SIGTERM, and when. It has no I/O.
+//! Decides which processes in the tree of the user's command get SIGTERM, and when. This is pure logic without I/O.
 //!
-//! The worker may be behind wrappers, of which some pass the signal on, and others just end. A signal to the whole group
-//! would also end the subprocesses of running handlers, and a second signal aborts a library before 0.5.0. So a process
-//! gets at most one signal from us, and only when its parent can no longer pass one on.
+//! The worker may run behind wrappers, some of which forward the signal while others just exit. Signalling the whole
+//! group would also kill the subprocesses of running handlers, and a second signal aborts client libraries before
+//! 0.5.0. So each process gets at most one signal from us, and only when its parent can no longer forward one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use rustix::process::RawPid;
 
-use super::process_table::{Disposition, Input, Process};
+use super::process_table::{Disposition, Input, ProcessInfo};
 
-/// How long a signal of somebody else may take to show. A platform signals its processes one after the other.
-pub(super) const NOTICE: Duration = Duration::from_millis(200);
+/// How long to wait for a signal sent by someone else to become visible. A platform signals processes one at a time.
+pub(super) const SIGNAL_DELAY: Duration = Duration::from_millis(200);
 
 /// The command, and the processes that it has started.
-pub(super) struct Family {
+pub(super) struct ProcessTree {
     command: RawPid,
     members: BTreeMap<RawPid, Member>,
 }
 
 struct Member {
-    process: Process,
+    process: ProcessInfo,
     first_seen: Instant,
     first_disposition: Disposition,
     /// Whether it had no parent in the family from the beginning, like a process that a handler has left running.
     is_stray: bool,
-    turn: Turn,
+    signal_state: SignalState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum SignalState {
     Later,
     DueSince(Instant),
     SignalledAt(Instant),
 }
 
-impl Family {
+impl ProcessTree {
     /// Takes the id of the command, which is also that of its process group.
     pub(super) fn new(command: RawPid) -> Self {
         Self { command, members: BTreeMap::new() }
     }
 
-    /// Takes the living processes of the machine.
-    pub(super) fn update(&mut self, mut table: Vec<Process>, now: Instant) {
+    /// Updates the tree from the machine's current process table.
+    pub(super) fn update(&mut self, mut table: Vec<ProcessInfo>, now: Instant) {
         self.members.retain(|id, member| {
             let Some(index) = table.iter().position(|process| process.id == *id) else { return false };
             member.process = table.swap_remove(index);
@@ -58,8 +58,13 @@ impl Family {
             let has_parent = self.members.contains_key(&process.parent)
                 || table.iter().any(|other| other.id == process.parent && other.group == self.command);
             let is_stray = process.id != self.command && !has_parent;
-            let member =
-                Member { first_seen: now, first_disposition: process.sigterm, is_stray, turn: Turn::Later, process };
+            let member = Member {
+                first_seen: now,
+                first_disposition: process.sigterm,
+                is_stray,
+                signal_state: SignalState::Later,
+                process,
+            };
             self.members.insert(member.process.id, member);
         }
     }
@@ -73,31 +78,32 @@ impl Family {
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<RawPid> {
         // The worker may still need a stray, or the `tee` to which it writes its log.
         let (last, first): (Vec<_>, Vec<_>) = (self.members.values())
-            .filter(|member| self.is_awaited(member) && self.is_on_its_own(member))
+            .filter(|member| self.is_awaited(member) && self.needs_direct_signal(member))
             .partition(|member| member.is_stray || member.process.input == Input::Pipe);
         let chosen: Vec<_> =
             if first.is_empty() { last } else { first }.iter().map(|member| member.process.id).collect();
         let mut due = Vec::new();
         for (id, member) in self.members.iter_mut().filter(|(id, _)| chosen.contains(id)) {
-            match member.turn {
-                Turn::Later => member.turn = Turn::DueSince(now),
-                Turn::DueSince(since) if now >= since + NOTICE => {
+            match member.signal_state {
+                SignalState::Later => member.signal_state = SignalState::DueSince(now),
+                SignalState::DueSince(since) if now >= since + SIGNAL_DELAY => {
                     member.note_signal(now);
                     due.push(*id);
                 }
-                Turn::DueSince(_) | Turn::SignalledAt(_) => {}
+                SignalState::DueSince(_) | SignalState::SignalledAt(_) => {}
             }
         }
         due
     }
 
     /// Returns the processes that have yet to end.
-    pub(super) fn awaited(&self) -> impl Iterator<Item = &Process> {
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &ProcessInfo> {
         self.members.values().filter(|member| self.is_awaited(member)).map(|member| &member.process)
     }
 
-    /// A wrapper such as `setsid` starts another group. If a worker does so, that process is meant to outlive it.
-    fn admits(&self, process: &Process) -> bool {
+    /// Returns whether a process belongs to the tree. A wrapper such as `setsid` starts a new process group, which
+    /// still counts. If a worker does the same, the new process is meant to outlive it.
+    fn admits(&self, process: &ProcessInfo) -> bool {
         let is_inherited = |parent: &Member| {
             process.group == parent.process.group
                 || parent.process.is_shell
@@ -111,22 +117,22 @@ impl Family {
     }
 
     /// Returns whether no parent will pass the signal on.
-    fn is_on_its_own(&self, member: &Member) -> bool {
+    fn needs_direct_signal(&self, member: &Member) -> bool {
         let Some(parent) = self.members.get(&member.process.parent) else { return true };
         if !self.is_awaited(parent) {
-            return self.is_on_its_own(parent);
+            return self.needs_direct_signal(parent);
         }
         // A shell runs its trap only after the command in its foreground. Commands that start later belong to the trap.
         parent.process.is_shell
             && member.process.input == Input::Inherited
-            && matches!(parent.turn, Turn::SignalledAt(at) if member.first_seen <= at)
+            && matches!(parent.signal_state, SignalState::SignalledAt(at) if member.first_seen <= at)
     }
 }
 
 impl Member {
     fn note_signal(&mut self, now: Instant) {
-        if !matches!(self.turn, Turn::SignalledAt(_)) {
-            self.turn = Turn::SignalledAt(now);
+        if !matches!(self.signal_state, SignalState::SignalledAt(_)) {
+            self.signal_state = SignalState::SignalledAt(now);
         }
     }
 }
@@ -137,59 +143,62 @@ mod tests {
 
     const COMMAND: RawPid = 10;
 
-    fn plain(id: RawPid, parent: RawPid) -> Process {
-        Process { id, parent, group: COMMAND, input: Input::Inherited, ..Process::default() }
+    fn plain(id: RawPid, parent: RawPid) -> ProcessInfo {
+        ProcessInfo { id, parent, group: COMMAND, input: Input::Inherited, ..ProcessInfo::default() }
     }
 
-    fn catching(id: RawPid, parent: RawPid) -> Process {
-        Process { sigterm: Disposition::Catches, ..plain(id, parent) }
+    fn catching(id: RawPid, parent: RawPid) -> ProcessInfo {
+        ProcessInfo { sigterm: Disposition::Catches, ..plain(id, parent) }
     }
 
-    /// Shows each table for a while, and returns who has got a signal in each of these times.
-    fn signals(family: &mut Family, tables: &[&[Process]]) -> Vec<Vec<RawPid>> {
+    /// Presents each process table for a while, and returns the processes signalled during each period.
+    fn signals(process_tree: &mut ProcessTree, tables: &[&[ProcessInfo]]) -> Vec<Vec<RawPid>> {
         let mut now = Instant::now();
-        let mut look = |table: &[Process]| {
-            now += NOTICE;
-            family.update(table.to_vec(), now);
-            family.take_due(now)
+        let mut poll = |table: &[ProcessInfo]| {
+            now += SIGNAL_DELAY;
+            process_tree.update(table.to_vec(), now);
+            process_tree.take_due(now)
         };
-        tables.iter().map(|table| (0..8).flat_map(|_| look(table)).collect()).collect()
+        tables.iter().map(|table| (0..8).flat_map(|_| poll(table)).collect()).collect()
     }
 
     #[test]
     fn the_worker_is_signalled_when_its_wrappers_have_ended_and_what_it_may_need_comes_after_it() {
-        let tee = Process { input: Input::Pipe, ..plain(14, 11) };
-        let stranger = Process { group: 2, ..plain(2, 1) };
+        let tee = ProcessInfo { input: Input::Pipe, ..plain(14, 11) };
+        let stranger = ProcessInfo { group: 2, ..plain(2, 1) };
         let all = [catching(10, 9), plain(11, 10), catching(12, 11), plain(13, 12), tee, plain(15, 1), stranger];
-        let sent = signals(&mut Family::new(COMMAND), &[&all, &all[2..], &all[4..]]);
+        let sent = signals(&mut ProcessTree::new(COMMAND), &[&all, &all[2..], &all[4..]]);
         assert_eq!(sent, [vec![10], vec![12], vec![14, 15]]);
     }
 
     #[test]
     fn a_worker_that_has_the_signal_from_somebody_else_gets_no_second_one() {
         let all = [catching(10, 9), catching(11, 10)];
-        assert_eq!(signals(&mut Family::new(COMMAND), &[&all, &[plain(11, 1)]]), [vec![10], vec![]]);
+        assert_eq!(signals(&mut ProcessTree::new(COMMAND), &[&all, &[plain(11, 1)]]), [vec![10], vec![]]);
 
-        let mut family = Family::new(COMMAND);
-        family.update(all.to_vec(), Instant::now());
-        family.note_signal_to_all(Instant::now());
-        assert!(signals(&mut family, &[&all, &all[1..]]).concat().is_empty());
-        assert_eq!(family.awaited().count(), 1);
+        let mut process_tree = ProcessTree::new(COMMAND);
+        process_tree.update(all.to_vec(), Instant::now());
+        process_tree.note_signal_to_all(Instant::now());
+        assert!(signals(&mut process_tree, &[&all, &all[1..]]).concat().is_empty());
+        assert_eq!(process_tree.awaited().count(), 1);
     }
 
     #[test]
     fn a_shell_with_a_trap_is_passed_only_for_the_command_that_delays_the_trap() {
-        let shell = Process { is_shell: true, ..catching(10, 9) };
-        let before = [shell.clone(), catching(11, 10), Process { input: Input::Other, ..catching(12, 10) }];
-        assert_eq!(signals(&mut Family::new(COMMAND), &[&before, &[shell, plain(13, 10)]]), [vec![10, 11], vec![]]);
+        let shell = ProcessInfo { is_shell: true, ..catching(10, 9) };
+        let before = [shell.clone(), catching(11, 10), ProcessInfo { input: Input::Other, ..catching(12, 10) }];
+        assert_eq!(
+            signals(&mut ProcessTree::new(COMMAND), &[&before, &[shell, plain(13, 10)]]),
+            [vec![10, 11], vec![]]
+        );
     }
 
     #[test]
     fn nobody_waits_for_a_leftover_that_is_detached_or_ignores_the_signal() {
-        let deaf = Process { sigterm: Disposition::Ignores, ..plain(11, 10) };
-        let all = [catching(10, 9), deaf, Process { group: 12, ..plain(12, 10) }];
-        let mut family = Family::new(COMMAND);
-        assert_eq!(signals(&mut family, &[&all, &all[1..]]), [vec![10], vec![]]);
-        assert_eq!(family.awaited().count(), 0);
+        let deaf = ProcessInfo { sigterm: Disposition::Ignores, ..plain(11, 10) };
+        let all = [catching(10, 9), deaf, ProcessInfo { group: 12, ..plain(12, 10) }];
+        let mut process_tree = ProcessTree::new(COMMAND);
+        assert_eq!(signals(&mut process_tree, &[&all, &all[1..]]), [vec![10], vec![]]);
+        assert_eq!(process_tree.awaited().count(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Where the program nats-server is, and how this system gets it.
+//! Locates the nats-server binary, and builds the command that installs it on this system.
 
 use std::env::consts::{ARCH, OS};
 use std::os::unix::fs::PermissionsExt;
@@ -8,20 +8,21 @@ use std::{env, fs};
 pub(super) const PROGRAM: &str = "nats-server";
 /// The release that the tests run with.
 const VERSION: &str = "2.15.1";
-/// Where the packages, the archive and the image have theirs, seen from the folder of this program.
+/// Where the packages, the archive and the image put nats-server, relative to the directory of the waljet binary.
 const PACKAGED: [&str; 2] = ["../libexec/waljet", "."];
 
-/// Returns the server to start. The packaged one comes first, since that of the system can be years older.
+/// Returns the binary to start. The bundled one comes first, since the system's can be years older.
 pub(super) fn find() -> Option<PathBuf> {
-    // npm and pipx start this program through a link.
+    // npm and pipx start waljet through a symlink.
     let own = env::current_exe().and_then(fs::canonicalize).ok();
-    let packaged = own.iter().flat_map(|program| PACKAGED.map(|folder| program.with_file_name(folder)));
+    let packaged = own.iter().flat_map(|program| PACKAGED.map(|directory| program.with_file_name(directory)));
     let path: Vec<PathBuf> = env::var_os("PATH").iter().flat_map(env::split_paths).collect();
     // Debian installs it in /usr/sbin, which only root has on PATH.
-    let of_root = path.iter().filter(|folder| folder.ends_with("bin")).map(|folder| folder.with_file_name("sbin"));
+    let of_root =
+        path.iter().filter(|directory| directory.ends_with("bin")).map(|directory| directory.with_file_name("sbin"));
     let is_program =
         |file: &PathBuf| file.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
-    packaged.chain(path.iter().cloned()).chain(of_root).map(|folder| folder.join(PROGRAM)).find(is_program)
+    packaged.chain(path.iter().cloned()).chain(of_root).map(|directory| directory.join(PROGRAM)).find(is_program)
 }
 
 /// Returns the shell command after which [`find`] succeeds.
@@ -30,7 +31,7 @@ pub(super) fn install_command() -> String {
     System { os: OS, arch: ARCH, os_release: &os_release, is_root: rustix::process::geteuid().is_root() }.command()
 }
 
-/// What decides about that command.
+/// The properties of the system that determine the install command.
 struct System<'a> {
     os: &'a str,
     arch: &'a str,

@@ -1,4 +1,4 @@
-//! The turns of `waljet dev`. It begins anew whenever the database has become another one, or was reset.
+//! The setup-and-run cycles of `waljet dev`. A new cycle starts whenever the database is recreated or reset.
 
 use std::cell::OnceCell;
 use std::cell::{Cell, RefCell};
@@ -15,32 +15,32 @@ use waljet_ops::admission::Standing;
 use waljet_ops::dev_locks::{LOOK, Lock, Locks};
 use waljet_ops::tail::Begin;
 use waljet_ops::tail::{Event, TailRequest, tail};
-use waljet_relay::service::{OnGap, Service};
+use waljet_relay::service::{OnGap, RelayService};
 
 use super::admission::{admit, until_used_by_another};
-use super::database::{self, Database, Identity};
+use super::database::{self, DevDatabase, Identity};
 use super::notices::{Notice, Watch, leftovers};
 use super::{Dev, Host};
-use crate::plan::{Installation, Prepared, Turn};
+use crate::plan::{Cycle, CycleConfig, Installation};
 use crate::process::CompanionHandles;
 
-/// So many of the events that a new database has already are shown.
+/// How many of a new database's existing events are shown.
 const FIRST_EVENTS: u64 = 100;
 
-/// What one turn leaves to the next.
-pub(super) struct Turns<'a> {
+/// State that carries over from one cycle to the next.
+pub(super) struct DevCycles<'a> {
     dev: &'a Dev,
     host: &'a dyn Host,
-    database: Database<'a>,
+    database: DevDatabase<'a>,
     known: RefCell<Identity>,
     /// Whether the project's migrations create the outbox.
     is_migrated: bool,
-    cause: Cell<Cause>,
+    cause: Cell<CycleCause>,
 }
 
-/// Why a turn begins.
+/// Why a cycle starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
+enum CycleCause {
     /// The process has started, or the database is back.
     NewDatabase,
     Reset,
@@ -48,57 +48,59 @@ enum Cause {
     Gap,
 }
 
-struct DevTurn<'a> {
-    turns: &'a Turns<'a>,
-    prepared: Prepared,
+struct DevCycle<'a> {
+    cycles: &'a DevCycles<'a>,
+    prepared: CycleConfig,
     /// The first event that is shown.
     begin: Begin,
-    /// They keep a reset waiting.
+    /// Advisory locks that make a reset wait until this cycle has ended.
     _locks: Locks,
 }
 
-impl Installation for Turns<'_> {
-    fn set_up(&self) -> Job<'_, Box<dyn Turn + '_>> {
+impl Installation for DevCycles<'_> {
+    fn set_up(&self) -> Job<'_, Box<dyn Cycle + '_>> {
         Box::pin(async move {
-            let follows_reset = self.cause.get() == Cause::Reset;
+            let follows_reset = self.cause.get() == CycleCause::Reset;
             if follows_reset {
-                self.cause.set(Cause::NewDatabase);
+                self.cause.set(CycleCause::NewDatabase);
             }
-            let (database::Prepared { identity, standing, is_stream_new, .. }, locks) =
+            let (database::PreparedDatabase { identity, standing, is_stream_new, .. }, locks) =
                 Box::pin(self.prepare()).await?;
             self.known.replace(identity);
             if standing.is_declared_copy() {
                 // In a table without times, a catch-up cannot tell the original's rows from new ones.
-                self.cause.set(Cause::Gap);
+                self.cause.set(CycleCause::Gap);
             }
             if !follows_reset {
                 Box::pin(self.greet(&standing)).await;
             } else if is_stream_new && !self.host.is_quiet() {
                 self.host.remark("reset: all events, timers and dead letters are forgotten");
             }
-            let on_gap = if self.cause.get() == Cause::Gap { OnGap::Accept } else { OnGap::CatchUp };
-            let prepared = Prepared::new(Arc::clone(&self.dev.config), self.dev.inputs.clone(), on_gap);
+            let on_gap = if self.cause.get() == CycleCause::Gap { OnGap::Accept } else { OnGap::CatchUp };
+            let prepared = CycleConfig::new(Arc::clone(&self.dev.config), self.dev.inputs.clone(), on_gap);
             let begin = if is_stream_new { Begin::Last(FIRST_EVENTS) } else { Begin::Since(waljet_job::now()) };
-            Ok(Box::new(DevTurn { turns: self, prepared, begin, _locks: locks }) as Box<dyn Turn>)
+            Ok(Box::new(DevCycle { cycles: self, prepared, begin, _locks: locks }) as Box<dyn Cycle>)
         })
     }
 
     fn recover(&self, ended: Result<(), Failure>) -> Job<'_, ()> {
         Box::pin(async move {
-            if self.cause.get() == Cause::Reset {
+            if self.cause.get() == CycleCause::Reset {
                 return Ok(());
             }
             let is_same = self.database.identity().await.is_ok_and(|now| now.continues(&self.known.borrow()));
             match ended.err().filter(|_| is_same) {
-                Some(failure) if failure.exit != Exit::Gap || self.cause.get() == Cause::Gap => return Err(failure),
+                Some(failure) if failure.exit != Exit::Gap || self.cause.get() == CycleCause::Gap => {
+                    return Err(failure);
+                }
                 Some(failure) => {
                     let gaps = failure.faults.iter().map(Fault::summary).collect::<Vec<_>>().join("; ");
                     self.host.remark(&format!("warning: continuing, though events may be missing: {gaps}"));
-                    self.cause.set(Cause::Gap);
+                    self.cause.set(CycleCause::Gap);
                 }
                 None => {
                     self.known.replace(self.database.wait(self.is_migrated, self.host).await);
-                    self.cause.set(Cause::NewDatabase);
+                    self.cause.set(CycleCause::NewDatabase);
                 }
             }
             Ok(())
@@ -106,26 +108,26 @@ impl Installation for Turns<'_> {
     }
 }
 
-impl<'a> Turns<'a> {
+impl<'a> DevCycles<'a> {
     pub(super) async fn connect(dev: &'a Dev, host: &'a dyn Host) -> Result<Self, Fault> {
-        let database = Database::connect(&dev.config).await?;
+        let database = DevDatabase::connect(&dev.config).await?;
         let known = database.identity().await?;
-        let (is_migrated, cause) = (known.has_outbox(), Cell::new(Cause::NewDatabase));
+        let (is_migrated, cause) = (known.has_outbox(), Cell::new(CycleCause::NewDatabase));
         Ok(Self { dev, host, database, known: RefCell::new(known), is_migrated, cause })
     }
 
     /// Changes nothing until it is known that no other installation has the database.
-    async fn prepare(&self) -> Result<(database::Prepared, Locks), Failure> {
+    async fn prepare(&self) -> Result<(database::PreparedDatabase, Locks), Failure> {
         let (Self { dev, database, .. }, host) = (self, self.host);
         let locks = Locks::connect(&dev.config.relay.source.connect).await?;
         let standing = loop {
             while database.is_reset_wanted().await? {
                 sleep(LOOK).await;
             }
-            // If a `waljet dev` in another folder has the lock, the admission refuses the database.
-            let has_turn = locks.try_take(Lock::Work).await?;
+            // If a `waljet dev` in another directory holds the lock, admission rejects the database.
+            let has_lock = locks.try_take(Lock::Work).await?;
             let standing = Box::pin(admit(&dev.config, host)).await?;
-            if has_turn {
+            if has_lock {
                 break standing;
             }
             sleep(LOOK).await;
@@ -154,17 +156,18 @@ impl<'a> Turns<'a> {
     }
 }
 
-impl Turn for DevTurn<'_> {
-    fn prepared(&self) -> &Prepared {
+impl Cycle for DevCycle<'_> {
+    fn prepared(&self) -> &CycleConfig {
         &self.prepared
     }
 
-    fn watch<'a>(&'a self, _: &'a Service<'a>, _: &'a OnceCell<CompanionHandles>) -> LocalBoxFuture<'a, ()> {
+    fn watch<'a>(&'a self, _: &'a RelayService<'a>, _: &'a OnceCell<CompanionHandles>) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let (Turns { dev, host, database, cause, .. }, known) = (self.turns, self.turns.known.borrow().clone());
+            let (DevCycles { dev, host, database, cause, .. }, known) =
+                (self.cycles, self.cycles.known.borrow().clone());
             let reason = tokio::select! {
-                () = database.reset_wanted() => return cause.set(Cause::Reset),
-                () = database.changed(&known) => "the database is away, or its tables were dropped",
+                () = database.reset_wanted() => return cause.set(CycleCause::Reset),
+                () = database.changed(&known) => "the database is unreachable, or its tables were dropped",
                 () = Box::pin(until_used_by_another(&dev.config)) => "another installation has begun to use the database",
                 never = Box::pin(self.show_events()), if !host.is_quiet() => match never {},
             };
@@ -173,10 +176,10 @@ impl Turn for DevTurn<'_> {
     }
 }
 
-impl DevTurn<'_> {
+impl DevCycle<'_> {
     /// Shows each event, why it has had no effect, and what is left when the outbox was truncated.
     async fn show_events(&self) -> Infallible {
-        let (Turns { host, database, .. }, config, watch) = (self.turns, &self.prepared.config, Watch::default());
+        let (DevCycles { host, database, .. }, config, watch) = (self.cycles, &self.prepared.config, Watch::default());
         let (begin, redaction) = (self.begin, Some(Redaction::of(config)));
         let request = TailRequest { begin, subject: None, aggregate: None, event_type: None, count: None, redaction };
         let mut show = |event: &Event| {
@@ -192,7 +195,7 @@ impl DevTurn<'_> {
         let truncations = async {
             loop {
                 database.truncated().await;
-                self.turns.tell_of_leftovers().await;
+                self.cycles.tell_of_leftovers().await;
             }
         };
         let notice = |notice: &Notice<'_>| host.notice(notice);
@@ -200,7 +203,7 @@ impl DevTurn<'_> {
     }
 }
 
-/// The supervisor ends the work of a turn by dropping it.
+/// Returns a shutdown signal that never fires. The supervisor cancels a cycle's work by dropping it.
 fn no_shutdown() -> Shutdown {
     Trigger::new().1
 }

@@ -1,4 +1,4 @@
-//! What the file system of the temporary folder allows.
+//! Inspects the file system of the temporary directory: its free space, and whether it is backed by memory.
 
 use std::env::temp_dir;
 
@@ -10,7 +10,7 @@ pub(crate) fn free_space() -> Option<u64> {
     rustix::fs::statvfs(temp_dir()).ok().map(|found| found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Returns whether its files count as memory of the machine or the container.
+/// Returns whether temporary files count against the memory of the machine or the container.
 pub(crate) fn is_in_memory() -> bool {
     #[cfg(target_os = "linux")]
     {
