@@ -1,4 +1,4 @@
-//! Turns rows and messages into entries.
+//! Converts outbox rows and stream messages into the compact entries that are sorted and compared.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use waljet_pipeline::{OutboundMessage, Step};
 use waljet_postgres::ScannedRow;
 
 use super::digest::{self, HeaderDigest, header_lines};
-use super::entry::{Content, Entry, Kind, Metadata, WalPosition};
+use super::entry::{Content, EntryKind, Metadata, SortEntry, WalPosition};
 use super::schemas::Schemas;
 use super::sort::Sorter;
 use super::subjects::Subjects;
@@ -22,10 +22,11 @@ pub(super) struct Collector {
     pub(super) schemas: Option<Schemas>,
     /// The messages by subject, if the stream has a limit for each subject.
     pub(super) subjects: Option<Subjects>,
-    /// Whether the messages come from another relay. It has its own subjects and headers, and writes JSON in its own
-    /// way.
+    /// Whether the messages come from another relay, which has its own subjects and headers, and formats JSON
+    /// differently.
     pub(super) other_relay: bool,
-    /// Whether the relay's own stream begins with the messages of a previous relay, which formatted JSON in its own way.
+    /// Whether the relay's own stream begins with the messages of a previous relay, which formatted JSON in its own
+    /// way.
     pub(super) follows_other_relay: bool,
     /// Whether the subjects and headers of another relay's messages are compared with those that waljet would send.
     pub(super) compares_metadata: bool,
@@ -33,7 +34,7 @@ pub(super) struct Collector {
     pub(super) has_subjects: bool,
     /// Whether payloads are inside CloudEvents.
     pub(super) structured: bool,
-    /// The histories of the database from which the messages come.
+    /// The database histories (cluster and timeline) from which the messages come.
     pub(super) histories: Vec<History>,
     /// The number of messages that have no event id.
     pub(super) without_id: u64,
@@ -41,7 +42,7 @@ pub(super) struct Collector {
 
 /// The headers that describe the event of a message.
 #[derive(Default)]
-struct Described<'a> {
+struct EventHeaders<'a> {
     id: Option<&'a str>,
     copy_of: Option<&'a str>,
     position: Option<Position>,
@@ -55,18 +56,19 @@ struct Described<'a> {
 impl Collector {
     /// Adds a row of the table with this number.
     pub(super) fn row(&mut self, table: u32, row: ScannedRow) -> Result<(), Fault> {
-        let only_id = |id| Entry { id, ..Entry::default() };
+        let only_id = |id| SortEntry { id, ..SortEntry::default() };
         let (kind, entry) = match row.step {
-            Step::Event(message) if row.selected => (Kind::Row, self.expected(&message)),
-            Step::Event(message) => (Kind::OtherRow, only_id(message.id.to_string())),
-            Step::Dropped(id) => (Kind::DroppedRow, only_id(id)),
-            Step::Refused(event) => {
-                (Kind::RefusedRow, only_id(String::from_utf8_lossy(&event.raw.id.unwrap_or_default()).into_owned()))
-            }
+            Step::Event(message) if row.selected => (EntryKind::Row, self.expected(&message)),
+            Step::Event(message) => (EntryKind::OtherRow, only_id(message.id.to_string())),
+            Step::Dropped(id) => (EntryKind::DroppedRow, only_id(id)),
+            Step::Refused(event) => (
+                EntryKind::RefusedRow,
+                only_id(String::from_utf8_lossy(&event.raw.id.unwrap_or_default()).into_owned()),
+            ),
             _ => return Ok(()),
         };
-        let kind = if row.selected { kind } else { Kind::OtherRow };
-        self.push(&Entry {
+        let kind = if row.selected { kind } else { EntryKind::OtherRow };
+        self.push(&SortEntry {
             kind: kind.into(),
             table,
             sequence: row.sequence,
@@ -76,7 +78,7 @@ impl Collector {
     }
 
     /// Returns the entry for the message that a row should have.
-    fn expected(&self, message: &OutboundMessage) -> Entry {
+    fn expected(&self, message: &OutboundMessage) -> SortEntry {
         let mut digest = HeaderDigest::default();
         header_lines(message.headers.as_str()).for_each(|(name, value)| digest.add(name, value));
         let data = if self.structured { digest.open_envelope(&message.payload) } else { &message.payload };
@@ -92,14 +94,14 @@ impl Collector {
         });
         let subject = Some(message.subject.as_str().as_bytes());
         let content = self.content(data, Some((subject, digest)));
-        Entry {
+        SortEntry {
             id: String::from(&*message.id),
             metadata: self.compares_metadata.then(|| Metadata::new(subject, message.headers.as_str())),
             key: digest::of(message.key),
             subject: self.subjects.as_ref().map_or(0, |_| digest::of(message.subject.as_str().as_bytes())),
             content: Some(content),
             violation,
-            ..Entry::default()
+            ..SortEntry::default()
         }
     }
 
@@ -108,7 +110,7 @@ impl Collector {
         let (subject, stored_at) = (message.subject.filter(|_| self.has_subjects), message.stored_at);
         let block =
             std::str::from_utf8(message.headers).map_or_else(|_| String::from_utf8_lossy(message.headers), Into::into);
-        let (mut event, mut digest) = (Described::default(), HeaderDigest::default());
+        let (mut event, mut digest) = (EventHeaders::default(), HeaderDigest::default());
         for (name, value) in header_lines(&block) {
             digest.add(name, value);
             match name {
@@ -125,13 +127,13 @@ impl Collector {
             }
         }
         if let (Some(subjects), Some(subject)) = (&mut self.subjects, subject) {
-            // The database's clock may be ahead of the broker's.
+            // The database's clock may be ahead of the NATS server's.
             let time = stored_at.max(event.commit_time.and_then(headers::parse_commit_time));
             subjects.message(digest::of(subject), message.sequence, time.map(|at| at.0))?;
         }
         let (kind, id) = match (event.copy_of, self.event_id(&event, &block)) {
-            (Some(id), _) => (Kind::Copy, headers::decoded(id)),
-            (None, Some(id)) => (if event.retried { Kind::Retried } else { Kind::Message }, id),
+            (Some(id), _) => (EntryKind::Copy, headers::decoded(id)),
+            (None, Some(id)) => (if event.retried { EntryKind::Retried } else { EntryKind::Message }, id),
             (None, None) => {
                 self.without_id += 1;
                 return Ok(());
@@ -150,25 +152,25 @@ impl Collector {
             ordinal: position.ordinal,
             from_table: position.is_from_table(),
         });
-        let is_foreign = kind != Kind::Copy && (self.other_relay || position.is_none());
+        let is_foreign = kind != EntryKind::Copy && (self.other_relay || position.is_none());
         // After a takeover, the stream still has the previous relay's messages, whose JSON is formatted differently.
         let is_comparable = event.id.is_some() || self.compares_json();
-        self.push(&Entry {
+        self.push(&SortEntry {
             id: id.into_owned(),
             kind: kind.into(),
             sequence: i64::try_from(message.sequence).ok(),
             time: stored_at.map(|at| at.0),
-            // Without a position, it comes from a replay or another publisher, which choose their own subjects and
-            // headers.
+            // A message without a position comes from a replay or another publisher, which choose their own subjects
+            // and headers.
             content: is_comparable.then(|| self.content(data, position.map(|_| (subject, digest)))),
             metadata: (self.compares_metadata && is_foreign).then(|| Metadata::new(subject, &block)),
             position,
             violation,
-            ..Entry::default()
+            ..SortEntry::default()
         })
     }
 
-    fn event_id<'a>(&self, event: &Described<'a>, block: &'a str) -> Option<Cow<'a, str>> {
+    fn event_id<'a>(&self, event: &EventHeaders<'a>, block: &'a str) -> Option<Cow<'a, str>> {
         if event.position.is_some() {
             return event.id.map(headers::decoded);
         }
@@ -186,8 +188,8 @@ impl Collector {
     }
 
     /// Adds a reason why an event may be absent or different.
-    pub(super) fn reason(&mut self, kind: Kind, id: &str, time: Timestamp) -> Result<(), Fault> {
-        self.push(&Entry { id: id.to_owned(), kind: kind.into(), time: Some(time.0), ..Entry::default() })
+    pub(super) fn reason(&mut self, kind: EntryKind, id: &str, time: Timestamp) -> Result<(), Fault> {
+        self.push(&SortEntry { id: id.to_owned(), kind: kind.into(), time: Some(time.0), ..SortEntry::default() })
     }
 
     fn content(&self, data: &[u8], subject_and_headers: Option<(Option<&[u8]>, HeaderDigest)>) -> Content {
@@ -204,7 +206,7 @@ impl Collector {
         }
     }
 
-    fn push(&mut self, entry: &Entry) -> Result<(), Fault> {
+    fn push(&mut self, entry: &SortEntry) -> Result<(), Fault> {
         let half = |salt: u8| u128::from(digest::of((salt, &entry.id)));
         self.entries.push(half(1) << 64 | half(2), entry)
     }

@@ -1,4 +1,5 @@
-//! Compares the rows and the messages that have the same id.
+//! The merge step of a sort-merge join: groups the sorted entries by event id, and compares each group's rows with its
+//! messages.
 
 use std::ops::Range;
 
@@ -6,24 +7,24 @@ use waljet_event::{Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_job::Reporter;
 
-use super::entry::{Entry, Kind};
+use super::entry::{EntryKind, SortEntry};
 use super::order::Order;
-use super::report::{Difference, Report, time_text};
+use super::report::{Difference, VerifyReport, time_text};
 use super::schemas::BEYOND_LIMITS;
 use super::sort::Sorter;
 use super::subjects::Subjects;
 
-/// The most entries of one kind that are kept for one id. A publisher may give the same id to millions of messages.
+/// The maximum number of entries of one kind kept per id. A publisher may give the same id to millions of messages.
 const MAX_OF_KIND: usize = 100;
 
 /// The limits that decide whether something is a difference. Times are those of [`Timestamp`].
 #[derive(Clone, Debug, Default)]
-pub(super) struct Limits {
+pub(super) struct ComparisonLimits {
     /// Messages without a row are ignored unless they were stored in this time.
     pub(super) span: Range<i64>,
     /// The stream may have removed the messages of rows that were written up to this time.
     pub(super) expired: Option<i64>,
-    /// Events that were committed before this time must not wait in the slot any more.
+    /// Events committed before this time are overdue if they are still waiting in the slot.
     pub(super) overdue: i64,
     /// Messages up to this sequence must have a row.
     pub(super) rows_up_to: Option<i64>,
@@ -31,7 +32,7 @@ pub(super) struct Limits {
     pub(super) first_new_sequence: Option<i64>,
     /// The cleanup may have removed the rows of messages that were stored before this time.
     pub(super) cleaned: Option<i64>,
-    /// Whether some subjects of another relay's stream were not read. A row that waljet refuses may have one of them.
+    /// Whether some subjects of another relay's stream were not read. A row that waljet rejects may have one of them.
     pub(super) omits_subjects: bool,
     /// Whether another subject or header value in another relay's message is a difference, and not only a note. A
     /// shadow stream has other subjects on purpose.
@@ -46,11 +47,11 @@ pub(super) struct Limits {
 pub(super) fn compare(
     entries: Sorter,
     subjects: Option<Subjects>,
-    limits: &Limits,
-    report: &mut Report,
+    limits: &ComparisonLimits,
+    report: &mut VerifyReport,
     reporter: &dyn Reporter,
 ) -> Result<(), Fault> {
-    let mut comparison = Comparison {
+    let mut comparison = GroupComparison {
         limits,
         report,
         subjects,
@@ -75,24 +76,26 @@ pub(super) fn compare(
 }
 
 /// A running comparison, with the entries of the current id.
-struct Comparison<'a> {
-    limits: &'a Limits,
-    report: &'a mut Report,
+struct GroupComparison<'a> {
+    limits: &'a ComparisonLimits,
+    report: &'a mut VerifyReport,
     subjects: Option<Subjects>,
     order: Order,
-    rows: Vec<Entry>,
-    messages: Vec<Entry>,
-    others: Vec<Entry>,
+    rows: Vec<SortEntry>,
+    messages: Vec<SortEntry>,
+    others: Vec<SortEntry>,
 }
 
-impl Comparison<'_> {
-    fn add(&mut self, entry: Entry) {
+impl GroupComparison<'_> {
+    fn add(&mut self, entry: SortEntry) {
         let list = match entry.kind() {
             // A row that was updated during the scan may have been read twice.
-            Kind::Row | Kind::DroppedRow | Kind::RefusedRow if self.rows.contains(&entry) => return,
-            Kind::Row | Kind::DroppedRow | Kind::RefusedRow => &mut self.rows,
-            Kind::Message | Kind::Retried => &mut self.messages,
-            Kind::OtherRow | Kind::Copy | Kind::InSlot | Kind::DeadLetter | Kind::Edited => &mut self.others,
+            EntryKind::Row | EntryKind::DroppedRow | EntryKind::RefusedRow if self.rows.contains(&entry) => return,
+            EntryKind::Row | EntryKind::DroppedRow | EntryKind::RefusedRow => &mut self.rows,
+            EntryKind::Message | EntryKind::Retried => &mut self.messages,
+            EntryKind::OtherRow | EntryKind::Copy | EntryKind::InSlot | EntryKind::DeadLetter | EntryKind::Edited => {
+                &mut self.others
+            }
         };
         if list.iter().filter(|other| other.kind == entry.kind).count() < MAX_OF_KIND {
             list.push(entry);
@@ -101,20 +104,20 @@ impl Comparison<'_> {
 
     fn finish_id(&mut self) -> Result<(), Fault> {
         // A row from before the relay is not compared.
-        if !self.report.other_relay && self.other(Kind::OtherRow).is_some() {
+        if !self.report.other_relay && self.other(EntryKind::OtherRow).is_some() {
             self.rows.clear();
         }
         self.messages.sort_unstable_by_key(|message| message.sequence);
-        let has_row = !self.rows.is_empty() || self.other(Kind::OtherRow).is_some();
+        let has_row = !self.rows.is_empty() || self.other(EntryKind::OtherRow).is_some();
         self.report.has_ids |= !self.messages.is_empty();
-        self.report.has_common_id |= has_row && (!self.messages.is_empty() || self.other(Kind::Copy).is_some());
+        self.report.has_common_id |= has_row && (!self.messages.is_empty() || self.other(EntryKind::Copy).is_some());
         if self.rows.is_empty() {
             self.without_row();
         } else if self.messages.len() > self.rows.len() {
             self.duplicated();
         }
-        // Two rows may have the same id. Those whose payload is stored take their messages first.
-        let payload = |entry: &Entry| entry.content.map(|content| content.payload);
+        // Two rows may have the same id. Match the rows whose payload is in the stream first.
+        let payload = |entry: &SortEntry| entry.content.map(|content| content.payload);
         self.rows.sort_by_key(|row| self.messages.iter().any(|message| payload(message) == payload(row)));
         while let Some(row) = self.rows.pop() {
             self.report.count_row(row.time.map(Timestamp));
@@ -125,7 +128,7 @@ impl Comparison<'_> {
                 let message = self.messages.remove(index);
                 self.report.rows.stored += 1;
                 self.check_content(&row, &message);
-                if row.kind() == Kind::Row && message.kind() == Kind::Message {
+                if row.kind() == EntryKind::Row && message.kind() == EntryKind::Message {
                     self.order.add(row, &message)?;
                 }
             }
@@ -135,13 +138,13 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    fn other(&self, kind: Kind) -> Option<&Entry> {
+    fn other(&self, kind: EntryKind) -> Option<&SortEntry> {
         self.others.iter().find(|other| other.kind() == kind)
     }
 
-    fn check_content(&mut self, row: &Entry, message: &Entry) {
+    fn check_content(&mut self, row: &SortEntry, message: &SortEntry) {
         let difference = row.content.zip(message.content).and_then(|(row, message)| row.difference(&message));
-        if self.other(Kind::Edited).is_none() {
+        if self.other(EntryKind::Edited).is_none() {
             let metadata = row.metadata.as_ref().zip(message.metadata.as_ref());
             let change = metadata.and_then(|(expected, found)| self.report.metadata.compare(expected, found));
             let change = change.filter(|_| self.limits.requires_same_metadata);
@@ -153,7 +156,7 @@ impl Comparison<'_> {
         self.check_schema(validated.violation.as_deref(), message);
     }
 
-    fn check_schema(&mut self, violation: Option<&str>, message: &Entry) {
+    fn check_schema(&mut self, violation: Option<&str>, message: &SortEntry) {
         let Some(counts) = &mut self.report.schemas else { return };
         match violation {
             None => counts.without_schema += 1,
@@ -171,17 +174,19 @@ impl Comparison<'_> {
         self.report.add(Difference::Duplicated, &first.id, second.sequence, detail);
     }
 
-    fn without_message(&mut self, row: &Entry) -> Result<(), Fault> {
-        if let Some(copy) = self.other(Kind::Copy).cloned() {
+    fn without_message(&mut self, row: &SortEntry) -> Result<(), Fault> {
+        if let Some(copy) = self.other(EntryKind::Copy).cloned() {
             self.report.rows.replayed += 1;
             self.check_content(row, &copy);
-        } else if row.kind() == Kind::DroppedRow {
+        } else if row.kind() == EntryKind::DroppedRow {
             self.report.rows.dropped += 1;
-        } else if row.kind() == Kind::RefusedRow && !self.report.other_relay || self.other(Kind::DeadLetter).is_some() {
+        } else if row.kind() == EntryKind::RefusedRow && !self.report.other_relay
+            || self.other(EntryKind::DeadLetter).is_some()
+        {
             self.report.rows.dead_letters += 1;
-        } else if row.kind() == Kind::RefusedRow && self.limits.omits_subjects {
+        } else if row.kind() == EntryKind::RefusedRow && self.limits.omits_subjects {
             self.report.rows.unknown += 1;
-        } else if let Some(committed) = self.other(Kind::InSlot).and_then(|waiting| waiting.time) {
+        } else if let Some(committed) = self.other(EntryKind::InSlot).and_then(|waiting| waiting.time) {
             if committed >= self.limits.overdue {
                 self.report.rows.in_flight += 1;
             } else {
@@ -200,9 +205,9 @@ impl Comparison<'_> {
     }
 
     fn without_row(&mut self) {
-        let in_span = |message: &&Entry| message.time.is_none_or(|stored| self.limits.span.contains(&stored));
+        let in_span = |message: &&SortEntry| message.time.is_none_or(|stored| self.limits.span.contains(&stored));
         let Some(message) = self.messages.iter().find(in_span).cloned() else { return };
-        if self.other(Kind::OtherRow).is_some() {
+        if self.other(EntryKind::OtherRow).is_some() {
             return;
         }
         let is_cleaned = self.limits.cleaned.is_some_and(|limit| message.time.is_none_or(|stored| stored < limit));
@@ -234,7 +239,7 @@ mod tests {
     use super::*;
     use crate::entry::Content;
 
-    const LIMITS: Limits = Limits {
+    const LIMITS: ComparisonLimits = ComparisonLimits {
         omits_subjects: false,
         requires_same_metadata: false,
         span: 0..100,
@@ -248,11 +253,12 @@ mod tests {
     };
 
     /// Compares entries of one id, each with its kind and payload, at the time 50.
-    fn found(limits: &Limits, entries: &[(Kind, u64)]) -> Vec<Difference> {
-        let (mut sorter, mut report) = (Sorter::default(), Report::default());
+    fn found(limits: &ComparisonLimits, entries: &[(EntryKind, u64)]) -> Vec<Difference> {
+        let (mut sorter, mut report) = (Sorter::default(), VerifyReport::default());
         for (kind, payload) in entries {
             let content = Some(Content { payload: *payload, ..Content::default() });
-            let entry = Entry { kind: (*kind).into(), sequence: Some(7), time: Some(50), content, ..Entry::default() };
+            let entry =
+                SortEntry { kind: (*kind).into(), sequence: Some(7), time: Some(50), content, ..SortEntry::default() };
             sorter.push(1, &entry).unwrap();
         }
         compare(sorter, None, limits, &mut report, &waljet_job::Silent).unwrap();
@@ -261,9 +267,10 @@ mod tests {
 
     #[test]
     fn rows_with_the_same_id_are_one_event_only_if_they_are_equal() {
-        assert_eq!(found(&LIMITS, &[(Kind::Row, 1), (Kind::Row, 1), (Kind::Message, 1)]), []);
+        assert_eq!(found(&LIMITS, &[(EntryKind::Row, 1), (EntryKind::Row, 1), (EntryKind::Message, 1)]), []);
         for stored in [1, 2] {
-            let entries = [(Kind::Row, 1), (Kind::Row, 2), (Kind::Message, stored), (Kind::DeadLetter, 0)];
+            let entries =
+                [(EntryKind::Row, 1), (EntryKind::Row, 2), (EntryKind::Message, stored), (EntryKind::DeadLetter, 0)];
             assert_eq!(found(&LIMITS, &entries), []);
             assert_eq!(found(&LIMITS, &entries[..3]), [Difference::Missing]);
         }
@@ -271,17 +278,20 @@ mod tests {
 
     #[test]
     fn a_message_needs_a_row_only_if_the_row_must_have_been_read() {
-        let (limits, message) = (Limits { rows_up_to: Some(7), ..LIMITS }, [(Kind::Message, 1)]);
+        let (limits, message) = (ComparisonLimits { rows_up_to: Some(7), ..LIMITS }, [(EntryKind::Message, 1)]);
         assert_eq!(found(&limits, &message), [Difference::Unexpected]);
-        assert_eq!(found(&limits, &[message[0], (Kind::OtherRow, 0)]), []);
-        assert_eq!(found(&Limits { rows_up_to: Some(6), ..LIMITS }, &message), []);
-        assert_eq!(found(&Limits { span: 51..100, ..limits.clone() }, &message), []);
-        assert_eq!(found(&Limits { cleaned: Some(51), ..limits }, &message), []);
+        assert_eq!(found(&limits, &[message[0], (EntryKind::OtherRow, 0)]), []);
+        assert_eq!(found(&ComparisonLimits { rows_up_to: Some(6), ..LIMITS }, &message), []);
+        assert_eq!(found(&ComparisonLimits { span: 51..100, ..limits.clone() }, &message), []);
+        assert_eq!(found(&ComparisonLimits { cleaned: Some(51), ..limits }, &message), []);
     }
 
     #[test]
     fn only_rows_up_to_the_limit_can_be_expired() {
-        assert_eq!(found(&Limits { expired: Some(50), ..LIMITS }, &[(Kind::Row, 1)]), []);
-        assert_eq!(found(&Limits { expired: Some(49), ..LIMITS }, &[(Kind::Row, 1)]), [Difference::Missing]);
+        assert_eq!(found(&ComparisonLimits { expired: Some(50), ..LIMITS }, &[(EntryKind::Row, 1)]), []);
+        assert_eq!(
+            found(&ComparisonLimits { expired: Some(49), ..LIMITS }, &[(EntryKind::Row, 1)]),
+            [Difference::Missing]
+        );
     }
 }

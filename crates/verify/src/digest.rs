@@ -95,7 +95,7 @@ fn of_value(value: &RawValue, depth: usize) -> Option<u64> {
     }
 }
 
-/// Uses all digits: as `f64`, a long number that a relay has rounded would look unchanged.
+/// Hashes a number using all of its digits. As an `f64`, a long number that a relay has rounded would look unchanged.
 fn of_number(text: &str) -> Option<u64> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));

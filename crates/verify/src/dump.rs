@@ -16,7 +16,7 @@ use waljet_job::{Failure, Reporter, halt};
 use self::line::{MAX_DUMP_LINE_BYTES, parse};
 use crate::error::VERIFY;
 
-/// An open file.
+/// An open JSON Lines file with another relay's messages.
 #[derive(Debug)]
 pub struct Dump {
     path: PathBuf,
@@ -27,7 +27,7 @@ impl Dump {
     /// Opens a file, and checks its encoding.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         if path.is_dir() {
-            return Err(halt(VERIFY, format!("{path:?} is a folder, expected a file with JSON Lines")).hint(
+            return Err(halt(VERIFY, format!("{path:?} is a directory, expected a file with JSON Lines")).hint(
                 "join the files of `nats sub --stream STREAM --all --dump FOLDER` in their order: \
                  ls -v *.json | xargs jq -c . > ../dump.jsonl",
             ));
@@ -48,7 +48,7 @@ impl Dump {
         &self.path
     }
 
-    /// Passes each line to `take` as a message, whose sequence is the number of the line.
+    /// Passes each line to `take` as a message, using the line number as its sequence.
     pub(super) fn read(
         mut self,
         reporter: &dyn Reporter,

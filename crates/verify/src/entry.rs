@@ -1,14 +1,14 @@
-//! What is kept of a row or a message for the comparison. It contains no payload, and is encoded only for the temporary
-//! file.
+//! The compact record that represents a row or a message during the comparison. It holds digests instead of payloads.
+//! Its protobuf encoding is used only for the temporary sort file.
 
 use prost::{Enumeration, Message};
 
 /// One fact about an event id.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Entry {
+pub(super) struct SortEntry {
     #[prost(string, tag = "1")]
     pub(super) id: String,
-    #[prost(enumeration = "Kind")]
+    #[prost(enumeration = "EntryKind")]
     pub(super) kind: i32,
     /// The value of a row's sequence column, the sequence of a message, or the number of a line.
     #[prost(int64, optional)]
@@ -33,7 +33,7 @@ pub(super) struct Entry {
     /// The digest of a row's subject, if the stream has a limit for each subject.
     #[prost(fixed64)]
     pub(super) subject: u64,
-    /// Only if the stream of another relay is compared.
+    /// The subject and headers. Set only if another relay's stream is compared.
     #[prost(message, optional)]
     pub(super) metadata: Option<Metadata>,
 }
@@ -60,7 +60,7 @@ pub(super) struct Header {
 /// Where an entry comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
-pub(super) enum Kind {
+pub(super) enum EntryKind {
     /// A row that should have a message.
     Row = 0,
     /// A row that a rule of the route drops.

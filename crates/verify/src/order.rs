@@ -3,8 +3,8 @@
 use waljet_fault::Fault;
 use waljet_job::Reporter;
 
-use super::entry::Entry;
-use super::report::{Difference, Report};
+use super::entry::SortEntry;
+use super::report::{Difference, VerifyReport};
 use super::sort::Sorter;
 
 /// The stored events, by ordering key and then by their sequence in the stream.
@@ -13,15 +13,15 @@ pub(super) struct Order(Sorter);
 
 impl Order {
     /// Adds a row with its message.
-    pub(super) fn add(&mut self, row: Entry, message: &Entry) -> Result<(), Fault> {
-        let Entry { id, key, table, sequence, .. } = row;
+    pub(super) fn add(&mut self, row: SortEntry, message: &SortEntry) -> Result<(), Fault> {
+        let SortEntry { id, key, table, sequence, .. } = row;
         let key = u128::from(key) << 64 | u128::from(message.sequence.unwrap_or_default().unsigned_abs());
-        self.0.push(key, &Entry { id, table, sequence, position: message.position, ..Entry::default() })
+        self.0.push(key, &SortEntry { id, table, sequence, position: message.position, ..SortEntry::default() })
     }
 
     /// Reports each event that is stored directly after a later event of its aggregate.
-    pub(super) fn check(self, report: &mut Report, reporter: &dyn Reporter) -> Result<(), Fault> {
-        let mut previous: Option<(u128, Entry)> = None;
+    pub(super) fn check(self, report: &mut VerifyReport, reporter: &dyn Reporter) -> Result<(), Fault> {
+        let mut previous: Option<(u128, SortEntry)> = None;
         self.0.drain(&mut *reporter.begin("checking the order"), |key, event| {
             if let Some((_, before)) = previous.as_ref().filter(|(other, _)| other >> 64 == key >> 64)
                 && is_earlier(&event, before)
@@ -36,14 +36,14 @@ impl Order {
 }
 
 /// Returns whether `event` must come before `other`.
-fn is_earlier(event: &Entry, other: &Entry) -> bool {
+fn is_earlier(event: &SortEntry, other: &SortEntry) -> bool {
     let inserted_first = event.table == other.table && event.sequence.is_some() && event.sequence < other.sequence;
     match (event.position, other.position) {
         // A catch-up restores events of any age. Only the rows show whether a later one was stored before.
         (Some(one), _) if one.from_table && inserted_first => true,
         // Positions of different clusters or timelines cannot be compared.
         (Some(one), Some(other)) if one.history != other.history => false,
-        // The commits decide. A transaction that inserted first may have committed later.
+        // Commit order decides. A transaction that inserted first may have committed later.
         (Some(one), Some(other)) if one.commit_lsn != other.commit_lsn => one.commit_lsn < other.commit_lsn,
         (Some(one), Some(other)) => one.ordinal < other.ordinal || inserted_first,
         _ => inserted_first,
@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn commits_decide_the_order_and_the_sequence_column_only_without_them() {
-        let event = |sequence, commit: Option<(u32, u64)>| Entry {
+        let event = |sequence, commit: Option<(u32, u64)>| SortEntry {
             sequence: Some(sequence),
             position: commit.map(|(history, commit_lsn)| WalPosition {
                 history,
@@ -65,7 +65,7 @@ mod tests {
                 ordinal: 0,
                 from_table: commit_lsn == 71,
             }),
-            ..Entry::default()
+            ..SortEntry::default()
         };
         let stored = event(5, Some((1, 50)));
         assert!(is_earlier(&event(6, Some((1, 40))), &stored) && !is_earlier(&event(4, Some((1, 60))), &stored));
@@ -73,6 +73,6 @@ mod tests {
         assert!(is_earlier(&event(4, None), &stored) && !is_earlier(&event(6, None), &stored));
         assert!(is_earlier(&event(4, Some((1, 71))), &stored) && !is_earlier(&event(6, Some((1, 71))), &stored));
         assert!(is_earlier(&event(4, Some((2, 71))), &stored));
-        assert!(!is_earlier(&Entry { table: 1, ..event(4, None) }, &stored));
+        assert!(!is_earlier(&SortEntry { table: 1, ..event(4, None) }, &stored));
     }
 }

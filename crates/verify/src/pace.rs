@@ -1,4 +1,4 @@
-//! Interrupts the comparison for a moment, thousands of times a second.
+//! Throttles the comparison by sleeping very briefly, thousands of times a second, so that it does not delay commits.
 //!
 //! `verify` often runs on the database's machine. A commit wakes several threads, and the kernel may let each of them
 //! wait on a busy core until the running thread has used its time slice: some milliseconds. A lower priority does not
@@ -9,9 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// How long the thread works without a pause. This is less than a commit takes.
-const WORK: Duration = Duration::from_micros(400);
-/// Linux adds up to 50 µs to it.
-const PAUSE: Duration = Duration::from_micros(20);
+const WORK_PERIOD: Duration = Duration::from_micros(400);
+/// How long each pause lasts. Linux adds up to 50 µs of timer slack.
+const SLEEP_PERIOD: Duration = Duration::from_micros(20);
 
 thread_local! {
     /// When the last pause has ended. Nested steps of the comparison share it, so that their pauses do not add up.
@@ -22,8 +22,8 @@ thread_local! {
 ///
 /// It blocks the runtime on purpose: a timer of tokio takes at least a millisecond.
 pub(super) fn step() {
-    if RESUMED.get().elapsed() >= WORK {
-        thread::sleep(PAUSE);
+    if RESUMED.get().elapsed() >= WORK_PERIOD {
+        thread::sleep(SLEEP_PERIOD);
         RESUMED.set(Instant::now());
     }
 }

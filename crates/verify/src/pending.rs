@@ -1,5 +1,5 @@
-//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay, are
-//! dead letters, or are from before the relay.
+//! Finds the events that are absent from the stream for a good reason: they wait in the slot or for a polling relay,
+//! are dead letters, or are from before the relay.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::earlier_rows::EarlierRows;
 use waljet_postgres::{PolledDatabase, ReplaySource, RowOptions, SharedControl, identify, rows_not_stored, slot};
 use waljet_relay::RelayOptions;
-use waljet_relay::checkpoint::{self, Store};
+use waljet_relay::checkpoint::{self, RelayCheckpointStore};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 use super::collect::Collector;
-use super::entry::Kind;
+use super::entry::EntryKind;
 
 /// How often the relay's position is read.
-const AGAIN: Duration = Duration::from_millis(250);
+const POSITION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits for the relay to reach `end`. If it does not, adds the events that it has yet to publish.
 pub(super) async fn in_slot(
@@ -37,7 +37,7 @@ pub(super) async fn in_slot(
     let mut added = Ok(());
     let each = |found: SurveyedEvent<'_>| {
         if let (SurveyedEvent::Event(event), Ok(())) = (found, &added) {
-            added = collector.reason(Kind::InSlot, &event.id, event.commit_time);
+            added = collector.reason(EntryKind::InSlot, &event.id, event.commit_time);
         }
     };
     let mut progress = reporter.begin("reading the WAL that the relay has not published (bytes)");
@@ -47,13 +47,14 @@ pub(super) async fn in_slot(
         Err(fault) if fault.code == PRIVILEGE => fault,
         surveyed => return surveyed.and(added),
     };
-    // A reader may not read the WAL. The checkpoint's snapshot is a little older than the relay's position.
-    let has_xids = config.fitted().await?.tables().all(|(table, _)| table.columns.xid.is_some());
+    // A read-only role may not read the WAL. Fall back to the checkpoint's snapshot, which is slightly older than the
+    // relay's position.
+    let has_xids = config.with_existing_columns().await?.tables().all(|(table, _)| table.columns.xid.is_some());
     match checkpoint::load(config).await?.filter(|stored| has_xids && stored.visible.is_some()) {
         Some(stored) => Box::pin(after_snapshot(config, &stored, collector)).await,
-        None => {
-            Err(refusal.hint("only the WAL shows which events are pending: use a longer --wait, or the relay's role"))
-        }
+        None => Err(refusal.hint(
+            "only the WAL shows which events are pending: use a longer --wait, or connect with the relay's role",
+        )),
     }
 }
 
@@ -61,7 +62,8 @@ pub(super) async fn in_slot(
 /// published any more.
 async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Option<Lsn>, Fault> {
     let (connect, began) = (&config.source.connect, Instant::now());
-    let (store, history) = (Store::new(config, SharedControl::default()), Box::pin(identify(connect)).await?);
+    let (store, history) =
+        (RelayCheckpointStore::new(config, SharedControl::default()), Box::pin(identify(connect)).await?);
     loop {
         let slot = slot::show(connect, &config.source.slot).await?;
         let Some(slot) = slot.filter(|slot| slot.invalidated().is_none()) else { return Ok(None) };
@@ -78,7 +80,7 @@ async fn behind_at(config: &RelayOptions, end: Lsn, wait: Duration) -> Result<Op
         if slot.active_pid.is_none() || began.elapsed() >= wait {
             return Ok(Some(position));
         }
-        sleep(AGAIN).await;
+        sleep(POSITION_POLL_INTERVAL).await;
     }
 }
 
@@ -96,7 +98,7 @@ pub(super) async fn in_tables(config: &RelayOptions, wait: Duration, collector: 
         if began.elapsed() >= wait || !database.is_owned().await? {
             break checkpoint;
         }
-        sleep(AGAIN).await;
+        sleep(POSITION_POLL_INTERVAL).await;
     };
     after_snapshot(config, &checkpoint, collector).await
 }
@@ -107,7 +109,7 @@ async fn after_snapshot(
     checkpoint: &Checkpoint,
     collector: &mut Collector,
 ) -> Result<(), Fault> {
-    for (table, name) in config.fitted().await?.tables() {
+    for (table, name) in config.with_existing_columns().await?.tables() {
         let rows = RowOptions {
             connect: config.source.connect.clone(),
             table: name.clone(),
@@ -118,9 +120,9 @@ async fn after_snapshot(
         let (ids, mut added) = (config.outbox.event_ids(table), Ok(()));
         rows_not_stored(&rows, |id, created_at| {
             if added.is_ok() {
-                // The time of the commit is not known. That of the insert can be much earlier.
+                // The commit time is not known, and the insert time can be much earlier.
                 let since = created_at.map_or(checkpoint.at, |created_at| created_at.max(checkpoint.at));
-                added = collector.reason(Kind::InSlot, &ids.event_id(id), since);
+                added = collector.reason(EntryKind::InSlot, &ids.event_id(id), since);
             }
         })
         .await?;
@@ -146,7 +148,7 @@ pub(super) async fn earlier_rows(config: &RelayOptions, collector: &mut Collecto
         rows.ids(&condition, |id| {
             count += 1;
             if added.is_ok() {
-                added = collector.reason(Kind::OtherRow, &ids.event_id(id), Timestamp(0));
+                added = collector.reason(EntryKind::OtherRow, &ids.event_id(id), Timestamp(0));
             }
         })
         .await?;
@@ -173,12 +175,14 @@ pub(super) async fn dead_letters(config: &RelayOptions, collector: &mut Collecto
 fn dead_letter(record: &DeadLetterRecord, collector: &mut Collector) -> Result<(), Fault> {
     let (id, at) = (String::from_utf8_lossy(record.letter.event.id.as_deref().unwrap_or_default()), record.letter.at);
     if record.letter.state != DeadLetterState::Stored {
-        collector.reason(Kind::DeadLetter, &id, at)?;
+        collector.reason(EntryKind::DeadLetter, &id, at)?;
     }
     if record.history.iter().any(|entry| entry.did == "edit") {
-        collector.reason(Kind::Edited, &id, at)?;
+        collector.reason(EntryKind::Edited, &id, at)?;
     }
     // The row still has the id from before the first edit.
     let renamed = record.history.iter().flat_map(|entry| &entry.changes).find(|change| change.field == "id");
-    renamed.and_then(|change| change.before.as_ref()).map_or(Ok(()), |id| collector.reason(Kind::DeadLetter, id, at))
+    renamed
+        .and_then(|change| change.before.as_ref())
+        .map_or(Ok(()), |id| collector.reason(EntryKind::DeadLetter, id, at))
 }

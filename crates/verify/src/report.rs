@@ -6,9 +6,11 @@ use waljet_event::{Timestamp, headers};
 use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint};
 
-use super::entry::Entry;
+use super::entry::SortEntry;
 use super::metadata::MetadataChanges;
 use super::schemas::MAX_LEVELS;
+#[doc(hidden)]
+pub use crate::compat::report::*;
 
 /// A kind of difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +50,7 @@ impl Difference {
 
 /// What was compared and found. The names of the members are a contract.
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
+pub struct VerifyReport {
     pub(super) tables: Vec<String>,
     pub(super) against: String,
     /// The time span that was requested.
@@ -68,11 +70,11 @@ pub struct Report {
     pub(super) schemas: Option<SchemaCounts>,
     /// What the comparison could not check.
     pub(super) notes: Vec<String>,
-    /// Why the comparison does not show that all is well, although it may have found no difference.
+    /// Reasons why the comparison is inconclusive, even if it found no difference.
     pub(super) doubts: Vec<Hint>,
     /// The number of differences of each kind, and some of them.
     #[serde(skip)]
-    found: [(u64, Vec<Finding>); Difference::ALL.len()],
+    found: [(u64, Vec<EventDifference>); Difference::ALL.len()],
     /// How the subjects and headers of another relay differ from those of waljet.
     #[serde(skip)]
     pub(super) metadata: MetadataChanges,
@@ -92,7 +94,7 @@ pub struct Report {
     pub(super) has_common_id: bool,
 }
 
-/// Where the events of the rows are. The rest of the total is missing.
+/// How many rows have each outcome. Rows in `total` that no other field counts are missing.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RowCounts {
     pub(super) total: u64,
@@ -102,7 +104,7 @@ pub(super) struct RowCounts {
     pub(super) dead_letters: u64,
     pub(super) dropped: u64,
     pub(super) expired: u64,
-    /// Another relay may have published these, in messages that cannot be recognized.
+    /// Rows that another relay may have published, in messages that cannot be recognized.
     pub(super) unknown: u64,
 }
 
@@ -111,7 +113,7 @@ pub(super) struct RowCounts {
 pub(super) struct SchemaCounts {
     pub(super) valid: u64,
     pub(super) without_schema: u64,
-    /// Those whose payload could not be validated, and the id of one of them.
+    /// The number of events whose payload could not be validated. `example` has the id of one of them.
     beyond_limits: u64,
     #[serde(skip)]
     example: Option<String>,
@@ -123,7 +125,7 @@ impl SchemaCounts {
         self.example.get_or_insert_with(|| id.to_owned());
     }
 
-    /// Says that some payloads were not validated, if that is so.
+    /// Returns a warning if some payloads were not validated.
     pub(super) fn doubt(&self) -> Option<String> {
         let (count, id) = (self.beyond_limits, self.example.as_ref()?);
         Some(format!(
@@ -135,8 +137,8 @@ impl SchemaCounts {
 
 /// One difference.
 #[derive(Debug, Serialize)]
-pub struct Finding {
-    /// Such as "missing".
+pub struct EventDifference {
+    /// The kind of difference, such as "missing".
     pub kind: &'static str,
     /// The id of the event.
     pub id: String,
@@ -146,9 +148,9 @@ pub struct Finding {
     pub detail: String,
 }
 
-impl Report {
-    /// Returns whether everything could be compared, and nothing differs that can be repaired. The events of lost
-    /// commits stay in the stream, and would fail each comparison until they expire.
+impl VerifyReport {
+    /// Returns whether everything could be compared and there is no difference that can be repaired. Events of lost
+    /// commits are ignored: they stay in the stream, and would fail every comparison until they expire.
     pub fn is_ok(&self) -> bool {
         self.differences() == self.count(Difference::LostCommit) && self.doubts.is_empty()
     }
@@ -175,19 +177,19 @@ impl Report {
         let (count, listed) = &mut self.found[kind as usize];
         *count += 1;
         if *count <= self.limit {
-            listed.push(Finding { kind: kind.name(), id: id.to_owned(), sequence, detail: detail() });
+            listed.push(EventDifference { kind: kind.name(), id: id.to_owned(), sequence, detail: detail() });
         }
     }
 
     /// Adds a row that has no message, and no reason for that.
-    pub(super) fn add_missing(&mut self, row: &Entry) {
+    pub(super) fn add_missing(&mut self, row: &SortEntry) {
         self.add(Difference::Missing, &row.id, None, || match row.time {
             Some(written) => format!("its row was written at {}", time_text(Timestamp(written))),
             None => "has a row, but no message".to_owned(),
         });
     }
 
-    /// Says what the messages of another relay cannot show. Only an id ties a message to its row.
+    /// Records what cannot be concluded from another relay's messages, given that only an id ties a message to its row.
     pub(super) fn doubt_other_relay(&mut self) {
         if let count @ 1.. = self.rows.unknown {
             self.doubts.push(hint!(
@@ -218,7 +220,7 @@ impl Report {
         }
     }
 
-    /// Returns the report for programs.
+    /// Returns the report as JSON.
     pub fn json(&self) -> Value {
         let mut report = json!(self);
         report["ok"] = json!(self.is_ok());
@@ -231,8 +233,8 @@ impl Report {
     }
 
     /// Returns the differences that are listed, in the order of the stream.
-    pub fn listed(&self) -> Vec<&Finding> {
-        let mut all: Vec<&Finding> = self.found.iter().flat_map(|(_, listed)| listed).collect();
+    pub fn listed(&self) -> Vec<&EventDifference> {
+        let mut all: Vec<&EventDifference> = self.found.iter().flat_map(|(_, listed)| listed).collect();
         all.sort_by_key(|finding| (finding.sequence, &finding.detail));
         all
     }

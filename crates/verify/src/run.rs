@@ -1,4 +1,4 @@
-//! Reads the sides of a comparison.
+//! Runs a comparison: reads the outbox tables, the pending events and the stream (or a file), then compares them.
 //!
 //! An event moves from its row to the slot, from there perhaps to the dead letters, and then to the stream. They are
 //! read in this order, so an event that moves meanwhile is found at least once.
@@ -22,27 +22,29 @@ use waljet_relay::{CheckpointStore, RelayOptions};
 use waljet_stream::reader::{Absence, Absent, Detail, Record, Stream};
 
 use super::collect::Collector;
-use super::compare::{Limits, compare};
+use super::compare::{ComparisonLimits, compare};
 use super::dump::Dump;
-use super::report::{Report, SchemaCounts, time_text};
+use super::report::{SchemaCounts, VerifyReport, time_text};
 use super::schemas::Schemas;
 use super::subjects::Subjects;
 use super::{digest, pending};
+#[doc(hidden)]
+pub use crate::compat::run::*;
 use crate::error::VERIFY;
 
-/// How far the broker's clock may be behind the time in a row.
+/// How far the NATS server's clock may be behind the time in a row.
 const CLOCK_MARGIN: Duration = Duration::from_secs(15 * 60);
 /// How far a time without a time zone may be ahead of UTC.
 const ZONE_MARGIN: Duration = Duration::from_secs(14 * 3600);
 
 /// After this many attempts without a new message, reading has failed.
-const ATTEMPTS: u64 = 5;
+const MAX_READ_ATTEMPTS: u64 = 5;
 
 /// What the rows are compared with.
 pub enum Against {
     /// The relay's own stream.
     Own,
-    /// The stream of another relay, unless it is the own one of a relay that is set up.
+    /// Another relay's stream. If it is the configured stream and waljet is already set up, this is the same as `Own`.
     Stream(String),
     /// A file with the output of another relay.
     File(Dump),
@@ -50,7 +52,7 @@ pub enum Against {
 
 /// The options of a comparison, as in `waljet verify --help`.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct VerifyOptions {
     /// Only rows that were written at or after this time.
     pub since: Option<Timestamp>,
     /// Only rows that were written before this time.
@@ -68,24 +70,26 @@ pub fn verify<'a>(
     config: &'a RelayOptions,
     against: Against,
     schemas: Option<Schemas>,
-    options: Options,
+    options: VerifyOptions,
     reporter: &'a dyn Reporter,
-) -> Job<'a, Report> {
-    Box::pin(async move { read_and_compare(&config.fitted().await?, against, schemas, options, reporter).await })
+) -> Job<'a, VerifyReport> {
+    Box::pin(async move {
+        read_and_compare(&config.with_existing_columns().await?, against, schemas, options, reporter).await
+    })
 }
 
 async fn read_and_compare(
     config: &RelayOptions,
     against: Against,
     schemas: Option<Schemas>,
-    options: Options,
+    options: VerifyOptions,
     reporter: &dyn Reporter,
-) -> Result<Report, Failure> {
+) -> Result<VerifyReport, Failure> {
     let began = server_time(&config.source.connect).await?;
     let compares_metadata = matches!(against, Against::Stream(_));
     let is_configured_stream = matches!(&against, Against::Stream(name) if *name == config.stream.stream);
     let against = if is_configured_stream && is_set_up(config).await? { Against::Own } else { against };
-    let mut report = Report::default();
+    let mut report = VerifyReport::default();
     report.tables = config.tables().map(|(_, name)| name.to_string()).collect();
     report.schemas = schemas.as_ref().map(|_| SchemaCounts::default());
     (report.since, report.until, report.limit) = (options.since, options.until.unwrap_or(began), options.limit);
@@ -94,19 +98,19 @@ async fn read_and_compare(
         config.headers.cloud_events.as_ref().is_some_and(|events| events.mode == CloudEventMode::Structured);
     let collector =
         Collector { schemas, other_relay: report.other_relay, compares_metadata, structured, ..Collector::default() };
-    let limits = Limits {
+    let limits = ComparisonLimits {
         span: options.since.map_or(i64::MIN, |since| since.0)..options.until.map_or(i64::MAX, |until| until.0),
         overdue: before(began, options.max_lag).0,
         requires_same_metadata: is_configured_stream,
-        ..Limits::default()
+        ..ComparisonLimits::default()
     };
-    let mut run = Run { config, reporter, options, collector, limits, report };
+    let mut run = VerifyRun { config, reporter, options, collector, limits, report };
     match against {
         Against::Own => Box::pin(run.own_stream()).await?,
         Against::Stream(name) => Box::pin(run.other_stream(&name)).await?,
         Against::File(dump) => Box::pin(run.file(dump)).await?,
     }
-    let Run { collector, limits, mut report, .. } = run;
+    let VerifyRun { collector, limits, mut report, .. } = run;
     collector.schemas.as_ref().map_or(Ok(()), Schemas::check_decided)?;
     report.messages_without_id = collector.without_id;
     compare(collector.entries, collector.subjects, &limits, &mut report, reporter)?;
@@ -138,25 +142,25 @@ async fn read_and_compare(
     Ok(report)
 }
 
-/// Returns whether `init` has set up a relay. Until then, the configured stream is that of the relay which it replaces,
-/// and so may the slot be.
+/// Returns whether `init` has set up a relay. Until then, the configured stream, and possibly the slot, belong to the
+/// relay that waljet will replace.
 async fn is_set_up(config: &RelayOptions) -> Result<bool, Fault> {
     let found = presence::read(&config.source.connect, &config.source.slot).await?;
     // With another store, the database cannot tell: the relay may have lost its slot.
     Ok(config.checkpoint.store != CheckpointStore::Postgres || found.has_relay && found.has_tables)
 }
 
-struct Run<'a> {
+struct VerifyRun<'a> {
     config: &'a RelayOptions,
     reporter: &'a dyn Reporter,
-    options: Options,
+    options: VerifyOptions,
     collector: Collector,
-    limits: Limits,
-    report: Report,
+    limits: ComparisonLimits,
+    report: VerifyReport,
 }
 
 /// A stream that is being read.
-struct Reading {
+struct StreamCursor {
     client: Client,
     stream: Stream,
     /// The filter for its stored subjects, if one is enough.
@@ -165,7 +169,7 @@ struct Reading {
     next: u64,
 }
 
-impl Run<'_> {
+impl VerifyRun<'_> {
     async fn own_stream(&mut self) -> Result<(), Fault> {
         let config = self.config;
         let mut reader = self.open(&config.stream.stream, &config.stream.subject_space).await?;
@@ -209,7 +213,7 @@ impl Run<'_> {
         self.find_expired(&reader).await
     }
 
-    /// Finds out where the database has left the earlier timelines from which the stream has events.
+    /// Finds the LSN at which the database diverged from each earlier timeline that the stream has events from.
     async fn find_lost_commits(&mut self) -> Result<(), Fault> {
         let (connect, earlier) = (&self.config.source.connect, &mut self.collector.histories);
         let (now, _) = last_position(connect).await?;
@@ -223,19 +227,21 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The position of another relay is not known, so only time can separate a missing event from one in flight.
+    /// Compares with another relay's stream. That relay's position is unknown, so only waiting can tell a missing event
+    /// from one in flight.
     async fn other_stream(&mut self, name: &str) -> Result<(), Fault> {
         let mut reader = self.open(name, &">".into()).await?;
         let last = reader.stream.bounds.last;
         let (own, stored) = (&self.config.stream, &reader.stream.bounds.subjects);
-        // The other subjects of a shared stream have the events of other services, whose ids may equal those of the rows.
+        // The other subjects of a shared stream have the events of other services, whose ids may equal those of the
+        // rows.
         self.limits.omits_subjects = name == own.stream
             && own.subject_space.is_within(stored)
             && !stored.iter().all(|filter| own.subject_space.covers(filter));
         if self.limits.omits_subjects {
             reader = self.open(name, &own.subject_space).await?;
         }
-        // A service that calls the broker itself may do so before its commit.
+        // A service that publishes to NATS directly may do so before it commits.
         sleep(self.options.wait).await;
         if let Some(start) = self.read_tables().await? {
             reader.next = reader.stream.last_before(start).await? + 1;
@@ -255,7 +261,7 @@ impl Run<'_> {
         Ok(self.expect_rows(i64::MAX).await?)
     }
 
-    async fn open(&mut self, stream: &str, subjects: &SubjectSpace) -> Result<Reading, Fault> {
+    async fn open(&mut self, stream: &str, subjects: &SubjectSpace) -> Result<StreamCursor, Fault> {
         self.report.against = format!("stream {stream}");
         let (nats, client) = (&self.config.nats, Box::pin(waljet_jetstream::connect(&self.config.nats)).await?);
         let found = open_stream(&client, nats, (stream, subjects), archive(self.config), 0).await.map_err(|fault| {
@@ -276,7 +282,7 @@ impl Run<'_> {
         // The server is faster without a filter.
         let is_all = found.bounds.subjects.iter().all(|stored| subjects.covers(stored));
         let filter = if is_all { Some(">") } else { subjects.single_filter().filter(|_| !changes_subjects) };
-        Ok(Reading {
+        Ok(StreamCursor {
             client,
             filter: filter.map(str::to_owned),
             next: found.bounds.first,
@@ -286,7 +292,7 @@ impl Run<'_> {
 
     /// Reads the rows. Returns a time before which none of their messages was stored, if one is known.
     async fn read_tables(&mut self) -> Result<Option<Timestamp>, Fault> {
-        let Options { since, until, .. } = self.options;
+        let VerifyOptions { since, until, .. } = self.options;
         let options = ScanOptions { since, until, with_others: self.collector.other_relay };
         let mut start = since.map(|since| before(since, CLOCK_MARGIN));
         for (number, (table, name)) in (0..).zip(self.config.tables()) {
@@ -326,7 +332,7 @@ impl Run<'_> {
     }
 
     /// Reads the stream up to its present end.
-    async fn read_stream(&mut self, reader: &mut Reading) -> Result<(), Fault> {
+    async fn read_stream(&mut self, reader: &mut StreamCursor) -> Result<(), Fault> {
         reader.stream.measure(reader.next - 1).await?;
         let (first_in_store, last) = (reader.stream.bounds.first_in_store, reader.stream.bounds.last);
         self.read_before(first_in_store, reader).await?;
@@ -334,11 +340,11 @@ impl Run<'_> {
         self.read_before(last + 1, reader).await
     }
 
-    /// Reads as far as the fast transport gets.
-    async fn read_fast(&mut self, last: u64, reader: &mut Reading) -> Result<(), Fault> {
-        let Reading { client, stream, filter: Some(filter), next } = reader else { return Ok(()) };
+    /// Reads with the bulk reader for as long as it works. The caller reads the rest with the normal reader.
+    async fn read_fast(&mut self, last: u64, reader: &mut StreamCursor) -> Result<(), Fault> {
+        let StreamCursor { client, stream, filter: Some(filter), next } = reader else { return Ok(()) };
         let (config, first, mut result) = (self.config, *next, Ok(()));
-        // It would wait for seconds if there is no message.
+        // The bulk reader would wait for seconds if there is no message.
         if first > last || !matches!(stream.next_id(first).await, Ok(Some(_))) {
             return Ok(());
         }
@@ -360,7 +366,11 @@ impl Run<'_> {
         result
     }
 
-    async fn read_before(&mut self, end: u64, Reading { stream, next, .. }: &mut Reading) -> Result<(), Fault> {
+    async fn read_before(
+        &mut self,
+        end: u64,
+        StreamCursor { stream, next, .. }: &mut StreamCursor,
+    ) -> Result<(), Fault> {
         let range = *next..end;
         let (mut records, mut failures) = (stream.records(range.clone(), Detail::Whole), 0);
         let mut progress = self.reporter.begin("reading the stream");
@@ -383,7 +393,7 @@ impl Run<'_> {
                     self.report.events_not_compared += if reason == Absence::RowsGone { to + 1 - from } else { 0 };
                 }
                 Ok(None) => break,
-                Err(fault) if fault.action != Action::Retry || failures + 1 >= ATTEMPTS => return Err(fault),
+                Err(fault) if fault.action != Action::Retry || failures + 1 >= MAX_READ_ATTEMPTS => return Err(fault),
                 Err(_) => {
                     failures += 1;
                     sleep(Duration::from_secs(failures)).await;
@@ -407,18 +417,21 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Call this last, because messages also expire while the stream is read.
-    async fn find_expired(&mut self, reader: &Reading) -> Result<(), Fault> {
+    /// Determines which messages the stream's limits may have removed. Call this last, because messages also expire
+    /// while the stream is being read.
+    async fn find_expired(&mut self, reader: &StreamCursor) -> Result<(), Fault> {
         let expiry = expiry(&reader.client, &self.config.nats, reader.stream.name()).await?;
         // A row is at least as old as its message, so the database's clock is sufficient.
         let now = server_time(&self.config.source.connect).await?;
-        if let Some(most) = expiry.per_subject {
+        if let Some(max_per_subject) = expiry.per_subject {
             let then = if self.collector.subjects.is_some() && self.collector.has_subjects {
                 "older events of a subject that has so many count as expired"
             } else {
                 "the subjects of the rows in it are not known, so events that this limit removed count as missing"
             };
-            self.report.notes.push(format!("the stream keeps only the last {most} messages of each subject: {then}"));
+            self.report
+                .notes
+                .push(format!("the stream keeps only the last {max_per_subject} messages of each subject: {then}"));
         }
         if let Some(limit) = expiry.max_age.map(|age| before(now, age)).max(expiry.up_to) {
             let limit = Timestamp(limit.0.saturating_add(self.limits.zone_margin));

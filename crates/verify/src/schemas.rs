@@ -1,4 +1,4 @@
-//! Validates payloads with the JSON Schemas of a folder: `<aggregate_type>/<event_type>/<version>.json`.
+//! Validates payloads against the JSON Schemas in a directory: `<aggregate_type>/<event_type>/<version>.json`.
 
 mod hyphens;
 mod schema;
@@ -16,20 +16,20 @@ use waljet_fault::Fault;
 use waljet_job::halt;
 use waljet_tls::read_text;
 
-use self::schema::{Schema, Verdict};
+use self::schema::{Schema, ValidationResult};
 use crate::error::VERIFY;
 
 /// The characters of a path that are encoded in a URL.
 const IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
 /// The longest description of a violation, in characters. It contains names from the payload.
 const MAX_DESCRIPTION: usize = 300;
-/// The most levels of a payload that is validated. It is the limit of `serde_json`, and it also keeps the validator,
-/// which is recursive, within its stack.
+/// The maximum nesting depth of a validated payload. It is the limit of `serde_json`, and it also keeps the recursive
+/// validator within its stack.
 pub(super) const MAX_LEVELS: usize = 127;
-/// What stands in the place of a violation for JSON that cannot be validated. It may well be valid.
+/// A sentinel that replaces the violation for JSON that cannot be validated. Such a payload may well be valid.
 pub(super) const BEYOND_LIMITS: &str = "beyond limits";
 
-/// The schemas of a folder.
+/// The compiled schemas of a directory.
 pub struct Schemas {
     /// By aggregate type, event type and version.
     index: HashMap<String, HashMap<String, BTreeMap<String, Schema>>>,
@@ -39,10 +39,10 @@ pub struct Schemas {
 
 impl Schemas {
     /// Reads and compiles all schemas, so that a wrong one is reported before anything is compared.
-    pub fn load(folder: &Path) -> Result<Self, Fault> {
-        let folder = std::path::absolute(folder).map_err(|error| unreadable(folder, error))?;
+    pub fn load(directory: &Path) -> Result<Self, Fault> {
+        let directory = std::path::absolute(directory).map_err(|error| unreadable(directory, error))?;
         let mut files = Vec::new();
-        find_files(&folder, 3, &mut files)?;
+        find_files(&directory, 3, &mut files)?;
         // A file that is not JSON is reported when a schema needs it.
         let with_id = |schema: Value| {
             let id = jsonschema::uri::from_str(schema["$id"].as_str()?.trim_end_matches('#')).ok()?;
@@ -52,7 +52,7 @@ impl Schemas {
         let local = LocalFiles { by_id: Arc::new(by_id) };
         let mut schemas = Self { index: HashMap::new(), undecided: OnceLock::new() };
         for path in &files {
-            let name = path.strip_prefix(&folder).unwrap_or(path).with_extension("");
+            let name = path.strip_prefix(&directory).unwrap_or(path).with_extension("");
             let parts: Vec<String> = name.iter().map(|part| part.to_string_lossy().into_owned()).collect();
             let Ok([aggregate_type, event_type, version]) = <[String; 3]>::try_from(parts) else { continue };
             let url = format!("file://{}", utf8_percent_encode(&path.to_string_lossy(), IN_URL));
@@ -66,7 +66,7 @@ impl Schemas {
             schemas.index.entry(aggregate_type).or_default().entry(event_type).or_default().insert(version, compiled);
         }
         if schemas.index.is_empty() {
-            return Err(halt(VERIFY, format!("folder {folder:?} contains no schema"))
+            return Err(halt(VERIFY, format!("directory {directory:?} contains no schema"))
                 .hint("name the files <aggregate_type>/<event_type>/<version>.json, such as order/created/1.json"));
         }
         Ok(schemas)
@@ -84,7 +84,7 @@ impl Schemas {
             // The run will fail, and each further payload could take as long.
             return None;
         }
-        // The first word of a whole type names the folder.
+        // Without an aggregate type, the first segment of the event type names the directory.
         let (aggregate_type, event_type) =
             if aggregate_type.is_empty() { event_type.split_once('.')? } else { (aggregate_type, event_type) };
         let versions = self.index.get(aggregate_type)?.get(event_type)?;
@@ -92,10 +92,10 @@ impl Schemas {
         let mut last = None;
         for (name, schema) in versions.iter().filter(|(name, _)| version.is_none_or(|version| version == *name)) {
             let file = || format!("{aggregate_type}/{event_type}/{name}.json");
-            let what = match value.as_ref().map(|value| schema.verdict(value, payload.len())) {
-                Ok(Verdict::Valid) => return Some(String::new()),
-                Ok(Verdict::Invalid(what)) => what,
-                Ok(Verdict::Undecided(why)) => {
+            let what = match value.as_ref().map(|value| schema.validate_payload(value, payload.len())) {
+                Ok(ValidationResult::Valid) => return Some(String::new()),
+                Ok(ValidationResult::Invalid(what)) => what,
+                Ok(ValidationResult::Undecided(why)) => {
                     self.undecided.get_or_init(|| format!("schema {:?} cannot be used: {why}", file()));
                     return None;
                 }
@@ -119,10 +119,10 @@ fn is_json(payload: &[u8]) -> bool {
     str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
 
-/// Adds the JSON files of a folder and its subfolders, except hidden ones and examples.
-fn find_files(folder: &Path, depth: u32, files: &mut Vec<PathBuf>) -> Result<(), Fault> {
-    for entry in folder.read_dir().map_err(|error| unreadable(folder, error))? {
-        let path = entry.map_err(|error| unreadable(folder, error))?.path();
+/// Adds the JSON files of a directory and its subdirectories, except hidden ones and examples.
+fn find_files(directory: &Path, depth: u32, files: &mut Vec<PathBuf>) -> Result<(), Fault> {
+    for entry in directory.read_dir().map_err(|error| unreadable(directory, error))? {
+        let path = entry.map_err(|error| unreadable(directory, error))?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with('.') || name.ends_with(".example.json") {
             continue;
@@ -136,12 +136,14 @@ fn find_files(folder: &Path, depth: u32, files: &mut Vec<PathBuf>) -> Result<(),
     Ok(())
 }
 
-fn unreadable(folder: &Path, error: std::io::Error) -> Fault {
-    halt(VERIFY, format!("folder {folder:?} cannot be read")).cause(error).hint("check the path that --schemas names")
+fn unreadable(directory: &Path, error: std::io::Error) -> Fault {
+    halt(VERIFY, format!("directory {directory:?} cannot be read"))
+        .cause(error)
+        .hint("check the path that --schemas names")
 }
 
 fn read_json(path: &Path) -> Result<Value, Box<dyn Error + Send + Sync>> {
-    // A device or a pipe may never answer.
+    // Reading a device or a pipe may block forever.
     if !path.metadata()?.is_file() {
         return Err("it is not a regular file".into());
     }
@@ -164,7 +166,7 @@ impl Retrieve for LocalFiles {
             None => Ok(self
                 .by_id
                 .get(url)
-                .ok_or("schemas are never downloaded, and no file in the folder has this $id")?
+                .ok_or("schemas are never downloaded, and no file in the directory has this $id")?
                 .clone()),
         }
     }

@@ -1,4 +1,5 @@
-//! Sorts more records than fit into memory: sorted runs go to one temporary file, and are merged from there.
+//! An external merge sort, for more records than fit in memory: sorted runs are written to one temporary file, and then
+//! merged with a heap.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,7 +14,7 @@ use prost::Message;
 use waljet_fault::Fault;
 use waljet_job::{Progress, halt};
 
-use super::entry::Entry;
+use super::entry::SortEntry;
 use super::pace;
 use crate::error::VERIFY;
 
@@ -43,7 +44,7 @@ impl Default for Sorter {
 
 impl Sorter {
     /// Adds a record.
-    pub(super) fn push(&mut self, key: u128, record: &Entry) -> Result<(), Fault> {
+    pub(super) fn push(&mut self, key: u128, record: &SortEntry) -> Result<(), Fault> {
         pace::step();
         let start = self.records.len();
         record.encode(&mut self.records).map_err(failed)?;
@@ -59,7 +60,7 @@ impl Sorter {
     pub(super) fn drain(
         mut self,
         progress: &mut dyn Progress,
-        mut take: impl FnMut(u128, Entry) -> Result<(), Fault>,
+        mut take: impl FnMut(u128, SortEntry) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         let (mut done, all) = (0_u64, self.count);
         let mut take = |key, record: &[u8]| {
@@ -68,7 +69,7 @@ impl Sorter {
             if done.is_multiple_of(4096) {
                 progress.show(done, all);
             }
-            take(key, Entry::decode(record).map_err(failed)?)
+            take(key, SortEntry::decode(record).map_err(failed)?)
         };
         if self.file.is_some() {
             self.write_run().map_err(failed)?;
@@ -80,7 +81,7 @@ impl Sorter {
         drop((self.records, self.index));
         let buffer = (self.memory / self.runs.len()).clamp(512, BUFFER);
         let mut runs: Vec<_> =
-            self.runs.into_iter().map(|left| BufReader::with_capacity(buffer, Run { file, left })).collect();
+            self.runs.into_iter().map(|left| BufReader::with_capacity(buffer, RunReader { file, left })).collect();
         let mut heads = BinaryHeap::new();
         for (number, run) in runs.iter_mut().enumerate() {
             heads.extend(read_key(run).map_err(failed)?.map(|key| Reverse((key, number))));
@@ -121,15 +122,15 @@ impl Sorter {
 }
 
 /// The part of a run that was not read yet.
-struct Run<'a> {
+struct RunReader<'a> {
     file: &'a File,
     left: Range<u64>,
 }
 
-impl Read for Run<'_> {
+impl Read for RunReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = (self.left.end - self.left.start).min(buffer.len() as u64) as usize;
-        let read = self.file.read_at(&mut buffer[..most], self.left.start)?;
+        let length = (self.left.end - self.left.start).min(buffer.len() as u64) as usize;
+        let read = self.file.read_at(&mut buffer[..length], self.left.start)?;
         self.left.start += read as u64;
         Ok(read)
     }
@@ -151,8 +152,8 @@ fn read_record(run: &mut impl Read, record: &mut Vec<u8>) -> io::Result<()> {
     run.read_exact(record)
 }
 
-/// Returns the directories in which to try to create the file. `/var/tmp` comes first, because many systems keep `/tmp` in
-/// memory. In a read-only container, only `/dev/shm` may be writable.
+/// Returns the directories in which to try to create the file. `/var/tmp` comes first, because many systems keep `/tmp`
+/// in memory. In a read-only container, only `/dev/shm` may be writable.
 fn directories() -> Vec<PathBuf> {
     match std::env::var_os("TMPDIR").filter(|directory| !directory.is_empty()) {
         Some(directory) => vec![directory.into()],
@@ -160,7 +161,8 @@ fn directories() -> Vec<PathBuf> {
     }
 }
 
-/// Creates a file in the first writable directory, and removes its name, so that it disappears however the process ends.
+/// Creates a file in the first writable directory, and removes its name, so that it disappears however the process
+/// ends.
 fn temporary_file(directories: &[PathBuf]) -> io::Result<(File, &Path)> {
     let mut last_error = io::ErrorKind::NotFound.into();
     for directory in directories {
@@ -205,12 +207,12 @@ mod tests {
             let mut all: Vec<(u128, String)> = keys.map(|key| (key, "x".repeat(key as usize))).collect();
             let mut sorter = Sorter { memory, ..Sorter::default() };
             for (key, record) in &all {
-                sorter.push(*key, &Entry { id: record.clone(), ..Entry::default() }).unwrap();
+                sorter.push(*key, &SortEntry { id: record.clone(), ..SortEntry::default() }).unwrap();
                 assert!(sorter.records.len() < memory);
             }
             assert_eq!(sorter.file.is_some(), memory < MEMORY);
             let mut sorted = Vec::new();
-            let take = |key, record: Entry| {
+            let take = |key, record: SortEntry| {
                 sorted.push((key, record.id));
                 Ok(())
             };

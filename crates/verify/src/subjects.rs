@@ -1,41 +1,41 @@
-//! Decides which missing events a stream's limit for each subject has removed: the subject is full, and its messages
-//! are newer.
+//! Decides which missing events were removed by the stream's per-subject limit (`max_msgs_per_subject`). That is the
+//! case if the subject is full and all of its messages are newer than the event.
 
 use waljet_fault::Fault;
 use waljet_job::Silent;
 
-use super::entry::Entry;
-use super::report::Report;
+use super::entry::SortEntry;
+use super::report::VerifyReport;
 use super::sort::Sorter;
 
-/// The place of a row after all messages of its subject.
+/// The sort position of a row: after all messages of its subject.
 const AFTER_MESSAGES: u64 = u64::MAX;
 
 /// The messages and the rows without a message, by subject.
 pub(super) struct Subjects {
     /// How many messages the stream keeps of a subject.
-    most: u64,
+    max_per_subject: u64,
     entries: Sorter,
 }
 
 impl Subjects {
-    pub(super) fn new(most: u64) -> Self {
-        Self { most, entries: Sorter::default() }
+    pub(super) fn new(max_per_subject: u64) -> Self {
+        Self { max_per_subject, entries: Sorter::default() }
     }
 
     /// Adds a message with the digest of its subject, and a time that is not before its commit.
     pub(super) fn message(&mut self, subject: u64, sequence: u64, time: Option<i64>) -> Result<(), Fault> {
-        self.entries.push(u128::from(subject) << 64 | u128::from(sequence), &Entry { time, ..Entry::default() })
+        self.entries.push(u128::from(subject) << 64 | u128::from(sequence), &SortEntry { time, ..SortEntry::default() })
     }
 
     /// Adds a row that has no message.
-    pub(super) fn row(&mut self, row: &Entry) -> Result<(), Fault> {
+    pub(super) fn row(&mut self, row: &SortEntry) -> Result<(), Fault> {
         self.entries.push(u128::from(row.subject) << 64 | u128::from(AFTER_MESSAGES), row)
     }
 
     /// Reports each row as expired or missing. Its time may be ahead by `margin`.
-    pub(super) fn check(self, margin: i64, report: &mut Report) -> Result<(), Fault> {
-        let Self { most, entries } = self;
+    pub(super) fn check(self, margin: i64, report: &mut VerifyReport) -> Result<(), Fault> {
+        let Self { max_per_subject, entries } = self;
         let (mut subject, mut count, mut oldest) = (None, 0_u64, None);
         entries.drain(&mut Silent, |key, entry| {
             if subject.replace(key >> 64) != Some(key >> 64) {
@@ -43,7 +43,7 @@ impl Subjects {
             }
             if key as u64 != AFTER_MESSAGES {
                 count += 1;
-            } else if count >= most && entry.time <= oldest.map(|time: i64| time.saturating_add(margin)) {
+            } else if count >= max_per_subject && entry.time <= oldest.map(|time: i64| time.saturating_add(margin)) {
                 report.rows.expired += 1;
             } else {
                 report.add_missing(&entry);

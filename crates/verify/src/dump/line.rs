@@ -1,4 +1,4 @@
-//! One line of a dump, in the forms that common tools write.
+//! Parses one line of a dump file, in the formats that common tools write.
 
 use std::collections::BTreeMap;
 

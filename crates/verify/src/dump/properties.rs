@@ -1,12 +1,12 @@
-//! What holds for every line of a dump. The fuzz target `dump` calls [`check`], too.
+//! Property tests for the dump line parser. The `dump` fuzz target also calls [`check`].
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
 
 use super::line::parse;
 
-/// As a line, any bytes give a message with an id, or an error. As a payload, they are read back from the form of each
-/// tool.
+/// Checks two invariants. Parsed as a line, any input gives either a message with an id or an error. Used as a payload,
+/// any input survives a round trip through each tool's format.
 pub(super) fn check(input: &[u8]) {
     let read = parse(input);
     if let Ok(Some((block, _))) = &read {

@@ -1,4 +1,5 @@
-//! Patterns such as `[\w-.]`. JavaScript takes the hyphen for itself, and the validator takes it for a wrong range.
+//! Works around patterns such as `[\w-.]`. JavaScript treats that hyphen as a literal, but the validator rejects it as
+//! an invalid range.
 
 use serde_json::Value;
 

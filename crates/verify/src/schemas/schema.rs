@@ -1,4 +1,4 @@
-//! One compiled JSON Schema, and its verdict on a payload.
+//! Compiles one JSON Schema, and validates payloads against it with bounded time and memory.
 
 use std::error::Error;
 
@@ -7,16 +7,16 @@ use jsonschema::{Draft, PatternOptions, Registry, Retrieve, ValidationError, Val
 use jsonschema_graph::{Position, SchemaGraph};
 use serde_json::Value;
 
-/// The most memory for one compiled pattern, in bytes. Long repetitions need much.
+/// The memory limit for one compiled pattern, in bytes. Long repetitions need a lot.
 const MAX_PATTERN_BYTES: usize = 128 << 20;
-/// The most steps that a pattern with look-around or back-references may take back in one text.
+/// The backtracking limit for a pattern with look-around or back-references, per string.
 const MAX_PATTERN_STEPS: usize = 1_000_000;
-/// The most steps for finding the place of a violation, besides one for each byte of the payload.
+/// The step limit for locating a violation, in addition to one step for each byte of the payload.
 const MAX_SEARCH_STEPS: usize = 20_000;
 
-/// What a schema says about a payload.
+/// The result of validating a payload.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ValidationResult {
     Valid,
     /// With the first violation. It has no values of the payload, because the report may be written to a log.
     Invalid(String),
@@ -25,7 +25,7 @@ pub(super) enum Verdict {
 }
 
 /// The part of a value to which a subschema applies.
-enum Part {
+enum ValuePart {
     Whole,
     Member(String),
     Members,
@@ -37,7 +37,7 @@ enum Part {
 pub(super) struct Schema {
     validator: Validator,
     /// For each subschema, the numbers of the subschemas that it applies. The first is the schema itself.
-    applies: Vec<Vec<(Part, usize)>>,
+    applies: Vec<Vec<(ValuePart, usize)>>,
 }
 
 impl Schema {
@@ -47,7 +47,7 @@ impl Schema {
         schema: &Value,
         files: impl Retrieve + Clone + 'static,
     ) -> Result<Self, Box<dyn Error>> {
-        // Later drafts say that the keywords about content only describe. So they do in all drafts here.
+        // In later drafts, the content keywords are only annotations. Treat them that way in all drafts.
         let mut options = jsonschema::options().without_content_media_type_support("application/json");
         for encoding in ["base16", "base32", "base32hex", "base64", "base64url"] {
             options = options.without_content_encoding_support(encoding);
@@ -58,7 +58,7 @@ impl Schema {
         let validator = options.build(schema).or_else(|_| options.with_pattern_options(large).build(schema));
         let validator = validator.map_err(|error| match error.instance_path().as_str() {
             "" => error.to_string(),
-            place => format!("at {place}: {error}"),
+            location => format!("at {location}: {error}"),
         })?;
 
         let draft = Draft::default().detect(schema);
@@ -66,51 +66,55 @@ impl Schema {
         let graph = SchemaGraph::build(registry.resolver(jsonschema::uri::from_str(url)?).lookup("#")?)?;
         let circles = graph.components_by(|edge| edge.position == Position::Instance);
         if let Some(node) = graph.nodes().find(|node| circles.is_cyclic(circles.of(*node))) {
-            let (file, place) = (graph.node(node).resource(), graph.node(node).pointer());
-            return Err(format!("{file}#{place} refers to itself for the same value, which has no end").into());
+            let (file, location) = (graph.node(node).resource(), graph.node(node).pointer());
+            return Err(format!("{file}#{location} refers to itself for the same value, which has no end").into());
         }
         let part = |position| match position {
-            Position::Instance => Part::Whole,
-            Position::Member(name) => Part::Member(str::to_owned(name)),
-            Position::AnyMember | Position::MemberName => Part::Members,
-            Position::Item(index) => Part::Item(index),
-            Position::AnyItem => Part::Items,
+            Position::Instance => ValuePart::Whole,
+            Position::Member(name) => ValuePart::Member(str::to_owned(name)),
+            Position::AnyMember | Position::MemberName => ValuePart::Members,
+            Position::Item(index) => ValuePart::Item(index),
+            Position::AnyItem => ValuePart::Items,
         };
         let edges = |node| graph.edges(node).iter().map(|edge| (part(edge.position), edge.target.index())).collect();
         Ok(Self { validator, applies: graph.nodes().map(edges).collect() })
     }
 
     /// Validates a payload, which had `size` bytes.
-    pub(super) fn verdict(&self, payload: &Value, size: usize) -> Verdict {
+    pub(super) fn validate_payload(&self, payload: &Value, size: usize) -> ValidationResult {
         if self.validator.is_valid(payload) {
-            return Verdict::Valid;
+            return ValidationResult::Valid;
         }
         if !self.is_searched_within(payload, MAX_SEARCH_STEPS + size) {
-            return Verdict::Invalid("payload: is not allowed; too many alternatives apply to say where".to_owned());
+            return ValidationResult::Invalid(
+                "payload: is not allowed; too many alternatives apply to say where".to_owned(),
+            );
         }
-        let Err(error) = self.validator.validate(payload) else { return Verdict::Valid };
+        let Err(error) = self.validator.validate(payload) else { return ValidationResult::Valid };
         match endless_pattern(&error) {
-            Some(place) => Verdict::Undecided(format!(
-                "the pattern at {place} needs more than {MAX_PATTERN_STEPS} steps for a text of a payload"
+            Some(location) => ValidationResult::Undecided(format!(
+                "the pattern at {location} needs more than {MAX_PATTERN_STEPS} steps for a text of a payload"
             )),
-            None => Verdict::Invalid(describe(&error)),
+            None => ValidationResult::Invalid(describe(&error)),
         }
     }
 
-    /// Returns whether all subschemas can be applied in this many steps. To decide, the validator remembers results. To
-    /// explain, it follows every alternative: with a recursive `oneOf`, each level of the payload multiplies its time
-    /// and memory.
+    /// Returns whether all subschemas can be applied in this many steps. The validator memoizes results when it only
+    /// decides validity. To explain a violation, it follows every alternative: with a recursive `oneOf`, each level of
+    /// the payload multiplies its time and memory.
     fn is_searched_within(&self, payload: &Value, steps: usize) -> bool {
         let (mut open, mut taken) = (vec![(0, payload)], 0);
         while let Some((node, value)) = open.pop() {
             for (part, next) in &self.applies[node] {
                 let with = |value| (*next, value);
                 match part {
-                    Part::Whole => open.push(with(value)),
-                    Part::Member(name) => open.extend(value.get(name).map(with)),
-                    Part::Members => open.extend(value.as_object().into_iter().flat_map(|all| all.values()).map(with)),
-                    Part::Item(index) => open.extend(value.get(index).map(with)),
-                    Part::Items => open.extend(value.as_array().into_iter().flatten().map(with)),
+                    ValuePart::Whole => open.push(with(value)),
+                    ValuePart::Member(name) => open.extend(value.get(name).map(with)),
+                    ValuePart::Members => {
+                        open.extend(value.as_object().into_iter().flat_map(|all| all.values()).map(with));
+                    }
+                    ValuePart::Item(index) => open.extend(value.get(index).map(with)),
+                    ValuePart::Items => open.extend(value.as_array().into_iter().flatten().map(with)),
                 }
                 if taken + open.len() > steps {
                     return false;
@@ -122,7 +126,7 @@ impl Schema {
     }
 }
 
-/// Returns the place of a pattern that was given up.
+/// Returns the schema path of a pattern that exceeded the backtracking limit.
 fn endless_pattern(error: &ValidationError<'_>) -> Option<String> {
     match error.kind() {
         Kind::BacktrackLimitExceeded { .. } => Some(error.schema_path().to_string()),
