@@ -1,4 +1,5 @@
-//! Reads what operators have noted when they accepted gaps, and writes such notes for relay and deliverer.
+//! Reads and writes the notes that record accepted gaps: cases in which an operator chose to continue without some
+//! events. The relay, consumers and the deliverer use them.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -9,8 +10,8 @@ use crate::error::{PRIVILEGE, hint_own_tables};
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// Returns the name of a consumer with each of its accepted gaps, the oldest first. There are none if the table does
-/// not exist, or the role may not read it.
+/// Returns each accepted gap with the name of its consumer, oldest first. Returns nothing if the table does not exist
+/// or the role may not read it.
 pub fn accepted_gaps(database: &ConnectOptions) -> BoxFuture<'_, Result<Vec<(String, String)>, Fault>> {
     Box::pin(async move {
         let context = "read the accepted gaps of consumers";

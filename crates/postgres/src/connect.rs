@@ -1,4 +1,4 @@
-//! Opens sessions for SQL and for replication: address, encryption, login and settings.
+//! Opens SQL and replication connections: host selection, TLS, authentication and session settings.
 
 #[cfg(test)]
 mod access_tests;
@@ -8,20 +8,20 @@ mod client_stream;
 pub(crate) mod commands;
 mod common;
 pub(crate) mod conninfo;
-pub(crate) mod control;
+pub(crate) mod control_connection;
 pub(crate) mod dial;
 mod environment;
 pub(crate) mod fence;
 pub(crate) mod frames;
 pub(crate) mod identify;
 pub(crate) mod keepalives;
+pub(crate) mod lazy_connection;
 pub(crate) mod login;
 pub(crate) mod options;
 pub(crate) mod pinned;
 mod pooled;
 pub(crate) mod primary;
 pub(crate) mod queries;
-pub(crate) mod reopening;
 pub(crate) mod repeated;
 #[cfg(test)]
 mod repeated_tests;
@@ -29,7 +29,7 @@ pub(crate) mod row;
 pub(crate) mod server_error;
 mod session_cache;
 pub(crate) mod settings;
-pub(crate) mod shared_control;
+pub(crate) mod shared_connection;
 mod silent_hosts;
 pub(crate) mod steps;
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! An event that a consumer or a target of webhooks has not finished, as operators see it.
+//! Types that describe, for operators, an event that a consumer or a webhook target has not finished.
 //!
-//! The dispatcher and the deliverer each read their own tables. Both answer with these types, so that `waljet trace` and
+//! The dispatcher and the deliverer each read their own tables. Both return these types, so that `waljet trace` and
 //! `waljet dead-letters` treat them alike.
 
 use waljet_event::Timestamp;
@@ -14,7 +14,7 @@ pub struct WaitingEvent {
     pub number: u64,
     /// Never `Stored`: a processed event has no row.
     pub state: DeadLetterState,
-    /// Its sequence in the stream.
+    /// The event's sequence in the stream.
     pub sequence: Option<u64>,
     /// Id, subject and headers, as JSON.
     pub head: Vec<u8>,
@@ -24,9 +24,9 @@ pub struct WaitingEvent {
     pub attempts: u32,
     /// The handler's last error.
     pub error: Option<String>,
-    /// When it was stored in the database.
+    /// When the event was stored in the database.
     pub stored_at: Timestamp,
-    /// When it was last changed.
+    /// When the row was last changed.
     pub changed_at: Timestamp,
     /// What operators did.
     pub history: Vec<HistoryEntry>,
@@ -37,32 +37,32 @@ pub struct WaitingEvent {
 pub enum EventProgress {
     /// The consumer has not finished it, and has stored nothing about it.
     Ahead,
-    /// It waits in the database, or was discarded there.
+    /// The event waits in the database, or was discarded there.
     Open(OpenRow),
-    /// It has had its effect.
+    /// The event has been processed.
     Done,
 }
 
-/// The row of an event that has not had its effect.
+/// The row of an event that has not been processed.
 #[derive(Clone, Debug)]
 pub struct OpenRow {
-    /// Its number, for `waljet dead-letters`.
+    /// The row's number, for `waljet dead-letters`.
     pub number: u64,
-    /// Whether it is not tried any more.
+    /// Whether the event is a dead letter, which is no longer retried.
     pub is_dead: bool,
     /// Whether an operator has discarded it.
     pub is_discarded: bool,
-    /// What an operator has last done with it. Only the row of a consumer says so.
+    /// The operator's last action on the event. Only set for a consumer.
     pub last_change: Option<HistoryEntry>,
-    /// Whether the handler has chosen the time of its next try.
+    /// Whether the handler has chosen the time of the next attempt.
     pub is_postponed: bool,
-    /// Whether a request with it is in flight. Only the row of a target says so.
+    /// Whether a request with the event is in flight. Only set for a target.
     pub is_being_sent: bool,
-    /// How often it has failed.
+    /// How many attempts have failed.
     pub attempts: u32,
-    /// Why it failed the last time.
+    /// The error of the last attempt.
     pub error: Option<String>,
-    /// When it is tried again.
+    /// When the next attempt is due.
     pub due: Option<Timestamp>,
     /// The id of the earlier event of its aggregate for which it waits.
     pub behind: Option<String>,

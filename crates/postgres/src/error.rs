@@ -16,7 +16,7 @@ use crate::sql::quote_ident;
 
 /// The connection options are not valid.
 pub const CONNECT_OPTIONS: Code = Code::halt("postgres-options");
-/// No address answered.
+/// No address responded.
 pub const UNREACHABLE: Code = Code::retry("postgres-unreachable");
 /// The server starts, stops or recovers.
 pub const UNAVAILABLE: Code = Code::retry("postgres-unavailable");
@@ -24,7 +24,7 @@ pub const UNAVAILABLE: Code = Code::retry("postgres-unavailable");
 pub const CONNECTION_LOST: Code = Code::retry("postgres-connection-lost");
 /// The server sent nothing for too long.
 pub const SILENT: Code = Code::retry("postgres-silent");
-/// A connection pooler answered instead of PostgreSQL.
+/// The address leads to a connection pooler instead of PostgreSQL.
 pub const POOLER: Code = Code::halt("postgres-pooler");
 /// The TLS session could not be started, or the server could not be verified.
 pub const TLS: Code = Code::halt("postgres-tls");
@@ -58,7 +58,7 @@ pub const PROTOCOL: Code = Code::retry("postgres-protocol");
 pub const SERVER: Code = Code::retry("postgres-server-error");
 /// Timers cannot be moved into the outbox.
 pub const TIMERS: Code = Code::retry("timers-blocked");
-/// The outbox has refused the event of a timer.
+/// The outbox table has rejected the event of a timer.
 pub const TIMER_REFUSED: Code = Code::retry("timer-refused");
 /// The name is not allowed for a slot.
 pub const SLOT_NAME: Code = Code::halt("slot-name");
@@ -113,302 +113,340 @@ pub const PUBLICATION_ROOT: Code = Code::halt("publication-root");
 pub const CODES: &[(Code, &str)] = &[
     (
         CONNECT_OPTIONS,
-        "The connection URL or a connection setting is not valid. Correct the part of [postgres] that the message \
-         names.",
+        "The connection URL or a connection setting is not valid. The usual cause is a typo, or a special character \
+         that is not percent-encoded. Correct the part of [postgres] that the message names.",
     ),
     (
         UNREACHABLE,
-        "PostgreSQL did not answer in time at any of its addresses. Check the host, the port and the firewall.",
+        "PostgreSQL did not respond in time at any of its addresses. Usually the server is down, or the address is \
+         wrong or blocked. Check the host, the port and the firewall.",
     ),
-    (UNAVAILABLE, "The server is starting, stopping or recovering."),
+    (
+        UNAVAILABLE,
+        "The server is not accepting work. It is usually starting, stopping or recovering. waljet retries \
+         automatically. If the error persists, check the server's log.",
+    ),
     (
         CONNECTION_LOST,
-        "The connection to the server was lost. waljet connects again and continues from the last confirmed position.",
+        "The connection to the server was lost, usually because of a restart, a failover or a network fault. waljet \
+         reconnects and resumes from the last confirmed position. If this happens often, check the server's log.",
     ),
-    (SILENT, "The server sent nothing for a whole wal_sender_timeout, although waljet requested an answer."),
+    (
+        SILENT,
+        "The server did not respond in time: a request timed out, or the replication connection received nothing for \
+         a whole wal_sender_timeout although waljet requested a reply. The usual cause is a network fault or an \
+         overloaded server. waljet reconnects automatically. If the error persists, check the network and the \
+         server's load.",
+    ),
     (
         POOLER,
-        "The configured address leads to a connection pooler, such as PgBouncer. Poolers do not support replication. \
-         Configure the address of PostgreSQL itself, or [poll the table](../advanced/polling.md).",
+        "The server did not accept a replication connection. The configured address leads to a connection pooler, \
+         such as PgBouncer, and poolers do not support replication. Configure the address of PostgreSQL itself, or \
+         [poll the table](../advanced/polling.md).",
     ),
     (
         TLS,
-        "The TLS session with PostgreSQL could not be started. Either the server has no TLS, or its certificate is not \
-         valid, or it rejected the certificate of this client. The message says what was expected and what was found. \
-         The hint names the setting or the certificate to correct. waljet sends no password and no data over such a \
-         connection.",
+        "The TLS session with PostgreSQL could not be established, so waljet has sent no password and no data. Either \
+         the server does not offer TLS, its certificate is not valid, or it rejected the client certificate. The \
+         message says what was expected and what was found. Correct the setting or the certificate that the hint \
+         names.",
     ),
     (
         AUTHENTICATION,
-        "PostgreSQL rejected the role, its password, its certificate or the address of this client. Or PostgreSQL \
-         requires a password, and no password is configured. Check these settings and pg_hba.conf. If the password is \
-         in a file, waljet reads the file again for each connection.",
+        "The login to PostgreSQL failed. Either the server rejected the role, the password, the client certificate or \
+         the client's address, or it requires a password and none is configured. Check these settings and \
+         pg_hba.conf. If the password is in a file, waljet reads the file again for each connection.",
     ),
     (
         AUTHENTICATION_METHOD,
-        "pg_hba.conf requires an authentication method that waljet does not support. Use scram-sha-256, cert, md5, \
-         password, peer or trust for this role.",
+        "The server requested an authentication method that waljet does not support, such as GSSAPI. The method comes \
+         from the role's line in pg_hba.conf. Use scram-sha-256, cert, md5, password, peer or trust for this role.",
     ),
     (
         PRIVILEGE,
-        "The role lacks a privilege. The hint contains the statement that grants it, or a command for a superuser. \
-         `waljet init --grant-to ROLE` grants all that the relay needs.",
+        "The role that waljet connects as lacks a privilege, usually because the objects were created by another \
+         role. Run the statement in the hint, or have a superuser run the command in the hint. `waljet init \
+         --grant-to ROLE` grants everything that the relay needs.",
     ),
     (
         ROLE_MISSING,
-        "`waljet init` was asked to grant privileges to a role that does not exist. Create the role with the statement \
-         in the hint, and repeat the command.",
+        "`waljet init` was asked to grant privileges to a role that does not exist. Either the name is misspelled, or \
+         the role has not been created. Create the role with the statement in the hint, and run the command again.",
     ),
     (
         ROW_SECURITY,
-        "Row-level security is enabled for a table that the relay reads, and a policy may hide rows from its role. The \
-         relay would miss these rows. The hint contains the statement that lets the role see all rows.",
+        "The relay might miss rows of a table that it reads. Row-level security is enabled for the table, and a \
+         policy may hide rows from the relay's role. Run the statement in the hint, which lets the role see all rows.",
     ),
     (
         SCHEMA_NEWER,
-        "A newer version of waljet has upgraded a part of the database schema `waljet`, and this older program cannot \
-         use that part. Or the database uses a feature of that part which this program does not know. Run the version that the message names, or a later version.",
+        "This binary is too old for the database schema `waljet`. A newer version of waljet has upgraded a part of \
+         the schema, or the database uses a feature of the schema that this binary does not know. Run the version \
+         that the message names, or a later version.",
     ),
-    (DATABASE_MISSING, "The database does not exist. Check its name in the URL."),
-    (VERSION, "The server is older than PostgreSQL 14, the first version that waljet supports. Upgrade the server."),
+    (
+        DATABASE_MISSING,
+        "The database does not exist on this server. Usually its name is misspelled. Correct the name in the URL, or \
+         create the database.",
+    ),
+    (VERSION, "The server's version is not supported. waljet needs PostgreSQL 14 or later. Upgrade the server."),
     (
         STANDBY,
-        "The server is a standby and cannot do what waljet needs, for example decode its WAL. Connect to the primary, \
-         or list all hosts in the URL.",
+        "The server is a standby and cannot do what waljet needs, for example decode its WAL. Usually the URL names a \
+         replica, or a failover has changed the roles. Connect to the primary, or list all hosts in the URL.",
     ),
     (
         WAL_LEVEL,
-        "PostgreSQL's setting `wal_level` is not `logical`. PostgreSQL 19 also accepts `replica`. Set it to `logical`, and restart the server. If you cannot \
-         change the setting, [poll the table](../advanced/polling.md).",
+        "Logical decoding is not enabled, because PostgreSQL's setting `wal_level` is not `logical`. PostgreSQL 19 \
+         also accepts `replica`. Set it to `logical`, and restart the server. If you cannot change the setting, [poll \
+         the table](../advanced/polling.md).",
     ),
     (
         TOO_MANY_CONNECTIONS,
-        "All connections or WAL senders are in use. End idle sessions, or raise the limit that the hint names: \
-         max_connections, max_wal_senders, or the CONNECTION LIMIT of the role or the database.",
+        "PostgreSQL rejected a new connection, because all connections or WAL senders are in use. End idle sessions, \
+         or raise the limit that the hint names: max_connections, max_wal_senders, or the CONNECTION LIMIT of the \
+         role or the database.",
     ),
     (
         SLOTS_EXHAUSTED,
-        "All replication slots are in use. Raise max_replication_slots, or drop an unused slot. Even an inactive slot \
-         may hold the only copy of unsent events, and may belong to another program.",
+        "A replication slot could not be created, because all slots are in use. Raise max_replication_slots, or drop \
+         an unused slot. Even an inactive slot may hold the only copy of unsent events, and may belong to another \
+         program.",
     ),
-    (UNSUPPORTED, "The server does not support the operation. Its message gives the reason."),
+    (
+        UNSUPPORTED,
+        "The server does not support an operation that waljet requested, usually because of its version or a \
+         restriction of a managed service. See PostgreSQL's text in the message for the reason.",
+    ),
     (
         PROTOCOL,
-        "The server sent a message that the replication protocol does not allow at this point. \
-         If the error persists, check whether a proxy or pooler is between waljet and PostgreSQL.",
+        "The server sent a message that the replication protocol does not allow at this point. The usual cause is a \
+         proxy or pooler between waljet and PostgreSQL. If the error persists, connect to PostgreSQL directly.",
     ),
     (
         SERVER,
         "PostgreSQL reported an error for which waljet has no code of its own. The message contains PostgreSQL's text \
-         and the SQLSTATE.",
+         and the SQLSTATE, which identify the cause. If the error persists, look up the SQLSTATE in PostgreSQL's \
+         manual, and check the server's log.",
     ),
     (
         TIMERS,
-        "The relay cannot move due [timers](timers.md#your-own-outbox-table) into the outbox. The timers \
-         wait, and other events are still published. Do what the hint says. The relay notices the fix within seconds.",
+        "The relay cannot move due [timers](timers.md#your-own-outbox-table) into the outbox. The timers wait, and \
+         other events are still published. Usually a privilege is missing, or the outbox has a column that a timer \
+         cannot fill. Do what the hint says. The relay notices the fix within seconds.",
     ),
     (
         TIMER_REFUSED,
-        "A timer is due, but the outbox table has [refused its event](timers.md#timers-that-are-late). The \
-         relay tries this timer again, and other timers still fire. `waljet trace ID` shows the error.",
+        "A timer is due, but the outbox table has [rejected its event](timers.md#timers-that-are-late), usually \
+         because of a constraint or a trigger. The relay retries this timer, and other timers still fire. Run `waljet \
+         trace ID` to see the error, and fix its cause.",
     ),
     (
         SLOT_NAME,
-        "A slot name may contain only lower-case letters, digits and underscores, at most 63 characters. Choose \
-         another name.",
+        "The slot name is not valid. A slot name may contain only lower-case letters, digits and underscores, and at \
+         most 63 characters. Choose another name.",
     ),
     (
         SLOT_MISSING,
-        "The replication slot does not exist. If the relay has never run, create the slot with `waljet init`. If the \
-         relay has run before, no slot can send the events since its last position, and `waljet run` exits with \
-         4. In that case, run `waljet repair --yes`, which creates a new slot and publishes the missing events \
-         from the outbox table.",
+        "The replication slot does not exist. Either it was never created, or it was dropped or lost in a failover. \
+         If the relay has never run, create the slot with `waljet init`. If the relay has run before, no slot can \
+         send the events since its last position, and `waljet run` exits with 4. In that case, run `waljet repair \
+         --yes`, which creates a new slot and publishes the missing events from the outbox table.",
     ),
     (
         SLOT_ACTIVE,
-        "Another session reads the replication slot. This is normal for a second relay, which stands by until the \
-         first relay ends. Otherwise end that session, or wait: PostgreSQL detects a dead reader within \
-         `wal_sender_timeout`. With polling, the code means that another relay has the lease, and that this relay \
-         stands by.",
+        "Another session is reading the replication slot or, with polling, another relay holds the lease. This is \
+         normal for a second relay, which waits as a standby until the first relay ends. Otherwise end the other \
+         session, or wait: PostgreSQL detects a dead reader within `wal_sender_timeout`.",
     ),
     (
         POLL_XID,
-        "A polling relay finds new rows by a column with their transaction id (`outbox.columns.xid`). A trigger \
-         corrects that id if an INSERT supplies its own value. Either the column or the trigger is missing. If the \
-         column is missing, add it with the statement in the hint, or correct `outbox.columns.xid`. If the trigger is \
-         missing, `waljet init` creates it. `waljet verify` finds rows that the relay missed without the trigger, and \
-         `waljet init --backfill` publishes them. If an INSERT gets this code as a warning, the trigger has corrected \
-         the id, and the event is published.",
+        "A polling relay cannot reliably find new rows. It finds them by a column with their transaction id \
+         (`outbox.columns.xid`), and a trigger corrects the id if an INSERT supplies its own value. Either the column \
+         or the trigger is missing. If the column is missing, add it with the statement in the hint, or correct \
+         `outbox.columns.xid`. If the trigger is missing, create it with `waljet init`. `waljet verify` finds rows \
+         that the relay missed without the trigger, and `waljet init --backfill` publishes them. If an INSERT gets \
+         this code as a warning, the trigger has corrected the id, and the event is published.",
     ),
     (
         POLL_SEQUENCE,
-        "A polling relay orders rows by the column that `outbox.columns.sequence` names. This column does not meet a \
-         condition, so the events of one aggregate could be published in the wrong order. Run the statement in the \
-         hint. [Polling](../advanced/polling.md#conditions) lists the conditions. The sequence must not be behind the \
-         values in the table.",
+        "A polling relay could publish the events of one aggregate in the wrong order. It orders rows by the column \
+         that `outbox.columns.sequence` names, and this column does not meet one of the [conditions for \
+         polling](../advanced/polling.md#conditions). For example, the sequence must not be behind the values in the \
+         table. Run the statement in the hint.",
     ),
     (
         POLL_DELETE,
-        "The relay polls the outbox table, and a role other than the relay's may delete its rows or truncate it. If a \
-         row were deleted before the relay had read it, the event would be lost and nobody would notice. Run the \
+        "A polling relay could lose events without noticing: a row that is deleted before the relay has read it is \
+         never published. A role other than the relay's may delete from the outbox table or truncate it. Run the \
          REVOKE statements in the hint. To remove old rows, let the relay delete them with `retention.mode`.",
     ),
     (
         SLOT_PLUGIN,
-        "A slot with the name in `postgres.slot` exists, but it is a physical slot, or its output plugin is not \
-         pgoutput. Choose another slot name, or drop the slot. Before you drop it, consider that it may hold the only \
-         copy of unsent events, and may belong to another program.",
+        "The slot named in `postgres.slot` is a physical slot, or its output plugin is not pgoutput. Usually another \
+         program has created it. Choose another slot name, or drop the slot. Before you drop it, consider that it may \
+         hold the only copy of unsent events, and may belong to another program.",
     ),
-    (SLOT_DATABASE, "The slot belongs to another database. Connect to that database, or choose another slot name."),
+    (
+        SLOT_DATABASE,
+        "The slot belongs to another database. Slot names are unique across a whole server, so two databases cannot \
+         use the same name. Connect to the slot's database, or choose another slot name.",
+    ),
     (
         SLOT_TWO_PHASE,
-        "The slot has the option `two_phase`. Such a slot sends transactions when they are prepared, even if they are \
-         rolled back later. Drop the slot, and create it again with `two_phase` off. Before you drop it, consider that \
-         it may hold the only copy of unsent events, and may belong to another program.",
+        "The slot sends transactions when they are prepared, even if they are rolled back later, because it was \
+         created with the option `two_phase`. Drop the slot, and create it again with `two_phase` off. Before you \
+         drop it, consider that it may hold the only copy of unsent events, and may belong to another program.",
     ),
     (
         SLOT_INVALIDATED,
-        "PostgreSQL removed WAL that the slot still needed, and invalidated the slot. So the slot cannot send some \
-         events. `waljet repair --yes` publishes these events from the outbox table, and continues with a new slot.",
+        "PostgreSQL has invalidated the slot, so the slot cannot send some events. Usually the relay was stopped for \
+         so long that PostgreSQL removed WAL that the slot still needed. Run `waljet repair --yes`, which publishes \
+         these events from the outbox table and continues with a new slot.",
     ),
     (
         SLOT_MOVED,
-        "The slot is ahead of the position that the relay stored in its checkpoint, so the events between the two \
+        "The slot is ahead of the last position that the relay stored (its checkpoint), so the events between the two \
          positions were not published. Either another program read or advanced the slot, or somebody dropped the slot \
-         and created it again. Find out who did this. Then run `waljet repair --yes` to publish these events from \
-         the table, or `waljet run --accept-gap` to continue without them.",
+         and created it again. Find out who did this. Then run `waljet repair --yes` to publish these events from the \
+         table, or `waljet run --accept-gap` to continue without them.",
     ),
     (
         SLOT_WAITS,
-        "Events wait for a PostgreSQL standby. The setting `synchronized_standby_slots` names the slot of this \
-         standby, and nobody reads that slot. Start the standby, or remove its slot from the setting. The reason for \
-         the wait: if the relay's slot is copied to standbys, PostgreSQL sends an event only after this standby has \
-         received it. So a failover loses no published event.",
+        "PostgreSQL holds events back until a standby has received them, so that a failover loses no published event. \
+         It does this if the relay's slot is synchronized to standbys. The setting `synchronized_standby_slots` names \
+         the standby's slot, and nothing is reading that slot. Start the standby, or remove its slot from the \
+         setting.",
     ),
     (
         TRANSACTION_NOT_VISIBLE,
         "PostgreSQL has sent a commit, but other sessions cannot see the transaction yet. The relay holds its events \
-         and all later ones back, so that consumers find the rows that were committed with them. The commit is usually \
-         waiting for a synchronous standby: `pg_stat_activity` then shows the wait event `SyncRep` for the session with \
-         this `backend_xid`. Start the standby, or remove it from `synchronous_standby_names`. To publish without \
-         waiting, set `postgres.wait_until_visible = false`.",
+         and all later ones back, so that consumers find the rows that were committed with them. The commit is \
+         usually waiting for a synchronous standby: `pg_stat_activity` then shows the wait event `SyncRep` for the \
+         session with this `backend_xid`. Start the standby, or remove it from `synchronous_standby_names`. To \
+         publish without waiting, set `postgres.wait_until_visible = false`.",
     ),
     (
         SLOT_BLOCKED,
-        "PostgreSQL creates a slot only after all older transactions have ended, also those of other databases. Wait \
-         for the one that is named, or end it. `waljet init` and `waljet slot create` give up after two minutes, and \
-         all others after an hour. Then run the command again.",
+        "The creation of the slot is blocked by an open transaction. PostgreSQL creates a slot only after all older \
+         transactions have ended, including those in other databases. Wait for the transaction that the message \
+         names, or end it. `waljet init` and `waljet slot create` time out after two minutes, and all other commands \
+         after an hour. After a timeout, run the command again.",
     ),
     (
         OPEN_TRANSACTION,
-        "A transaction has written to an outbox table and is still open. waljet needs all of its rows before it can \
-         read that table for a backfill or a repair. Wait for the session that the message names, or end it.",
+        "A backfill or a repair is waiting for a transaction that has written to an outbox table and is still open. \
+         waljet needs all of the transaction's rows before it can read the table. Wait for the session that the \
+         message names, or end it.",
     ),
     (
         SLOT_ADVANCE,
-        "`waljet slot advance` can move a slot's confirmed position only forward. Choose a position after the current \
-         position, which `waljet slot show` prints.",
+        "`waljet slot advance` was given a position before the slot's confirmed position. A slot can only move \
+         forward. Choose a position after the current one, which `waljet slot show` prints.",
     ),
     (
         CATCH_UP,
-        "A catch-up from the outbox table started but did not finish, so events of the lost slot may be missing from \
-         the stream. If the relay only lost a connection, it repeats the catch-up by itself. If the relay has ended, \
-         run `waljet repair --yes` again. If `postgres.on_gap` is \"catch-up\", it is enough to start the relay. \
-         Events that are already stored are not sent again. \
-         An automatic catch-up also stops with this code if no column shows the order of an aggregate's rows.",
+        "A catch-up, which publishes the events of a lost slot from the outbox table, started but did not finish. \
+         Events may be missing from the stream. Usually the relay lost a connection or was stopped. An automatic \
+         catch-up also stops with this code if no column shows the order of an aggregate's rows. If the relay only \
+         lost a connection, it repeats the catch-up automatically. If the relay has exited, run `waljet repair --yes` \
+         again, or just start the relay if `postgres.on_gap` is \"catch-up\". Events that are already stored are not \
+         sent again.",
     ),
     (
         REPLAY_WINDOW,
-        "The replay would start before the oldest event that its source has: PostgreSQL no longer keeps that WAL for \
-         the slot, or the events have expired from the stream and the journal. Choose a later position, or replay from \
-         the outbox table by time, with `waljet replay --since`. To keep WAL for longer in the future, set \
-         `replay.window`.",
+        "The replay would start before the oldest event that is still available. Either PostgreSQL no longer keeps \
+         that WAL for the slot, or the events have expired from the stream and from the relay's journal of published \
+         events. Choose a later position, or replay from the outbox table by time, with `waljet replay --since`. To \
+         keep WAL for longer in the future, set `replay.window`.",
     ),
     (
         REPLAY_TABLE,
-        "A replay from the outbox table or the journal stopped because it could not read on, for example after it lost \
-         its connection. Repeat `waljet replay` with `--run` and the name that the replay printed. Events that are \
-         already stored are not published again.",
+        "A replay from the outbox table or the journal stopped before its end, usually because it lost its \
+         connection. To resume it, run `waljet replay` again with `--run` and the name that the replay printed. \
+         Events that are already stored are not published again.",
     ),
     (
         WAL_BEHIND,
-        "PostgreSQL's WAL ends before the position that this relay has confirmed. The database was restored from a \
-         backup, or lost WAL in a failover. The events that the database lost are still in the stream. The relay \
-         stops, because it would skip new events if it continued from its old position. `waljet repair --yes` \
-         publishes the events that the database has and the stream lacks.",
+        "PostgreSQL's WAL ends before the position that this relay has confirmed. The relay stops, because it would \
+         skip new events if it resumed from its old position. The database was restored from a backup, or lost WAL in \
+         a failover. The events that the database lost are still in the stream. Run `waljet repair --yes` to publish \
+         the events that the database has and the stream lacks.",
     ),
     (
         WAL_REMOVED,
-        "The server removed a WAL file that the slot needs, so events are missing from the slot. `waljet \
-         repair --yes` publishes them from the table and continues with a new slot.",
+        "Events are missing from the slot, because the server removed a WAL file that the slot needs. Usually the \
+         slot fell further behind than `max_slot_wal_keep_size` allows. Run `waljet repair --yes`, which publishes \
+         the events from the table and continues with a new slot.",
     ),
     (
         UNCONFIRMED,
-        "The connection was closed before PostgreSQL confirmed the relay's last position. PostgreSQL will send some \
-         events again, and waljet recognizes them as duplicates. You need not do anything.",
+        "The relay could not confirm its last position to PostgreSQL, usually because the connection was closed \
+         first. No action is needed: PostgreSQL will send some events again, and waljet recognizes them as \
+         duplicates.",
     ),
     (
         TABLE_MISSING,
-        "An outbox table does not exist in this database. If the name is wrong, correct `outbox.table`. If \
-         `outbox.preset` is \"waljet\", create the table with `waljet init`. A table with another layout must be \
-         created by the program that writes to it.",
+        "An outbox table does not exist in this database. Either its name is wrong, or it has not been created. If \
+         the name is wrong, correct `outbox.table`. If `outbox.preset` is \"waljet\", create the table with `waljet \
+         init`. A table with another layout must be created by the program that writes to it.",
     ),
     (
         ROW_TOO_LONG,
-        "PostgreSQL cannot send a row as text, because the text would be longer than 1 GB. The text of a `bytea` value \
-         is twice as long as the value. The relay then connects again, and requests the values in binary form. Usually \
-         this works: the event becomes a dead letter, because no message can be that large, and the relay continues. \
-         If waljet does not know the binary form of a column that it needs, the relay publishes nothing more. Only in \
-         that case, skip the transaction with `waljet slot advance`. This also skips all other events of the \
-         transaction.",
+        "PostgreSQL cannot send a row as text, because the text would be longer than 1 GB. The usual cause is a huge \
+         `bytea` value, whose text is twice as long as the value. The relay reconnects and requests the values in \
+         binary format. Usually this works: the event goes to the dead-letter queue, because no message can be that \
+         large, and the relay continues. If waljet does not know the binary format of a column that it needs, the \
+         relay publishes nothing more. Only in that case, skip the transaction with `waljet slot advance`. This also \
+         skips all other events of the transaction.",
     ),
     (
         MESSAGE_PREFIX,
-        "The SQL function `waljet.emit` writes logical messages with a prefix that differs from \
-         `outbox.message_prefix`. The relay would ignore these events. Run the statement in the hint, or change the \
-         key.",
+        "The relay would ignore the events that the SQL function `waljet.emit` writes, because the function uses a \
+         different prefix than `outbox.message_prefix`. Run the statement in the hint, or change the key.",
     ),
     (
         TABLE_KIND,
-        "The configured outbox is a view, a foreign table, an unlogged table or a temporary table. PostgreSQL does not \
-         send the rows of such a relation. Use an ordinary or a partitioned table. The code also means that inserts \
-         go to [child tables](limits.md#child-tables), which a slot does not show.",
+        "PostgreSQL does not send the outbox's rows to the slot. Either the configured outbox is a view, a foreign \
+         table, an unlogged table or a temporary table, or inserts go to [child tables](limits.md#child-tables). Use \
+         an ordinary or a partitioned table.",
     ),
     (
         COLUMN_MISSING,
-        "The outbox table lacks columns that `[outbox.columns]` or `outbox.preset` names. Correct the configuration, \
-         or add the columns to the table.",
+        "The outbox table lacks columns that `[outbox.columns]` or `outbox.preset` names. Usually the table has a \
+         different layout than the preset, or a column was renamed. Correct the configuration, or add the columns to \
+         the table.",
     ),
     (
         COLUMN_UNPUBLISHED,
         "The relay needs a column of the outbox table that PostgreSQL never sends. Either the column is generated, or \
-         the column list of the publication omits it. Correct the publication, or name another column in \
+         the publication's column list omits it. Correct the publication, or specify another column in \
          `[outbox.columns]`.",
     ),
     (
         PUBLICATION_MISSING,
-        "The publication does not exist, or did not exist yet at the slot's position in the WAL. Create the \
-         publication with `waljet init`. PostgreSQL skips the rows that were written while the publication was \
-         missing, and never sends them later. If the slot existed during that time, the relay exits with 4. \
-         Then `waljet repair --yes` publishes these rows from the table. A slot that another program has left \
-         needs the publication of that program: name it with `--publication`, as the hint says.",
+        "The publication does not exist, or did not exist yet at the slot's position in the WAL. PostgreSQL skips the \
+         rows that were written while the publication was missing, and never sends them later. Create the publication \
+         with `waljet init`. If the slot existed while the publication was missing, the relay exits with 4. In that \
+         case, run `waljet repair --yes` to publish the skipped rows from the table. If you take over another \
+         program's slot, specify that program's publication with `--publication`, as the hint says.",
     ),
     (
         PUBLICATION_TABLE,
-        "The publication does not contain the outbox table, so PostgreSQL skips the table's rows without an error. Add \
-         the table with `ALTER PUBLICATION`. The section of the code `publication-changed` explains what happens to \
-         the skipped rows.",
+        "PostgreSQL silently skips the rows of the outbox table, because the publication does not contain the table. \
+         Add the table with `ALTER PUBLICATION`. The section of the code `publication-changed` explains what happens \
+         to the skipped rows.",
     ),
     (
         PUBLICATION_INSERT,
-        "The publication does not publish inserts, so PostgreSQL sends no events. Set `publish = 'insert'` with `ALTER \
-         PUBLICATION`.",
+        "PostgreSQL sends no events, because the publication does not publish inserts. Set `publish = 'insert'` with \
+         `ALTER PUBLICATION`.",
     ),
     (
         PUBLICATION_ROOT,
-        "The outbox table is partitioned or is a partition, and the publication sends its rows under the name of \
-         another table of the same partition tree. Set `publish_via_partition_root` for the publication, or name that \
-         other table in `outbox.table`.",
+        "The publication sends the outbox's rows under the name of another table in the same partition tree. This \
+         happens if the outbox table is partitioned or is a partition. Set `publish_via_partition_root` for the \
+         publication, or specify the other table in `outbox.table`.",
     ),
 ];
 
@@ -435,7 +473,7 @@ pub fn wal_behind(confirmed: Confirmed, server: &Identity) -> Fault {
         history.timeline
     );
     Fault::new(WAL_BEHIND, message)
-        .hint(hint!("{} publishes the events that the server has and the stream lacks", CatchUp))
+        .hint(hint!("run {} to publish the events that the database has and the stream lacks", CatchUp))
         .asking_for(CatchUp)
 }
 
@@ -454,7 +492,7 @@ pub(crate) fn hint_grant(fault: Fault, privileges: &str, table: &str, role: &str
     hint_for(PRIVILEGE, fault, format!("GRANT {privileges} ON {table} TO {};", quote_ident(role)))
 }
 
-/// Adds the grant for tables of schema `waljet` to a refusal. `tables` is SQL.
+/// Adds a hint with the grants for tables in schema `waljet`. `tables` is SQL.
 pub(crate) fn hint_own_tables(fault: Fault, privileges: &str, tables: &str, role: &str) -> Fault {
     let role = quote_ident(role);
     let grants = format!("GRANT USAGE ON SCHEMA waljet TO {role}; GRANT {privileges} ON {tables} TO {role};");

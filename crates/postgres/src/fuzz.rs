@@ -11,8 +11,8 @@ use crate::connect::server_error::ServerError;
 use crate::connect::wire::Wire;
 use crate::error;
 
-/// A limit that no call reaches, since all bytes are there.
-const LIMIT: Duration = Duration::from_secs(60);
+/// A timeout that never expires, since all input is already in memory.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a session with a server that sends these bytes, sends a query, and reads the stream to its end.
 ///
@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 ///
 /// The fault that the relay would report.
 pub async fn session(received: &[u8], options: &ConnectOptions) -> Result<(), Fault> {
-    let mut wire = Wire::start(join(received, sink()), options, &options.endpoints()[0], None, LIMIT).await?;
+    let mut wire = Wire::start(join(received, sink()), options, &options.endpoints()[0], None, LOGIN_TIMEOUT).await?;
     wire.query("ask", "SELECT 1").await?;
     wire.copy_both("start", "START_REPLICATION").await?;
     loop {

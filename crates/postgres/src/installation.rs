@@ -1,10 +1,10 @@
-//! What an installation of waljet has in a database, as a whole.
+//! Inspects and changes all of waljet's state in a database (an installation), across its components.
 //!
-//! A copy of a database has all of it: positions in the original's stream, waiting events, the customers' targets.
-//! `waljet dev` asks whether another installation [uses](Installation::running_process) a database or
-//! [has used](Installation::trace_of_another) it. `waljet copy` [separates](Installation::separate) a copy from its
-//! original. Both must work with the tables of every release, and with any subset of the parts. `waljet reset`
-//! [removes](Installation::reset) the events of `waljet dev`.
+//! A copy of a database inherits all of that state: positions in the original's stream, waiting events, and the
+//! customers' webhook targets. `waljet dev` checks whether another installation [uses](Installation::running_process) a
+//! database or [has used](Installation::trace_of_another) it. `waljet copy` [separates](Installation::separate) a copy
+//! from its original. Both must work with the tables of every release, and with any subset of the schema's parts.
+//! `waljet reset` [removes](Installation::reset) the events of `waljet dev`.
 
 pub mod backfill;
 mod catalog;
@@ -14,8 +14,8 @@ mod dropped_outbox;
 pub mod earlier_rows;
 mod first_start;
 mod leader;
+mod location;
 mod mark;
-mod places;
 mod processes;
 mod relays;
 mod reset;
@@ -31,37 +31,39 @@ pub use self::complete::is_complete;
 pub use self::contents::{Contents, Unfinished};
 pub use self::first_start::{UnsentCount, UnsentRows};
 pub use self::leader::{BuiltIn, Leader};
+pub use self::location::InstallationLocation;
 pub use self::mark::remove_mark;
-pub use self::places::Place;
 pub use self::processes::Counted;
-pub use self::relays::{Relay, Relays};
+pub use self::relays::{RelayRecord, Relays};
 pub use self::reset::Pending;
-use crate::connect::control::Control;
+#[doc(hidden)]
+pub use crate::compat::installation::*;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
 use crate::options::SourceOptions;
 use crate::setup::publication::Published;
 use crate::sql::quote_literal;
 
-/// The time in the function `waljet.copied_at`, which only a copy has. It is read from the catalogue, so it needs no
+/// The time in the function `waljet.copied_at`, which only a copy has. It is read from the catalog, so it needs no
 /// privilege, and runs no code of the schema's owner.
 pub const COPIED_AT: &str = "(SELECT substring(prosrc FROM '''([0-9 :.+-]+)''')::timestamptz FROM pg_proc
     WHERE proname = 'copied_at' AND pronamespace = to_regnamespace('waljet') LIMIT 1)";
 
-/// When the streams were created that the original of a copy has used, in microseconds since 2000. The array is in the
+/// The creation times of the streams that the original of a copy used, in microseconds since 2000. The array is in the
 /// function `waljet.original_streams`, and is read like [`COPIED_AT`].
 pub const ORIGINAL_STREAMS: &str = "(SELECT substring(prosrc FROM '[{][0-9,-]*[}]')::bigint[] FROM pg_proc
     WHERE proname = 'original_streams' AND pronamespace = to_regnamespace('waljet') LIMIT 1)";
 
-/// `pg_restore` creates primary keys after it has loaded the rows.
+/// The condition that a restore is in progress: `pg_restore` creates primary keys only after it has loaded the rows.
 const LACKS_KEYS: &str = "EXISTS (SELECT FROM pg_class c WHERE relnamespace = to_regnamespace('waljet')
     AND relname IN ('checkpoint', 'consumer_declaration', 'target', 'timer')
     AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'p'))";
 
-/// A session in a database, and what the catalogue said when it began.
+/// A session for inspecting an installation, with what the catalog contained when the session began.
 #[derive(Debug)]
 pub struct Installation {
-    control: Control,
+    control: ControlConnection,
     /// The configured name of the slot, or of the checkpoint of a polling relay.
     slot: String,
     /// The tables of schema `waljet`.
@@ -76,7 +78,7 @@ pub struct Installation {
 impl Installation {
     /// Connects to a database. `source` has the names of slot and publication, and may be that of another database.
     pub async fn open(database: &ConnectOptions, source: &SourceOptions) -> Result<Self, Fault> {
-        let control = Control::connect(database).await?;
+        let control = ControlConnection::connect(database).await?;
         let sql = format!(
             "SELECT {COPIED_AT} IS NOT NULL AS is_copy, {LACKS_KEYS} AS lacks_keys,
                 EXISTS (SELECT FROM pg_publication WHERE pubname IN ('waljet', {})) AS has_publication",
@@ -98,7 +100,7 @@ impl Installation {
 
     /// Connects to the database of the outbox only to read, which also works through a pooler.
     pub async fn inspect(source: &SourceOptions) -> Result<Self, Fault> {
-        // With this name, the session is not taken for a process that works with the database.
+        // With this name, the session is not mistaken for a running waljet process.
         let mut database = source.connect.named("waljet check");
         (database.pooled, database.takes_any_session) = (true, true);
         Box::pin(Self::open(&database, source)).await
@@ -116,8 +118,8 @@ impl Installation {
         self.tables.iter().any(|name| name == table)
     }
 
-    /// Returns the condition for the slots of relays in this database. Slots of other programs do not meet it, and
-    /// neither does that of an original on the same server.
+    /// Returns the condition that matches the slots of relays in this database. It excludes the slots of other
+    /// programs, and the slot of an original on the same server.
     fn is_slot_of_relay(&self) -> String {
         let recorded = if self.has("checkpoint") { "OR slot_name IN (SELECT slot FROM waljet.checkpoint)" } else { "" };
         let name = quote_literal(&self.slot);
@@ -135,22 +137,23 @@ impl Installation {
         if !needed.iter().all(|table| self.has(table)) {
             return Ok(Vec::new());
         }
-        let rows = self.control.rows("read what the database has of waljet", query).await?;
+        let rows = self.control.rows("inspect waljet's objects in the database", query).await?;
         Ok(rows.iter().filter_map(|row| row.try_get(0).ok().flatten().map(str::to_owned)).collect())
     }
 }
 
-/// Returns when `waljet copy` was run in a database, as a value of SQL. Older rows of its outbox are the original's.
+/// Returns when `waljet copy` was run in a database, as an SQL value. Older outbox rows belong to the original.
 pub async fn copied_at(database: &ConnectOptions) -> Result<Option<String>, Fault> {
     let sql = format!("SELECT {COPIED_AT} AS time");
-    let found = Control::connect(database).await?.row("find out whether the database is a copy", &sql).await?;
+    let found =
+        ControlConnection::connect(database).await?.row("find out whether the database is a copy", &sql).await?;
     Ok(optional(&found, "time").map(|time| format!("{}::timestamptz", quote_literal(&time))))
 }
 
-/// Returns when the streams were created that the original of a copy has used. Other databases have none.
+/// Returns the creation times of the streams that the original of a copy used. Empty if the database is not a copy.
 pub async fn original_streams(database: &ConnectOptions) -> Result<Vec<Timestamp>, Fault> {
     let sql = format!("SELECT unnest({ORIGINAL_STREAMS}) AS created");
-    let rows = Control::connect(database).await?.rows("read the streams of the original", &sql).await?;
+    let rows = ControlConnection::connect(database).await?.rows("read the streams of the original", &sql).await?;
     Ok(rows.iter().filter_map(|row| text(row, "created").parse().ok().map(Timestamp)).collect())
 }
 
@@ -159,6 +162,6 @@ pub async fn row_filters(source: &SourceOptions) -> Result<Vec<Option<String>>, 
     if source.polled.is_some() {
         return Ok(Vec::new());
     }
-    let published = Published::read(&Control::connect(&source.connect).await?, source).await?;
+    let published = Published::read(&ControlConnection::connect(&source.connect).await?, source).await?;
     Ok(published.of(source).map(|(membership, _)| membership.filters.clone()).collect())
 }

@@ -1,11 +1,11 @@
-//! The source of waljet: a PostgreSQL replication slot, its publication and its outbox tables.
+//! The PostgreSQL side of waljet: reads outbox tables through a logical replication slot, or by polling.
 //!
-//! This crate must not depend on the broker. Its modules, in the order in which a change passes through them:
+//! This crate must not depend on NATS. Its modules, in the order in which a change passes through them:
 //!
 //! 1. `connect` opens verified sessions, for SQL and for replication.
-//! 2. [`source`](ReplicationSource) reads the stream and answers the server in time. It decodes the messages of
-//!    `pgoutput` into typed changes of the outbox tables, even after these were renamed. Without a slot, it [polls
-//!    them](PolledDatabase).
+//! 2. [`source`](ReplicationSource) reads the replication stream and replies to keepalives in time. It decodes
+//!    `pgoutput` messages into typed changes of the outbox tables, even if the tables were renamed. Without a slot, it
+//!    [polls the tables](PolledDatabase).
 //! 3. `store` keeps [the checkpoint](CheckpointTable), [the dead letters](DeadLetterTable) and [the
 //!    journal](JournalTable).
 //!
@@ -14,6 +14,7 @@
 //! [`installation`] looks at all parts together, for copies of a database. [`error`] lists all faults.
 
 mod accepted_gaps;
+mod compat;
 mod connect;
 pub mod consumers;
 mod domains;
@@ -37,7 +38,7 @@ pub use connect::options::{ConnectOptions, SslMode};
 pub use connect::pinned::PinnedSession;
 pub use connect::queries::SqlSession;
 pub use connect::server_error::ServerError;
-pub use connect::shared_control::SharedControl;
+pub use connect::shared_connection::SharedControlConnection;
 pub use connect::steps::Steps;
 pub use connect::url_list::split_urls;
 pub use error::CODES;
@@ -70,7 +71,7 @@ pub use setup::grant::{
     producer_grants, relay_grants, signal_grant, target_grants, timer_grants, wait_log_grant, watcher_grants,
 };
 pub use setup::held_back::WalHolder;
-pub use setup::install::{Done, Outcome, owner_below_superuser, ownership_warning};
+pub use setup::install::{StepOutcome, StepResult, owner_below_superuser, ownership_warning};
 pub use setup::message_limit::note_message_limit;
 pub use setup::polling::{give_up_deleting, polling_faults, polling_gap};
 pub use setup::provision::{ProvisionOptions, ProvisionTable, Statement, init, plan};
@@ -93,3 +94,6 @@ pub use store::checkpoint::{CHECKPOINT_TABLE, CheckpointTable};
 pub use store::dead_letter::{DEAD_LETTER_TABLE, DeadLetterTable};
 pub use store::journal::{JournalTable, SharedConnection};
 pub use waljet_tls::read_text;
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

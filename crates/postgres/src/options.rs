@@ -16,14 +16,14 @@ use crate::sql::{quote_ident, quote_literal};
 /// `wal_sender_timeout` if that is shorter.
 pub(crate) const DEFAULT_FEEDBACK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the server may be silent if `wal_sender_timeout` is off.
-pub(crate) const DEFAULT_DEAD_AFTER: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many bytes of received frames may wait. This is enough for the walsender to continue during a short pause of the
 /// pipeline.
 pub(crate) const DEFAULT_READ_BUDGET: usize = 2 * 1024 * 1024;
 /// How often publication and slot are checked. The confirmed position of an idle relay moves as often.
 pub(crate) const DEFAULT_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a slot that standbys copy may stay unchanged on an idle server.
-pub(crate) const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The options of a source.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct SourceOptions {
     pub connect: ConnectOptions,
     /// The slot's name.
     pub slot: String,
-    /// The publication's name, as in the catalogue.
+    /// The publication's name, as in the catalog.
     pub publication: String,
     /// The outbox tables. Empty if all events are logical messages.
     pub tables: Vec<SourceTable>,
@@ -49,7 +49,7 @@ pub struct SourceOptions {
     /// How long the server keeps the slot for a silent relay, at most. A `wal_sender_timeout` that is set for the role
     /// or in the URL has priority.
     pub longest_sender_timeout: Option<Duration>,
-    /// The same, but only for a server whose `wal_sender_timeout` has its default.
+    /// Like `longest_sender_timeout`, but only for a server whose `wal_sender_timeout` has its default value.
     pub default_sender_timeout: Option<Duration>,
     /// How many bytes of received frames may wait.
     pub read_budget: usize,
@@ -57,7 +57,8 @@ pub struct SourceOptions {
     pub watch_interval: Duration,
     /// How long a slot that standbys copy may stay unchanged on an idle server; zero for no limit.
     pub heartbeat: Duration,
-    /// The tables once more, if they are polled: see [`polling`](Self::polling). Then `slot` only names the checkpoint.
+    /// The outbox tables, if they are polled: see [`polling`](Self::polling). In that case, `slot` only names the
+    /// checkpoint.
     pub polled: Option<Vec<PolledTable>>,
 }
 
@@ -134,7 +135,7 @@ pub enum Messages {
 }
 
 impl SourceOptions {
-    /// Makes options with the defaults.
+    /// Creates options with the defaults.
     #[must_use]
     pub fn new(
         connect: ConnectOptions,
@@ -156,7 +157,7 @@ impl SourceOptions {
             default_sender_timeout: None,
             read_budget: DEFAULT_READ_BUDGET,
             watch_interval: DEFAULT_WATCH_INTERVAL,
-            heartbeat: DEFAULT_HEARTBEAT,
+            heartbeat: DEFAULT_HEARTBEAT_INTERVAL,
             polled: None,
         }
     }
@@ -183,7 +184,7 @@ pub struct TableName {
 }
 
 impl TableName {
-    /// Makes a name of its parts.
+    /// Creates a name of its parts.
     #[must_use]
     pub fn new(schema: impl Into<String>, name: impl Into<String>) -> Self {
         Self { schema: schema.into(), name: name.into() }
@@ -206,7 +207,7 @@ impl TableName {
         )
     }
 
-    /// Adds the grants for reading the table, if a fault is a refusal.
+    /// Adds a hint with the grants for reading the table, if the fault is a missing privilege.
     pub(crate) fn hint_select(&self, fault: Fault, role: &str) -> Fault {
         let (table, schema, role) = (self.quoted(), quote_ident(&self.schema), quote_ident(role));
         let grants = format!("GRANT SELECT ON {table} TO {role}; GRANT USAGE ON SCHEMA {schema} TO {role};");

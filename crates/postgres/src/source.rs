@@ -1,4 +1,5 @@
-//! The sources of changes: a slot, a second reading of a part of its WAL, or the tables, once or again and again.
+//! The sources of changes: a replication slot, a replay of part of its WAL, a one-time read of the outbox tables, and
+//! polling. Also the advisory locks that coordinate these sources across processes.
 
 pub(crate) mod catch_up_lock;
 pub(crate) mod polling;

@@ -81,7 +81,7 @@ pub fn bytea(bytes: &[u8]) -> String {
     format!("decode('{}', 'base64')", BASE64_STANDARD.encode(bytes))
 }
 
-/// Writes a time as an expression of the type `timestamptz`. It has a product, because PostgreSQL 14 refuses a literal
+/// Writes a time as an expression of the type `timestamptz`. It multiplies, because PostgreSQL 14 rejects a literal
 /// such as `interval '3000000000 microseconds'`, whose number has more than 32 bits.
 #[must_use]
 pub fn timestamptz(time: Timestamp) -> String {

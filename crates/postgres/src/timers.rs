@@ -1,4 +1,5 @@
-//! The table `waljet.timer`, as the relay and the operator's commands use it. Services use its SQL functions.
+//! Scheduled events: the table `waljet.timer`, from which the relay moves due timers into the outbox. The relay and the
+//! operator's commands use this module. Services use the table's SQL functions.
 
 mod floor;
 mod layout;
@@ -15,23 +16,25 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::Columns;
 
-use self::floor::{FLOOR, Floor, Look, SLOW};
+use self::floor::{FLOOR, Floor, PollResult, SLOW_POLL_THRESHOLD};
 use self::layout::{Layout, PAUSED};
 pub use self::list::{Filter, Timer};
 pub(crate) use self::pause::pause_all;
-pub use self::plan::Plan;
+pub use self::plan::TimerPlan;
 pub use self::statement::MoveStatement;
-use crate::connect::control::Control;
+#[doc(hidden)]
+pub use crate::compat::timers::*;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
 use crate::connect::primary;
-use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::row::{flag, optional, parsed};
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::TIMERS;
 use crate::options::TableName;
 
-/// The most timers that are counted for a status. The count must stay cheap while a backlog is moved.
-pub const MOST_COUNTED: u64 = 10_000;
+/// The maximum number of timers counted for a status. The count must stay cheap while a backlog is moved.
+pub const MAX_COUNTED: u64 = 10_000;
 
 /// A plan that was prepared for a small table must use the indexes, too.
 const BY_INDEX: &str = "SET LOCAL enable_sort = off;";
@@ -51,35 +54,35 @@ pub struct TimerOptions {
 #[derive(Debug)]
 pub struct Timers {
     options: TimerOptions,
-    connection: Reopening,
+    connection: LazyConnection,
     floor: Mutex<Floor>,
-    /// Whether the last look has found no timer that is due soon.
+    /// Whether the last poll found no timer that is due soon.
     is_idle: AtomicBool,
 }
 
-/// What one transaction has done.
+/// The result of one transaction that moves timers.
 #[derive(Clone, Copy, Debug)]
-pub struct Batch {
+pub struct MovedBatch {
     /// Timers that have become events.
     pub moved: u64,
-    /// Timers that the outbox has refused.
+    /// Timers that the outbox has rejected.
     pub refused: u64,
-    /// Whether it has ended at its limit, so that more timers may be due.
+    /// Whether the transaction reached its limit, so that more timers may be due.
     pub is_full: bool,
 }
 
 /// The timers that should have fired.
 #[derive(Clone, Debug, Default)]
 pub struct Late {
-    /// Those that are due and were not tried yet, up to [`MOST_COUNTED`].
+    /// The timers that are due and have not been attempted yet, up to [`MAX_COUNTED`].
     pub overdue: u64,
-    /// For how many seconds the first of them has been due.
+    /// For how many seconds the oldest overdue timer has been due.
     pub overdue_seconds: f64,
-    /// Those that the outbox has refused, up to [`MOST_COUNTED`].
+    /// The timers that the outbox has rejected, up to [`MAX_COUNTED`].
     pub refused: u64,
-    /// The id of one of these.
+    /// The id of one rejected timer.
     pub refused_id: Option<String>,
-    /// Those that `waljet copy` has paused, due or not, up to [`MOST_COUNTED`].
+    /// The timers that `waljet copy` has paused, due or not, up to [`MAX_COUNTED`].
     pub paused: u64,
 }
 
@@ -91,8 +94,8 @@ impl TimerOptions {
     }
 }
 
-impl SharedControl {
-    /// Like [`Timers::are_used`], without a further connection. False if this connection gives no answer.
+impl SharedControlConnection {
+    /// Like [`Timers::are_used`], without opening another connection. Returns `false` if the query fails.
     pub async fn sees_timers(&self) -> bool {
         let Some(control) = self.current() else { return false };
         are_used(&control).await.unwrap_or(false)
@@ -102,23 +105,23 @@ impl SharedControl {
 impl Timers {
     /// Connects.
     pub async fn connect(options: &TimerOptions) -> Result<Self, Fault> {
-        let connection = Reopening::common(&options.connect);
+        let connection = LazyConnection::common(&options.connect);
         let timers =
             Self { connection, options: options.clone(), floor: Mutex::default(), is_idle: AtomicBool::new(false) };
-        timers.turn().await?.keep();
+        timers.acquire().await?.keep_open();
         Ok(timers)
     }
 
     /// Returns whether a timer was ever set. It needs no privilege, and the table need not exist.
     pub async fn are_used(&self) -> Result<bool, Fault> {
-        let control = self.turn().await?;
-        are_used(&control).await.inspect(|_| control.keep())
+        let control = self.acquire().await?;
+        are_used(&control).await.inspect(|_| control.keep_open())
     }
 
     /// Returns the time until the next timer is due by the database's clock, or `limit` if that is shorter.
     pub async fn next_due(&self, statement: &MoveStatement, limit: Duration) -> Result<Duration, Fault> {
         let (layout, floor) = (statement.layout, self.floor().at(Instant::now()));
-        if floor.is_none() && self.is_idle.load(Ordering::Relaxed) && !self.needs_look(layout, limit).await? {
+        if floor.is_none() && self.is_idle.load(Ordering::Relaxed) && !self.needs_poll(layout, limit).await? {
             return Ok(limit);
         }
         let query = format!(
@@ -127,56 +130,57 @@ impl Timers {
             FROM date_part('epoch', {}) next_try",
             layout.next_try()
         );
-        let control = self.turn().await?;
+        let control = self.acquire().await?;
         let rows = control.repeated("look for due timers", &(floor::statement(floor) + BY_INDEX), &[&query]).await?;
-        control.keep();
+        control.keep_open();
         let row = rows.first().ok_or_else(|| crate::error::protocol("it sent no time of the next timer"))?;
         let (next_try, now): (f64, f64) = (parsed(row, "next_try")?, parsed(row, "now")?);
         let took = Duration::try_from_secs_f64(parsed(row, "took")?).unwrap_or_default();
         self.is_idle.store(next_try - now > 2.0 * limit.as_secs_f64(), Ordering::Relaxed);
-        self.floor().follow(floor, Look { nothing_before: next_try.min(now), took }, Instant::now());
+        self.floor().record_poll(floor, PollResult { nothing_before: next_try.min(now), took }, Instant::now());
         Ok(Duration::from_secs_f64((next_try - now).clamp(0.0, limit.as_secs_f64())))
     }
 
-    /// Returns whether a timer is due within `limit`, or the search has become slow. That takes few bytes.
-    async fn needs_look(&self, layout: Layout, limit: Duration) -> Result<bool, Fault> {
+    /// Returns whether a timer is due within `limit`, or the search has become slow. This causes less traffic than a
+    /// full poll.
+    async fn needs_poll(&self, layout: Layout, limit: Duration) -> Result<bool, Fault> {
         let condition = format!(
             "CASE WHEN {} < clock_timestamp() + interval '{} ms' THEN true
                 ELSE clock_timestamp() - statement_timestamp() > interval '{} ms' END",
             layout.next_try().replace(FLOOR, "'-infinity'"),
             limit.as_millis(),
-            SLOW.as_millis()
+            SLOW_POLL_THRESHOLD.as_millis()
         );
-        let control = self.turn().await?;
-        control.holds("look for due timers", BY_INDEX, &condition).await.inspect(|_| control.keep())
+        let control = self.acquire().await?;
+        control.holds("look for due timers", BY_INDEX, &condition).await.inspect(|_| control.keep_open())
     }
 
     /// Moves due timers into the outbox, in one short transaction.
-    pub async fn move_due(&self, statement: &MoveStatement) -> Result<Batch, Fault> {
+    pub async fn move_due(&self, statement: &MoveStatement) -> Result<MovedBatch, Fault> {
         let sql = format!("{} {}", floor::statement(self.floor().at(Instant::now())), statement.sql);
-        let control = self.turn().await?;
-        // It may be a former primary. The new one has the same timers, which would then fire twice.
+        let control = self.acquire().await?;
+        // A read-only server may be a former primary. The new primary has the same timers, which would then fire twice.
         if control.is_read_only().await? {
-            control.keep();
+            control.keep_open();
             return Err(primary::read_only(TIMERS, &self.options.connect));
         }
         // The server limits the statements, but the commit may wait for a standby for any time. If the client gave up
         // and tried again, each try would leave one more waiting session behind.
         let rows = control.rows_within("move due timers", &sql, Duration::MAX).await?;
-        control.keep();
+        control.keep_open();
         let row = rows.first().ok_or_else(|| crate::error::protocol("it sent no count of moved timers"))?;
-        Ok(Batch { moved: parsed(row, "moved")?, refused: parsed(row, "refused")?, is_full: flag(row, "is_full") })
+        Ok(MovedBatch { moved: parsed(row, "moved")?, refused: parsed(row, "refused")?, is_full: flag(row, "is_full") })
     }
 
     /// Counts the timers that should have fired. One that was set for a time in the past is due since it was set.
     pub async fn late(&self) -> Result<Late, Fault> {
-        let (layout, most) = (self.layout().await?, MOST_COUNTED.to_string());
+        let (layout, max_count) = (self.layout().await?, MAX_COUNTED.to_string());
         let complete = floor::statement(None);
-        let (untried, refused) = (layout.untried("true", &most, ""), layout.refused("'infinity'", &most, ""));
+        let (untried, refused) = (layout.untried("true", &max_count, ""), layout.refused("'infinity'", &max_count, ""));
         let sql = format!(
-            "{complete} WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM ({untried}) due ORDER BY due_at LIMIT {most}),
-                refused AS ({refused} LIMIT {most}),
-                paused AS (SELECT FROM waljet.timer WHERE retry_at = {PAUSED} LIMIT {MOST_COUNTED})
+            "{complete} WITH overdue AS (SELECT greatest(due_at, set_at) AS since FROM ({untried}) due ORDER BY due_at LIMIT {max_count}),
+                refused AS ({refused} LIMIT {max_count}),
+                paused AS (SELECT FROM waljet.timer WHERE retry_at = {PAUSED} LIMIT {MAX_COUNTED})
             SELECT count(*) AS overdue,
                 greatest(date_part('epoch', now()) - date_part('epoch', min(since)), 0) AS seconds,
                 (SELECT count(*) FROM refused) AS refused, (SELECT min(id::text) FROM refused) AS id,
@@ -193,17 +197,17 @@ impl Timers {
         })
     }
 
-    async fn turn(&self) -> Result<Turn<'_>, Fault> {
-        self.connection.turn(Control::connect(&self.options.connect)).await
+    async fn acquire(&self) -> Result<ConnectionGuard<'_>, Fault> {
+        self.connection.acquire(ControlConnection::connect(&self.options.connect)).await
     }
 
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.turn().await?.finish(context, sql).await
+        self.acquire().await?.finish(context, sql).await
     }
 
     async fn row(&self, context: &str, sql: &str) -> Result<SimpleQueryRow, Fault> {
-        let control = self.turn().await?;
-        control.row(context, sql).await.inspect(|_| control.keep())
+        let control = self.acquire().await?;
+        control.row(context, sql).await.inspect(|_| control.keep_open())
     }
 
     fn floor(&self) -> MutexGuard<'_, Floor> {
@@ -224,7 +228,7 @@ pub(crate) fn table() -> TableName {
 
 /// Vacuum never shortens this table, so its size stays above 0. Reading the size needs a lock, for which a shared
 /// connection must not wait long.
-async fn are_used(control: &Control) -> Result<bool, Fault> {
+async fn are_used(control: &ControlConnection) -> Result<bool, Fault> {
     let is_used = format!(
         "CASE WHEN set_config('lock_timeout', '100ms', true) <> '' THEN pg_relation_size({}) > 0 END",
         table().oid()

@@ -10,7 +10,7 @@ use std::process::Command;
 use waljet_fault::{Code, Fault};
 use waljet_testbed::{Authority, Pair, Postgres, PostgresOptions, Validity, connect};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::flag;
 use crate::connect::wire::Wire;
@@ -34,30 +34,30 @@ const HBA: [&str; 9] = [
 ];
 
 /// The result of an attempt: whether the session is encrypted, or the code with parts of message, causes and hint.
-type Outcome = Result<bool, (Code, &'static [&'static str])>;
+type ExpectedLogin = Result<bool, (Code, &'static [&'static str])>;
 
-const ENCRYPTED: Outcome = Ok(true);
-const CLEAR: Outcome = Ok(false);
+const ENCRYPTED: ExpectedLogin = Ok(true);
+const CLEAR: ExpectedLogin = Ok(false);
 
 /// The outcome of a login that fails.
-fn refused(parts: &'static [&'static str]) -> Outcome {
+fn refused(parts: &'static [&'static str]) -> ExpectedLogin {
     Err((AUTHENTICATION, parts))
 }
 
 /// The outcome if TLS fails.
-fn tls(parts: &'static [&'static str]) -> Outcome {
+fn tls(parts: &'static [&'static str]) -> ExpectedLogin {
     Err((TLS, parts))
 }
 
-struct Server {
+struct TestServer {
     postgres: Postgres,
     ours: Authority,
     others: Authority,
     /// The address, which all attempts use.
-    place: String,
+    address: String,
 }
 
-impl Server {
+impl TestServer {
     async fn start() -> Self {
         let (ours, others) = (Authority::create().unwrap(), Authority::create().unwrap());
         ours.issue("server", "server", &["DNS:db.test", "IP:127.0.0.1"], Validity::InForce).unwrap();
@@ -79,17 +79,17 @@ impl Server {
         fs::write(&passfile, "").unwrap();
         fs::set_permissions(&passfile, Permissions::from_mode(0o600)).unwrap();
         let port = postgres.port();
-        let place =
+        let address =
             format!("hostaddr=127.0.0.1 port={port} dbname=postgres host=db.test passfile={}", passfile.display());
-        Self { postgres, ours, others, place }
+        Self { postgres, ours, others, address }
     }
 
     /// Tries both connections.
     async fn attempt(&self, more: &str) -> Result<bool, Fault> {
-        let text = format!("{} {more}", self.place);
+        let text = format!("{} {more}", self.address);
         let options = ConnectOptions::parse(&text)?;
         let [by_sql, by_stream] = [sql(&options).await, stream(&options).await];
-        let words = |came: &Result<bool, Fault>| match came {
+        let words = |result: &Result<bool, Fault>| match result {
             Ok(encrypted) => format!("encrypted: {encrypted}"),
             Err(fault) => format!("{} {} ({:?})", fault.code, fault.message, fault.hint),
         };
@@ -97,7 +97,7 @@ impl Server {
         by_sql
     }
 
-    async fn expect(&self, more: &str, expected: Outcome) {
+    async fn expect(&self, more: &str, expected: ExpectedLogin) {
         match (self.attempt(more).await, expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{more}: encrypted?"),
             (Err(fault), Err((code, parts))) => {
@@ -113,7 +113,7 @@ impl Server {
 }
 
 async fn sql(options: &ConnectOptions) -> Result<bool, Fault> {
-    let control = Control::connect(options).await?;
+    let control = ControlConnection::connect(options).await?;
     Ok(flag(&control.row("look at the session", ENCRYPTION).await?, "ssl"))
 }
 
@@ -128,14 +128,14 @@ const ENCRYPTION: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs servers"]
 async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() {
-    let server = Server::start().await;
+    let server = TestServer::start().await;
     let (ca, other) = (server.ours.path("ca.crt"), server.others.path("ca.crt"));
     let (ca, other) = (format!("sslrootcert={}", ca.display()), format!("sslrootcert={}", other.display()));
     let scram = r"user=scram password='p:\\ä'";
-    let cases: &[(String, Outcome)] = &[
+    let cases: &[(String, ExpectedLogin)] = &[
         (
             format!("{scram} sslmode=disable"),
-            refused(&["pg_hba.conf rejects connection", "no encryption", "let this client in"]),
+            refused(&["pg_hba.conf rejects connection", "no encryption", "allow this client"]),
         ),
         (format!("{scram} sslmode=allow"), ENCRYPTED),
         (format!("{scram} sslmode=prefer"), ENCRYPTED),
@@ -240,7 +240,7 @@ async fn each_encryption_and_each_proof_is_what_was_asked_for_or_says_why_not() 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs servers"]
 async fn a_client_certificate_lets_in_or_the_server_says_what_it_has_against_it() {
-    let server = Server::start().await;
+    let server = TestServer::start().await;
     let issue =
         |authority: &Authority, name: &str, to: &str, validity| authority.issue(name, to, &[], validity).unwrap();
     issue(&server.ours, "good", "certificate", Validity::InForce);
@@ -276,10 +276,10 @@ async fn a_client_certificate_lets_in_or_the_server_says_what_it_has_against_it(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs servers"]
 async fn passwords_come_from_files_that_may_change_between_connections() {
-    let server = Server::start().await;
+    let server = TestServer::start().await;
     let client = connect(&server.postgres.url()).await.unwrap();
     let [file, passfile, conninfo] = ["password", "passfile", "conninfo"].map(|name| server.ours.path(name));
-    let text = format!("{} user=word", server.place);
+    let text = format!("{} user=word", server.address);
     let mut by_file = ConnectOptions::parse(&text).unwrap();
     let mut by_conninfo = by_file.clone();
     let by_passfile = ConnectOptions::parse(&format!("{text} passfile={}", passfile.display())).unwrap();

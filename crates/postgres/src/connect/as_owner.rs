@@ -1,11 +1,12 @@
-//! Uses tables of schema `waljet` without lending their owner the privileges of the caller.
+//! Accesses tables in schema `waljet` as their owner. This prevents privilege escalation: code that the owner has
+//! attached to a table, such as a trigger, must not run with the privileges of a superuser who calls waljet.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_schema::{confined, dollar_quoted};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::connect::server_error::ServerError;
 use crate::sql::quote_literal;
@@ -13,11 +14,12 @@ use crate::sql::quote_literal;
 /// The SQLSTATE of the error that carries a result.
 const RESULT: &str = "WJ001";
 
-impl Control {
+impl ControlConnection {
     /// Runs one statement that uses these tables of schema `waljet`, and returns the first column of its first row.
     ///
-    /// If they belong to a role that has fewer privileges than the caller, it runs [as that role](confined), and may
-    /// run twice: only an error can leave that place with a value, and an error undoes the changes.
+    /// If the tables belong to a role with fewer privileges than the caller, the statement runs [as that
+    /// role](confined), and may run twice. The confined block can only return a value by raising an error, and the
+    /// error rolls back the changes.
     pub(crate) fn value_as_owner<'a>(
         &'a self,
         context: &'a str,
@@ -25,7 +27,7 @@ impl Control {
         statement: &'a str,
     ) -> BoxFuture<'a, Result<Option<String>, Fault>> {
         Box::pin(async move {
-            let Some(owner) = self.lesser_owner(context, tables).await? else {
+            let Some(owner) = self.less_privileged_owner(context, tables).await? else {
                 let rows = self.rows(context, statement).await?;
                 return Ok(rows.first().and_then(|row| row.try_get(0).ok().flatten()).map(str::to_owned));
             };
@@ -43,14 +45,15 @@ impl Control {
         })
     }
 
-    /// The same for the whole first row of a query. `columns` has their names and types, such as `a text, b boolean`.
+    /// Like [`value_as_owner`](Self::value_as_owner), but returns the whole first row of a query. `columns` lists the
+    /// names and types, such as `a text, b boolean`.
     pub(crate) async fn row_as_owner(
         &self,
         context: &str,
         tables: &[&str],
         (query, columns): (&str, &str),
     ) -> Result<Option<SimpleQueryRow>, Fault> {
-        if self.lesser_owner(context, tables).await?.is_none() {
+        if self.less_privileged_owner(context, tables).await?.is_none() {
             return Ok(self.rows(context, query).await?.into_iter().next());
         }
         let packed = format!("SELECT to_json(found) FROM ({query}) found");
@@ -59,9 +62,9 @@ impl Control {
         self.row(context, &unpacked).await.map(Some)
     }
 
-    /// Returns an owner of the tables, as SQL, that is no superuser and whose privileges the caller has besides its
-    /// own.
-    async fn lesser_owner(&self, context: &str, tables: &[&str]) -> Result<Option<String>, Fault> {
+    /// Returns, as SQL, an owner of the tables that is less privileged than the caller: another role that is not a
+    /// superuser, and whose privileges the caller inherits.
+    async fn less_privileged_owner(&self, context: &str, tables: &[&str]) -> Result<Option<String>, Fault> {
         let sql = format!(
             "SELECT quote_ident(rolname) AS owner FROM pg_class JOIN pg_roles r ON r.oid = relowner \
              WHERE relnamespace = to_regnamespace('waljet') AND relname = ANY ('{{{}}}') \

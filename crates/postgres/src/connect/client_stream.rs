@@ -1,7 +1,7 @@
 //! Hands an established connection to tokio-postgres, and limits what it reads before the login has succeeded.
 //!
-//! The driver buffers a message of any announced size, and any number of notices. Until the login, anybody may be at
-//! the other end.
+//! The driver buffers a message of any announced size, and any number of notices. The peer is untrusted until the login
+//! has succeeded.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, Config, Connection};
 
-use crate::connect::dial::Stream;
+use crate::connect::dial::ServerSocket;
 
 /// How many bytes the server may send during the login. PostgreSQL sends about one KiB.
 const MAX_LOGIN_BYTES: usize = 256 * 1024;
@@ -21,13 +21,13 @@ const MAX_LOGIN_BYTES: usize = 256 * 1024;
 /// The driver's side of a connection.
 #[derive(Debug)]
 pub(super) struct ClientStream {
-    stream: Stream,
+    stream: ServerSocket,
     is_logged_in: Arc<AtomicBool>,
     login_bytes: usize,
 }
 
 impl ClientStream {
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: ServerSocket) -> Self {
         Self { stream, is_logged_in: Arc::default(), login_bytes: 0 }
     }
 

@@ -19,7 +19,7 @@ pub(crate) async fn identify_system<S: AsyncRead + AsyncWrite + Unpin>(wire: &mu
         let history = History { system_id: text()?.parse().ok()?, timeline: text()?.parse().ok()? };
         Some(Identity::new(history, text()?.parse().ok()?))
     };
-    parse().ok_or_else(|| error::protocol("its answer to IDENTIFY_SYSTEM is not valid"))
+    parse().ok_or_else(|| error::protocol("its response to IDENTIFY_SYSTEM is not valid"))
 }
 
 /// Like [`identify_system`], with the ends of earlier timelines.

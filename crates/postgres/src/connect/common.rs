@@ -1,4 +1,4 @@
-//! One connection for all parts of a process that only make short requests now and then.
+//! The common connection: a pool of size one for all components of a process that only make occasional short requests.
 //!
 //! Small plans of hosted databases allow about 20 connections, and the user's service needs most of them.
 
@@ -12,21 +12,21 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout};
 
-/// How long a request waits for other requests before it opens a new connection.
-const PATIENCE: Duration = Duration::from_millis(250);
-/// If logins are slow, it waits for the time of so many. Otherwise, the requests behind a login would give up its
-/// connection before it is open, again and again.
-const PATIENCE_IN_LOGINS: u32 = 6;
-/// The lease of the store allows two such waits between its renewals.
-const LONGEST_PATIENCE: Duration = Duration::from_millis(1500);
+/// The shortest time that a request waits for the connection before it opens a new one.
+const MIN_ACQUIRE_TIMEOUT: Duration = Duration::from_millis(250);
+/// If logins are slow, a request waits for this many login durations. Otherwise the requests queued behind a login
+/// would keep abandoning the connection before it is open.
+const LOGINS_PER_ACQUIRE_TIMEOUT: u32 = 6;
+/// The longest wait for the connection. The built-in store's lease allows for two such waits between renewals.
+const MAX_ACQUIRE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Where a connection is kept between requests. It is empty until the first request, and after a fault.
-pub(crate) type Place<C> = Arc<Mutex<Option<C>>>;
+/// Holds a connection between requests. It is empty until the first request, and after a fault.
+pub(crate) type ConnectionCell<C> = Arc<Mutex<Option<C>>>;
 
 /// A connection that requests use one after the other. They must leave no settings and no locks in its session.
 #[derive(Debug)]
 pub(crate) struct Common<C> {
-    current: std::sync::Mutex<Place<C>>,
+    current: std::sync::Mutex<ConnectionCell<C>>,
     /// `None` in a command, which has one runtime at a time.
     runtime: Option<Handle>,
     /// How long the last login has taken, in milliseconds. The first one counts as slow until it has ended.
@@ -34,19 +34,19 @@ pub(crate) struct Common<C> {
 }
 
 impl<C> Common<C> {
-    /// The current runtime has to outlive all parts that use the connection.
+    /// Creates the pool for a long-running process. The current runtime must outlive all components that use it.
     pub(crate) fn new() -> Self {
         Self { runtime: Some(Handle::current()), ..Self::of_command() }
     }
 
-    /// Its connection ends with the runtime that opens it.
+    /// Creates the pool for a CLI command. The connection ends with the runtime that opens it.
     pub(crate) fn of_command() -> Self {
-        let login_time = AtomicU64::new(LONGEST_PATIENCE.as_millis() as u64);
+        let login_time = AtomicU64::new(MAX_ACQUIRE_TIMEOUT.as_millis() as u64);
         Self { current: std::sync::Mutex::default(), runtime: None, login_time }
     }
 
-    /// Opens a connection whose socket and task belong to the runtime of [`new`](Self::new). Each part has a runtime of
-    /// its own, and the connection must not end with the part that has happened to open it.
+    /// Opens a connection whose socket and task belong to the runtime of [`new`](Self::new). Each component has a
+    /// runtime of its own, and the connection must not end with the component that happened to open it.
     pub(crate) async fn open<T>(&self, open: impl Future<Output = T>) -> T {
         let (mut open, began) = (pin!(open), Instant::now());
         let opened = poll_fn(|context| {
@@ -58,31 +58,31 @@ impl<C> Common<C> {
         opened
     }
 
-    /// Waits for the connection. A slow request, such as one that waits for a lock, holds up no other: it keeps the
-    /// old connection until it ends, and the others continue with a new one.
+    /// Waits for the connection. To avoid head-of-line blocking, a slow request, such as one that waits for a lock,
+    /// keeps the old connection until it ends, while the other requests continue with a new one.
     pub(crate) async fn lock(&self) -> OwnedMutexGuard<Option<C>> {
         loop {
-            let place = Arc::clone(&self.current());
-            if let Ok(guard) = timeout(self.patience(), Arc::clone(&place).lock_owned()).await {
+            let cell = Arc::clone(&self.current());
+            if let Ok(guard) = timeout(self.acquire_timeout(), Arc::clone(&cell).lock_owned()).await {
                 return guard;
             }
             let mut current = self.current();
             // Another waiting request may have replaced it already.
-            if Arc::ptr_eq(&current, &place) {
-                tracing::debug!("a request is slow, so the others get a new connection");
-                *current = Place::default();
+            if Arc::ptr_eq(&current, &cell) {
+                tracing::debug!("a request is slow; opening a new connection for the others");
+                *current = ConnectionCell::default();
             }
         }
     }
 
-    fn patience(&self) -> Duration {
+    fn acquire_timeout(&self) -> Duration {
         let login = Duration::from_millis(self.login_time.load(Ordering::Relaxed));
         // A command has no lease to renew, and its database is often far away.
-        let least = if self.runtime.is_some() { PATIENCE } else { LONGEST_PATIENCE };
-        (login * PATIENCE_IN_LOGINS).clamp(least, LONGEST_PATIENCE)
+        let min_timeout = if self.runtime.is_some() { MIN_ACQUIRE_TIMEOUT } else { MAX_ACQUIRE_TIMEOUT };
+        (login * LOGINS_PER_ACQUIRE_TIMEOUT).clamp(min_timeout, MAX_ACQUIRE_TIMEOUT)
     }
 
-    fn current(&self) -> std::sync::MutexGuard<'_, Place<C>> {
+    fn current(&self) -> std::sync::MutexGuard<'_, ConnectionCell<C>> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -93,10 +93,10 @@ mod tests {
 
     use super::*;
 
-    /// Makes a request that takes this time, and returns the name of the request that has opened its connection.
+    /// Creates a request that takes this time, and returns the name of the request that has opened its connection.
     async fn request(common: &Common<Arc<str>>, name: &str, takes: Duration) -> Arc<str> {
-        let mut place = common.lock().await;
-        let connection = Arc::clone(place.get_or_insert_with(|| name.into()));
+        let mut cell = common.lock().await;
+        let connection = Arc::clone(cell.get_or_insert_with(|| name.into()));
         sleep(takes).await;
         connection
     }
@@ -106,14 +106,14 @@ mod tests {
         let common = Common::<()>::new();
         let part = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(common.open(async { Some(tokio::spawn(sleep(PATIENCE))) }))
+            runtime.block_on(common.open(async { Some(tokio::spawn(sleep(MIN_ACQUIRE_TIMEOUT))) }))
         });
         assert!(part.join().unwrap().unwrap().await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn short_requests_wait_for_each_other() {
-        let (common, short) = (Common::new(), PATIENCE / 4);
+        let (common, short) = (Common::new(), MIN_ACQUIRE_TIMEOUT / 4);
         let used = tokio::join!(biased; request(&common, "a", short), request(&common, "b", short));
         assert_eq!((&*used.0, &*used.1), ("a", "a"));
     }
@@ -123,13 +123,13 @@ mod tests {
         let (common, logins) = (Common::new(), AtomicU64::new(0));
         let part = async || {
             for _ in 0..100 {
-                let mut place = common.lock().await;
-                if place.is_none() {
-                    common.open(sleep(PATIENCE * 2)).await;
-                    *place = Some(logins.fetch_add(1, Ordering::Relaxed));
+                let mut cell = common.lock().await;
+                if cell.is_none() {
+                    common.open(sleep(MIN_ACQUIRE_TIMEOUT * 2)).await;
+                    *cell = Some(logins.fetch_add(1, Ordering::Relaxed));
                 }
-                drop(place);
-                sleep(PATIENCE / 5).await;
+                drop(cell);
+                sleep(MIN_ACQUIRE_TIMEOUT / 5).await;
             }
         };
         tokio::join!(part(), part(), part());
@@ -138,10 +138,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn those_behind_a_slow_request_share_one_new_connection_and_the_old_one_is_closed() {
-        let (common, short) = (Common::new(), PATIENCE / 4);
+        let (common, short) = (Common::new(), MIN_ACQUIRE_TIMEOUT / 4);
         let (slow, second, third) = tokio::join!(
             biased;
-            request(&common, "slow", PATIENCE * 100),
+            request(&common, "slow", MIN_ACQUIRE_TIMEOUT * 100),
             request(&common, "other", short),
             request(&common, "other", short),
         );

@@ -49,11 +49,12 @@ impl Conninfo {
         }
     }
 
-    /// Returns the options that say where the database is, without the login.
+    /// Returns only the options that locate the database (host, address, port and name), without credentials.
     #[must_use]
-    pub fn place(&self) -> Self {
-        let is_place = |(name, _): &(String, String)| ["host", "hostaddr", "port", "dbname"].contains(&name.as_str());
-        Self(self.0.clone().into_iter().filter(is_place).collect())
+    pub fn location(&self) -> Self {
+        let is_location =
+            |(name, _): &(String, String)| ["host", "hostaddr", "port", "dbname"].contains(&name.as_str());
+        Self(self.0.clone().into_iter().filter(is_location).collect())
     }
 
     /// Returns all options.
@@ -140,9 +141,9 @@ fn decoded(part: &str, text: &str) -> Result<String, Fault> {
 fn pairs(text: &str) -> Result<Conninfo, Fault> {
     let mut all = Conninfo::default();
     let mut chars = text.chars().peekable();
-    let blanks = |chars: &mut Peekable<Chars<'_>>| while chars.next_if(|c| c.is_whitespace()).is_some() {};
+    let skip_whitespace = |chars: &mut Peekable<Chars<'_>>| while chars.next_if(|c| c.is_whitespace()).is_some() {};
     loop {
-        blanks(&mut chars);
+        skip_whitespace(&mut chars);
         if chars.peek().is_none() {
             return Ok(all);
         }
@@ -150,11 +151,11 @@ fn pairs(text: &str) -> Result<Conninfo, Fault> {
         while let Some(c) = chars.next_if(|c| *c != '=' && !c.is_whitespace()) {
             name.push(c);
         }
-        blanks(&mut chars);
+        skip_whitespace(&mut chars);
         if chars.next() != Some('=') {
             return Err(invalid("the connection options are neither a postgres:// URL nor key=value pairs"));
         }
-        blanks(&mut chars);
+        skip_whitespace(&mut chars);
         let value = value(&mut chars).ok_or_else(|| invalid(format!("the value of {name} has no closing quote")))?;
         all.set(&name, &value);
     }

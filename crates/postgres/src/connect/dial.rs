@@ -18,7 +18,7 @@ use waljet_tls::FailureExplainer;
 
 use crate::connect::channel_binding::server_end_point;
 use crate::connect::frames::send;
-use crate::connect::keepalives::Reading;
+use crate::connect::keepalives::ReadPattern;
 use crate::connect::options::{ConnectOptions, Endpoint, SslMode, SslNegotiation};
 use crate::connect::server_error::ServerError;
 use crate::connect::silent_hosts::note_attempt;
@@ -34,13 +34,14 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest TCP segment that the server may send. It is a jumbo frame, so only loopback would have larger ones.
 ///
 /// The replication stream has a small receive buffer. If a segment does not fit into that buffer, the server's kernel
-/// sends a part of it only every 200 ms (silly window avoidance). The limit can be set only before the connection opens.
+/// sends a part of it only every 200 ms (silly window avoidance). The limit can be set only before the connection
+/// opens.
 #[cfg(target_os = "linux")]
 const LARGEST_SEGMENT: libc::c_int = 9000;
 
 /// The connection of a session.
 #[derive(Debug)]
-pub(crate) enum Stream {
+pub(crate) enum ServerSocket {
     /// A TCP connection.
     Tcp(TcpStream),
     /// A unix socket.
@@ -58,12 +59,12 @@ pub(crate) enum Stream {
 pub(crate) async fn open_session<T, F>(
     options: &ConnectOptions,
     endpoint: &Endpoint,
-    start: impl Fn(Stream) -> F,
+    start: impl Fn(ServerSocket) -> F,
 ) -> Result<T, Fault>
 where
     F: Future<Output = Result<T, Fault>>,
 {
-    // It would take a place of a role with a connection limit.
+    // An idle session would count towards the role's connection limit.
     drop(Steps::take_idle());
     let mut rejected = None;
     for encryption in options.ssl_mode.encryptions() {
@@ -102,13 +103,13 @@ where
     Err(rejected.unwrap_or_else(|| error::protocol("no encryption was tried")))
 }
 
-impl Wire<Stream> {
+impl Wire<ServerSocket> {
     /// Opens a session for replication at one address.
     pub(crate) async fn connect(options: &ConnectOptions, endpoint: &Endpoint) -> Result<Self, Fault> {
         open_session(options, endpoint, |stream| async move {
             let end_point = stream.server_end_point();
             let mut wire = Wire::start(stream, options, endpoint, end_point, HANDSHAKE_TIMEOUT).await?;
-            wire.ask_for_keepalives(Reading::Paused);
+            wire.ask_for_keepalives(ReadPattern::Paused);
             Ok(wire)
         })
         .await
@@ -165,7 +166,7 @@ async fn dial(
     options: &ConnectOptions,
     endpoint: &Endpoint,
     encryption: Encryption,
-) -> Result<(Stream, Option<FailureExplainer>), Fault> {
+) -> Result<(ServerSocket, Option<FailureExplainer>), Fault> {
     let limit = options.connect_timeout;
     let unreachable = || unreachable(endpoint);
     let opened = timeout(limit, open(endpoint)).await;
@@ -175,27 +176,27 @@ async fn dial(
     let stream = match opened {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(unreachable().cause(error)),
-        Err(_) => return Err(unreachable().cause(format!("no answer within {} s", limit.as_secs_f32()))),
+        Err(_) => return Err(unreachable().cause(format!("no response within {} s", limit.as_secs_f32()))),
     };
     // PostgreSQL does not support TLS on Unix sockets.
-    let Stream::Tcp(tcp) = stream else { return Ok((stream, None)) };
+    let ServerSocket::Tcp(tcp) = stream else { return Ok((stream, None)) };
     set_socket_options(&tcp, options).map_err(|error| unreachable().cause(error))?;
     tls::warn_of_unused_root_cert(options, &endpoint.host());
     if encryption == Encryption::Never {
-        return Ok((Stream::Tcp(tcp), None));
+        return Ok((ServerSocket::Tcp(tcp), None));
     }
     timeout(HANDSHAKE_TIMEOUT, start_tls(options, &endpoint.host(), tcp, encryption))
         .await
         .map_err(|_| error::timed_out("start TLS", HANDSHAKE_TIMEOUT))?
 }
 
-async fn open(endpoint: &Endpoint) -> io::Result<Stream> {
+async fn open(endpoint: &Endpoint) -> io::Result<ServerSocket> {
     match endpoint {
-        Endpoint::Unix { folder, port } => {
-            UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await.map(Stream::Unix)
+        Endpoint::Unix { directory, port } => {
+            UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await.map(ServerSocket::Unix)
         }
-        Endpoint::Tcp { address: Some(address), port, .. } => open_tcp((*address, *port)).await.map(Stream::Tcp),
-        Endpoint::Tcp { host, port, .. } => open_tcp((host.as_str(), *port)).await.map(Stream::Tcp),
+        Endpoint::Tcp { address: Some(address), port, .. } => open_tcp((*address, *port)).await.map(ServerSocket::Tcp),
+        Endpoint::Tcp { host, port, .. } => open_tcp((host.as_str(), *port)).await.map(ServerSocket::Tcp),
     }
 }
 
@@ -213,7 +214,7 @@ pub(crate) async fn open_tcp(server: impl ToSocketAddrs) -> io::Result<TcpStream
 
 async fn open_address(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // The connection also works if a sandbox refuses this option.
+    // The connection also works if a sandbox rejects this option.
     #[cfg(target_os = "linux")]
     let _ = set_option(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MAXSEG, LARGEST_SEGMENT);
     socket.connect(address).await
@@ -224,7 +225,7 @@ async fn start_tls(
     host: &str,
     mut tcp: TcpStream,
     encryption: Encryption,
-) -> Result<(Stream, Option<FailureExplainer>), Fault> {
+) -> Result<(ServerSocket, Option<FailureExplainer>), Fault> {
     if options.ssl_negotiation == SslNegotiation::Postgres {
         let request = |to: &mut _| {
             ssl_request(to);
@@ -235,18 +236,20 @@ async fn start_tls(
         // before it.
         match tcp.read_u8().await.map_err(|error| error::lost("request TLS", error))? {
             b'S' => {}
-            b'N' if encryption == Encryption::IfOffered => return Ok((Stream::Tcp(tcp), None)),
+            b'N' if encryption == Encryption::IfOffered => return Ok((ServerSocket::Tcp(tcp), None)),
             b'N' => {
                 return Err(Fault::new(TLS, format!("{host} does not offer TLS, but sslmode requires it"))
                     .hint("set ssl = on on the server; if the network is trusted, set sslmode=prefer"));
             }
-            answer => {
-                return Err(error::protocol(format_args!("it answered the request for TLS with byte {answer:#04x}")));
+            response => {
+                return Err(error::protocol(format_args!(
+                    "it responded to the request for TLS with byte {response:#04x}"
+                )));
             }
         }
     }
     let (stream, explainer) = tls::handshake(options, host, tcp).await?;
-    Ok((Stream::Tls(Box::new(stream)), Some(explainer)))
+    Ok((ServerSocket::Tls(Box::new(stream)), Some(explainer)))
 }
 
 #[cfg(unix)]
@@ -288,7 +291,7 @@ pub(crate) fn set_option(
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-impl Stream {
+impl ServerSocket {
     /// Returns the IP address of the server, or `None` for a Unix socket.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.tcp()?.peer_addr().ok().map(|address| address.ip())
@@ -310,7 +313,7 @@ impl Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ServerSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -320,7 +323,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for ServerSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),

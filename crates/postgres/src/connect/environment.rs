@@ -3,7 +3,7 @@
 use waljet_fault::Fault;
 
 use crate::connect::login::Login;
-use crate::connect::options::{ConnectOptions, SslMode, word};
+use crate::connect::options::{ConnectOptions, SslMode, ssl_mode_name};
 
 impl ConnectOptions {
     /// Returns the variables with which another program connects to the first server. They include the password.
@@ -15,7 +15,7 @@ impl ConnectOptions {
         let mut variables = vec![("PGDATABASE", self.dbname().to_owned())];
         // The default is omitted, because clients for Node treat "prefer" as "require".
         if self.ssl_mode != SslMode::Prefer {
-            variables.push(("PGSSLMODE", word(self.ssl_mode).to_owned()));
+            variables.push(("PGSSLMODE", ssl_mode_name(self.ssl_mode).to_owned()));
         }
         if let Some(path) = &self.ssl_root_cert {
             variables.push(("PGSSLROOTCERT", path.display().to_string()));
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn the_words_of_sslmode_are_those_that_are_read() {
         for word_of_libpq in ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"] {
-            assert_eq!(word(word_of_libpq.parse().unwrap()), word_of_libpq);
+            assert_eq!(ssl_mode_name(word_of_libpq.parse().unwrap()), word_of_libpq);
         }
     }
 }

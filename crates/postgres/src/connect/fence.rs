@@ -1,8 +1,9 @@
-//! Keeps the parts of a process from continuing with a database that may have lost commits.
+//! A fence that stops a process from continuing with a database that may have lost commits. The database's incarnation
+//! serves as an epoch: sessions with any other incarnation are rejected.
 //!
-//! A failover or a restore ends all sessions. So it is enough to check each new one, before its first use. The snapshot
-//! of a disk cannot be told from a restart, and so a restart counts, too. A connection to a pooler outlives its
-//! server, so it is given up when a transaction finds another one.
+//! A failover or a restore ends all sessions, so it is enough to check each new session before its first use. A
+//! restored disk snapshot cannot be distinguished from a restart, so a restart also starts a new incarnation. A
+//! connection to a pooler outlives its server, so it is closed when a transaction finds a different server.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,7 +22,8 @@ pub(crate) const INCARNATION: &str = "(SELECT pg_catalog.format('%s/%s/%s', \
 #[derive(Clone, Debug)]
 pub struct Fence {
     incarnation: Arc<str>,
-    /// What the first session at this address has found. If that is another database, all sessions are admitted.
+    /// The incarnation that the first session at this address found. If it is a different database, all sessions are
+    /// admitted.
     first: Arc<OnceLock<String>>,
     is_outdated: watch::Sender<bool>,
 }
@@ -44,7 +46,8 @@ impl Fence {
         let _ = self.is_outdated.subscribe().wait_for(|is_outdated| *is_outdated).await;
     }
 
-    /// Decides about a new session. That of a standby is refused, too, because it would survive a promotion.
+    /// Admits or rejects a new session. A session with a standby is rejected, too, because it would survive a
+    /// promotion.
     pub(super) fn admit(&self, found: &str, is_standby: bool) -> Result<(), Fault> {
         let first = if is_standby { self.first.get() } else { Some(self.first.get_or_init(|| found.to_owned())) };
         if *found == *self.incarnation || first.is_none_or(|first| **first != *self.incarnation) {
@@ -54,6 +57,6 @@ impl Fence {
             return Err(Fault::new(UNAVAILABLE, "the server is a standby, but a primary is required"));
         }
         self.is_outdated.send_replace(true);
-        Err(Fault::new(UNAVAILABLE, "the database was restarted or replaced, so this part has to start again"))
+        Err(Fault::new(UNAVAILABLE, "the database was restarted or replaced, so this component has to restart"))
     }
 }

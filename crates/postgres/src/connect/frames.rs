@@ -16,14 +16,14 @@ use waljet_fault::Fault;
 
 use crate::error;
 
-/// Room for one read. A payload keeps its whole block alive, so larger blocks would cost memory when few of the
-/// received messages are kept.
+/// The buffer size for one read. A payload keeps its whole block alive, so larger blocks would cost memory when few of
+/// the received messages are kept.
 const READ_BLOCK: usize = 64 * 1024;
 
 /// PostgreSQL sends no message larger than this. A larger length is damaged data, and must not reserve memory.
 const MAX_MESSAGE_SIZE: usize = 1 << 30;
 
-/// The limit until the login has succeeded, since anybody may have answered. libpq allows less.
+/// The size limit until the login has succeeded, since the peer is untrusted until then. libpq allows less.
 const MAX_LOGIN_MESSAGE_SIZE: usize = 64 * 1024;
 
 /// One message of the server.

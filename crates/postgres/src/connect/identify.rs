@@ -5,7 +5,7 @@ use waljet_event::{History, Lsn};
 use waljet_fault::{Action, Fault};
 
 use super::commands;
-use super::control::Control;
+use super::control_connection::ControlConnection;
 use super::options::ConnectOptions;
 use super::row::parsed;
 use super::server_error::ServerError;
@@ -24,16 +24,16 @@ pub(crate) const SYSTEM_ID: &str =
 /// May be cancelled.
 pub fn identify(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(connect).await?;
+        let control = ControlConnection::connect(connect).await?;
         identify_at(connect, &control).await
     })
 }
 
-/// Like [`identify`], but opens a replication connection only if SQL cannot answer. On a standby, SQL shows a new
+/// Like [`identify`], but opens a replication connection only if SQL is not enough. On a standby, SQL shows a new
 /// timeline too late.
 pub fn identify_preferring_sql(connect: &ConnectOptions) -> BoxFuture<'_, Result<History, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(connect).await?;
+        let control = ControlConnection::connect(connect).await?;
         if !control.standby
             && let Ok((history, _)) = identify_by_sql(&control, "pg_current_wal_lsn()").await
         {
@@ -51,24 +51,29 @@ pub fn timeline_start(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, 
 /// Reads the ancestors of a timeline, each with the position at which the server left it.
 pub fn switch_points(connect: &ConnectOptions, timeline: u32) -> BoxFuture<'_, Result<Vec<(u32, Lsn)>, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(connect).await?;
+        let control = ControlConnection::connect(connect).await?;
         let mut wire = Wire::connect(connect, &control.endpoint).await?;
         commands::switch_points(&mut wire, timeline).await
     })
 }
 
-/// Reads the server's history, and the highest position that it has given out. It needs no replication connection.
+/// Reads the server's system identifier and timeline, and its WAL insert position. Needs no replication connection.
 pub fn last_position(connect: &ConnectOptions) -> BoxFuture<'_, Result<(History, Lsn), Fault>> {
-    Box::pin(async move { identify_by_sql(&Control::connect(connect).await?, "pg_current_wal_insert_lsn()").await })
+    Box::pin(async move {
+        identify_by_sql(&ControlConnection::connect(connect).await?, "pg_current_wal_insert_lsn()").await
+    })
 }
 
 /// Like [`identify`], for the server of this control connection.
-pub(crate) async fn identify_at(connect: &ConnectOptions, control: &Control) -> Result<History, Fault> {
+pub(crate) async fn identify_at(connect: &ConnectOptions, control: &ControlConnection) -> Result<History, Fault> {
     Ok(identify_with_end(connect, control).await?.0)
 }
 
 /// Like [`identify_at`], with the end of the WAL.
-pub(crate) async fn identify_with_end(connect: &ConnectOptions, control: &Control) -> Result<(History, Lsn), Fault> {
+pub(crate) async fn identify_with_end(
+    connect: &ConnectOptions,
+    control: &ControlConnection,
+) -> Result<(History, Lsn), Fault> {
     if !connect.pooled {
         match Wire::connect(connect, &control.endpoint).await {
             // The role of a reader has no `REPLICATION`.
@@ -80,7 +85,7 @@ pub(crate) async fn identify_with_end(connect: &ConnectOptions, control: &Contro
 }
 
 /// `end` is the function for the end of the WAL, where the server allows one.
-async fn identify_by_sql(control: &Control, end: &str) -> Result<(History, Lsn), Fault> {
+async fn identify_by_sql(control: &ControlConnection, end: &str) -> Result<(History, Lsn), Fault> {
     let (timeline, end) = if control.standby {
         ("(pg_control_checkpoint()).timeline_id", "pg_last_wal_replay_lsn()")
     } else if control.wal == WalFunctions::Allowed {
@@ -91,7 +96,7 @@ async fn identify_by_sql(control: &Control, end: &str) -> Result<(History, Lsn),
     let sql = |end: &str| format!("SELECT {SYSTEM_ID} AS system, {timeline} AS timeline, {end} AS wal_end");
     let row = match control.row("identify the server", &sql(end)).await {
         // The relay's tables do not exist yet, or this role may not read them.
-        Err(fault) if control.wal == WalFunctions::Refused && ServerError::is_behind(&fault, "42") => {
+        Err(fault) if control.wal == WalFunctions::Refused && ServerError::has_sqlstate(&fault, "42") => {
             control.row("identify the server", &sql(FIRST_POSITION)).await?
         }
         row => row?,

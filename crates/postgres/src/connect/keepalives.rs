@@ -1,30 +1,33 @@
-//! Asks the server to end a session whose machine has vanished.
+//! Enables server-side TCP keepalives, so that the server ends a session whose client machine has vanished.
 //!
-//! Such a machine closes no connection. By default, PostgreSQL keeps its sessions and their locks for two hours. The
-//! request follows the login and may be refused, since not every server and operating system has these settings.
+//! A vanished machine does not close its connections. By default, PostgreSQL keeps such sessions and their locks for
+//! two hours. The request is sent after the login and may be rejected, since not every server and operating system has
+//! these settings.
 
-/// Takes back the user timeout of [`request`], if the session has it. It returns no row.
+/// Resets the `tcp_user_timeout` that [`request`] has set, if any. Returns no row.
 pub(super) const NO_USER_TIMEOUT: &str = "SELECT WHERE CASE pg_catalog.current_setting('tcp_user_timeout') \
     WHEN '30000' THEN pg_catalog.set_config('tcp_user_timeout', NULL, false) IS NULL END;";
 
-/// Lets the server cancel a request that waits, as soon as its connection has ended: by a signal, a crash or the
-/// keepalives. A command of replication does not start that timer, but keeps the one of the statement just before it.
+/// Makes the server cancel a waiting request as soon as its connection has ended, whether by a signal, a crash or the
+/// keepalives. A replication command does not start the check timer, but inherits it from the preceding statement.
 pub(crate) const CANCEL_WITHOUT_CLIENT: &str = "SET client_connection_check_interval = 500; SELECT";
 
 /// How a client reads what the server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum ReadPattern {
     /// At once. The session also gets a user timeout, since no keepalive is sent while data is unacknowledged.
     Prompt,
     /// With pauses of any length. A user timeout would end the session when its socket has been full for that long.
     Paused,
 }
 
-/// Returns the statement with which the session `pid` ends after 30 s without an answer. It changes no other session.
+/// Returns the statement that makes the server end session `pid` after 30 s without a response. It changes no other
+/// session.
 ///
-/// The operator's values stay. With any of them, there is no user timeout, which would override the keepalives' count.
-pub(super) fn request(pid: i32, reading: Reading) -> String {
-    let is_prompt = reading == Reading::Prompt;
+/// Values that the operator has set are kept. If there are any, `tcp_user_timeout` is not set, because it would
+/// override the keepalive count.
+pub(super) fn request(pid: i32, read_pattern: ReadPattern) -> String {
+    let is_prompt = read_pattern == ReadPattern::Prompt;
     format!(
         "WITH wanted AS (SELECT name, value, source IN ('default', 'session') AS is_free \
            FROM pg_catalog.pg_show_all_settings() JOIN (VALUES ('tcp_keepalives_idle', '10'), \

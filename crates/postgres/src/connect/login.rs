@@ -1,4 +1,5 @@
-//! Finds role and password. This is repeated for each connection, so that they can change while the relay runs.
+//! Looks up the role and the password. The lookup is repeated for each connection, so that credentials can be rotated
+//! while the relay runs.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use crate::connect::server_error::{at_login, from_client};
 use crate::connect::url_list::split_urls;
 use crate::error::{AUTHENTICATION, AUTHENTICATION_METHOD, METHODS, invalid, unbound};
 
-/// The default socket folders of PostgreSQL and of distributions. A password file calls them `localhost`.
+/// The default socket directories of PostgreSQL and of distributions. A password file calls them `localhost`.
 const SOCKETS: [&str; 3] = ["/tmp", "/var/run/postgresql", "/run/postgresql"];
 
 /// Role and password.
@@ -39,9 +40,9 @@ impl Login {
             let conninfo = Conninfo::parse(&line(path)?)?;
             login.user = conninfo.get("user").map_or(login.user, str::to_owned);
             password = conninfo.get("password").map(str::to_owned);
-        } else if let Some(listed) = options.list_file.as_ref().and_then(|(path, place)| listed(path, place)) {
+        } else if let Some(listed) = options.list_file.as_ref().and_then(|(path, location)| listed(path, location)) {
             login.user = listed.get("user").map_or(login.user, str::to_owned);
-            // The password of the start may be from a variable.
+            // The password given at startup may have come from an environment variable.
             password = listed.get("password").map(str::to_owned).or(password);
         }
         if let Some(path) = &options.password_file {
@@ -72,7 +73,7 @@ impl Login {
             return Ok(());
         }
         let host = match endpoint {
-            Endpoint::Unix { folder, .. } if SOCKETS.iter().any(|known| folder == Path::new(known)) => {
+            Endpoint::Unix { directory, .. } if SOCKETS.iter().any(|known| directory == Path::new(known)) => {
                 "localhost".to_owned()
             }
             _ => endpoint.host(),
@@ -152,11 +153,11 @@ fn is_open_to_others(_path: &Path) -> bool {
     false
 }
 
-/// Finds a database in a list. If it is not there any more, the login of the start stays: the list of databases changes
-/// only with a restart.
-fn listed(path: &Path, place: &Conninfo) -> Option<Conninfo> {
+/// Finds a database in a file of URLs. If the database is no longer listed, the credentials from startup stay in use,
+/// because the set of databases only changes with a restart.
+fn listed(path: &Path, location: &Conninfo) -> Option<Conninfo> {
     let urls = split_urls(&waljet_tls::read_text(path).ok()?);
-    urls.iter().filter_map(|url| Conninfo::parse(url).ok()).find(|listed| listed.place() == *place)
+    urls.iter().filter_map(|url| Conninfo::parse(url).ok()).find(|listed| listed.location() == *location)
 }
 
 /// Reads a secret. A line break at the end is not part of it, since editors and `echo` add one.

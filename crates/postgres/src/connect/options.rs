@@ -15,7 +15,7 @@ use crate::connect::conninfo::Conninfo;
 use crate::connect::fence::Fence;
 use crate::error::invalid;
 
-/// How long one address may take to answer. libpq has no limit, but a relay needs one.
+/// The connect timeout for one address. libpq has none by default, but a relay needs one.
 pub(crate) const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long sent bytes may stay unacknowledged before the kernel closes the connection.
 pub(crate) const DEFAULT_TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,12 +50,13 @@ pub struct ConnectOptions {
     pub password_file: Option<PathBuf>,
     /// A file with a connection string. Its user and password are read again for each connection.
     pub conninfo_file: Option<PathBuf>,
-    /// A file with the URLs of several databases, and the [place](Conninfo::place) by which this one is found there.
+    /// A file with the URLs of several databases, and the [location](Conninfo::location) that identifies this one in
+    /// it.
     /// Its user and password are read again for each connection.
     pub list_file: Option<(PathBuf, Conninfo)>,
     /// libpq's password file; `None` for `~/.pgpass`.
     pub passfile: Option<PathBuf>,
-    /// How long one address may take to answer.
+    /// The connect timeout for one address.
     pub connect_timeout: Duration,
     /// How long sent bytes may stay unacknowledged; zero for the default of the kernel.
     pub(crate) tcp_user_timeout: Duration,
@@ -69,14 +70,15 @@ pub struct ConnectOptions {
     pub is_known_direct: bool,
     /// Whether the sessions are those of a command that only reads. It needs no more than `SELECT`.
     pub(crate) only_reads: bool,
-    /// What each new session for SQL has to pass.
+    /// The fence that each new SQL session must pass.
     pub fence: Option<Fence>,
-    /// The connection that all clones of these options use for short requests; `None` if each part has its own.
-    /// Only the module `reopening` knows its type, since connections depend on these options and not the reverse.
+    /// The connection that all clones of these options use for short requests; `None` if each component has its own.
+    /// Only the module `lazy_connection` knows its type, since connections depend on these options and not the reverse.
     pub(super) common: Option<Arc<dyn Any + Send + Sync>>,
-    /// Is the same in all clones, which therefore have the same hosts, credentials and encryption.
+    /// An identity shared by all clones, which therefore have the same hosts, credentials and encryption.
     origin: Arc<()>,
-    /// Whether a session of an earlier step will do whatever its name is, and also if it is direct.
+    /// Whether any idle session of an earlier step may be reused, whatever its `application_name`, and even if it is
+    /// direct.
     pub(crate) takes_any_session: bool,
 }
 
@@ -131,8 +133,8 @@ pub(crate) enum Endpoint {
     },
     /// A Unix socket.
     Unix {
-        /// The folder of the socket file.
-        folder: PathBuf,
+        /// The directory of the socket file.
+        directory: PathBuf,
         /// The port in the name of the socket file.
         port: u16,
     },
@@ -247,7 +249,7 @@ impl ConnectOptions {
         Ok(options)
     }
 
-    /// Returns whether waljet uses or ignores an option with this name. It refuses all others.
+    /// Returns whether waljet uses or ignores an option with this name. All other options are rejected.
     #[must_use]
     pub fn knows(name: &str) -> bool {
         USED.contains(&name) || IGNORED.iter().any(|(ignored, _)| *ignored == name)
@@ -335,7 +337,7 @@ impl ConnectOptions {
         &self.user
     }
 
-    /// Returns the options for a session of its own. A pooler refuses such a login.
+    /// Returns the options for a direct session. A pooler rejects such a login.
     #[must_use]
     pub fn direct(&self) -> Self {
         Self { pooled: false, ..self.clone() }
@@ -380,10 +382,10 @@ impl ConnectOptions {
 
     /// Returns whether a session that has logged in with `earlier` can stand in for a login with these options.
     pub(super) fn accepts(&self, earlier: &Self, has_settings: bool) -> bool {
-        let manner = |of: &Self| (of.application_name.clone(), of.pooled, of.is_known_direct);
+        let session_kind = |of: &Self| (of.application_name.clone(), of.pooled, of.is_known_direct);
         Arc::ptr_eq(&self.origin, &earlier.origin)
             && (self.dbname(), self.fence.is_some()) == (earlier.dbname(), earlier.fence.is_some())
-            && (manner(self) == manner(earlier) || self.takes_any_session && has_settings)
+            && (session_kind(self) == session_kind(earlier) || self.takes_any_session && has_settings)
     }
 
     /// Settings of the session in the form of the server's command line: `-c name=value`.
@@ -434,7 +436,7 @@ fn hosts(conninfo: &Conninfo) -> Result<Vec<Endpoint>, Fault> {
         };
         let host = hosts.get(index).copied().unwrap_or_default();
         Ok(match address {
-            None if host.starts_with('/') => Endpoint::Unix { folder: host.into(), port },
+            None if host.starts_with('/') => Endpoint::Unix { directory: host.into(), port },
             None if host.is_empty() => return Err(invalid("one of several hosts has no name")),
             None => Endpoint::Tcp { host: host.to_owned(), address: None, port },
             Some(address) if host.is_empty() => {
@@ -448,7 +450,7 @@ fn hosts(conninfo: &Conninfo) -> Result<Vec<Endpoint>, Fault> {
 
 fn one_of<T: Copy>(name: &str, value: &str, values: &[(&str, T)]) -> Result<T, Fault> {
     let expected = || values.iter().map(|(value, _)| *value).collect::<Vec<_>>().join(", ");
-    let found = values.iter().find(|(word, _)| *word == value).map(|(_, meaning)| *meaning);
+    let found = values.iter().find(|(ssl_mode_name, _)| *ssl_mode_name == value).map(|(_, meaning)| *meaning);
     found.ok_or_else(|| invalid_value(name, &format!("one of {}", expected()), value))
 }
 
@@ -475,7 +477,7 @@ impl Endpoint {
     pub(crate) fn host(&self) -> String {
         match self {
             Self::Tcp { host, .. } => host.clone(),
-            Self::Unix { folder, .. } => folder.display().to_string(),
+            Self::Unix { directory, .. } => directory.display().to_string(),
         }
     }
 
@@ -510,7 +512,7 @@ impl fmt::Display for Endpoint {
         match self {
             Self::Tcp { host, port, .. } if host.contains(':') => write!(f, "[{host}]:{port}"),
             Self::Tcp { host, port, .. } => write!(f, "{host}:{port}"),
-            Self::Unix { folder, port } => write!(f, "{}/.s.PGSQL.{port}", folder.display()),
+            Self::Unix { directory, port } => write!(f, "{}/.s.PGSQL.{port}", directory.display()),
         }
     }
 }
@@ -520,12 +522,12 @@ impl std::str::FromStr for SslMode {
 
     fn from_str(text: &str) -> Result<Self, Fault> {
         let modes = [Self::Disable, Self::Allow, Self::Prefer, Self::Require, Self::VerifyCa, Self::VerifyFull];
-        one_of("sslmode", text, &modes.map(|mode| (word(mode), mode)))
+        one_of("sslmode", text, &modes.map(|mode| (ssl_mode_name(mode), mode)))
     }
 }
 
 /// Returns the value of `sslmode` for a mode.
-pub(crate) fn word(mode: SslMode) -> &'static str {
+pub(crate) fn ssl_mode_name(mode: SslMode) -> &'static str {
     match mode {
         SslMode::Disable => "disable",
         SslMode::Allow => "allow",

@@ -1,4 +1,4 @@
-//! A session that stays with one server.
+//! A session that is pinned to one server: after a failover or a restart, it fails instead of reconnecting.
 
 use std::sync::Arc;
 
@@ -9,9 +9,9 @@ use tokio_postgres::types::ToSql;
 use waljet_fault::Fault;
 use waljet_schema::Part;
 
-use crate::connect::control::{ANSWER_TIMEOUT, Control};
+use crate::connect::control_connection::{ControlConnection, RESPONSE_TIMEOUT};
+use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::repeated::{HASH_COLUMN, with_hashes};
 use crate::error::{CONNECTION_LOST, timed_out};
 use crate::setup::install::cached_state;
@@ -19,28 +19,29 @@ use crate::sql::NO_JIT;
 
 /// A session for a command that reads, decides, and then writes. Closed when dropped.
 ///
-/// It never changes to another server. After a failover or a restore, the ids and positions that it has read may mean something else.
+/// It never changes to another server. After a failover or a restore, the ids and positions that it has read may mean
+/// something else.
 #[derive(Debug)]
 pub struct PinnedSession {
-    connection: Connection,
+    connection: PinnedConnection,
     role: String,
 }
 
 #[derive(Debug)]
-enum Connection {
-    Own(Box<Mutex<Control>>),
-    /// The common connection, for as long as its server is the one that was `started` then.
+enum PinnedConnection {
+    Own(Box<Mutex<ControlConnection>>),
+    /// The common connection, valid only while its server's start time equals `started`.
     Common {
-        common: Reopening,
+        common: LazyConnection,
         options: Box<ConnectOptions>,
         started: String,
     },
 }
 
 /// The connection during one request.
-enum Locked<'a> {
-    Own(MutexGuard<'a, Control>),
-    Common(Box<Turn<'a>>),
+enum PinnedGuard<'a> {
+    Own(MutexGuard<'a, ControlConnection>),
+    Common(Box<ConnectionGuard<'a>>),
 }
 
 impl PinnedSession {
@@ -55,16 +56,16 @@ impl PinnedSession {
     }
 
     async fn own(options: &ConnectOptions) -> Result<Self, Fault> {
-        let control = Control::connect(options).await?;
-        Ok(Self { role: control.role.clone(), connection: Connection::Own(Box::new(Mutex::new(control))) })
+        let control = ControlConnection::connect(options).await?;
+        Ok(Self { role: control.role.clone(), connection: PinnedConnection::Own(Box::new(Mutex::new(control))) })
     }
 
     async fn common(options: &ConnectOptions) -> Result<Self, Fault> {
-        let common = Reopening::common(options);
-        let control = common.turn(Control::connect(options)).await?;
+        let common = LazyConnection::common(options);
+        let control = common.acquire(ControlConnection::connect(options)).await?;
         let (role, started) = (control.role.clone(), control.started.clone());
-        control.keep();
-        Ok(Self { role, connection: Connection::Common { common, options: Box::new(options.clone()), started } })
+        control.keep_open();
+        Ok(Self { role, connection: PinnedConnection::Common { common, options: Box::new(options.clone()), started } })
     }
 
     /// Returns the role.
@@ -73,7 +74,8 @@ impl PinnedSession {
         &self.role
     }
 
-    /// Runs a statement in a transaction of its own, and reads each row of its result. `context` is a verb and its object.
+    /// Runs a statement in a transaction of its own, and reads each row of its result. `context` is a verb and its
+    /// object.
     pub async fn query<T>(
         &self,
         context: &str,
@@ -93,10 +95,10 @@ impl PinnedSession {
             };
             transaction.commit().await.and(found)
         };
-        let found = timeout(ANSWER_TIMEOUT, query).await.map_err(|_| timed_out(context, ANSWER_TIMEOUT))?;
+        let found = timeout(RESPONSE_TIMEOUT, query).await.map_err(|_| timed_out(context, RESPONSE_TIMEOUT))?;
         let found = found.map_err(|error| control.failed(context, error))?;
         control.note_idle();
-        locked.keep();
+        locked.keep_open();
         Ok(found)
     }
 
@@ -110,7 +112,7 @@ impl PinnedSession {
     ) -> Result<Vec<T>, Fault> {
         let mut locked = self.lock().await?;
         let known = locked.control().unchanged(context, query).await?;
-        locked.keep();
+        locked.keep_open();
         if let Some(known) = known {
             return Ok(Arc::unwrap_or_clone(known));
         }
@@ -118,51 +120,51 @@ impl PinnedSession {
         let (hashes, rows) = self.query(context, &with_hashes(query), &[], with_hash).await?.into_iter().unzip();
         let mut locked = self.lock().await?;
         let rows = locked.control().remember(query, hashes, rows);
-        locked.keep();
+        locked.keep_open();
         Ok(Arc::unwrap_or_clone(rows))
     }
 
     /// Runs statements whose results are not needed.
     pub async fn execute(&self, context: &str, statements: &str) -> Result<(), Fault> {
         let mut locked = self.lock().await?;
-        locked.control().rows(context, statements).await.map(|_| locked.keep())
+        locked.control().rows(context, statements).await.map(|_| locked.keep_open())
     }
 
     /// Returns whether a table of schema `waljet` exists and takes up space. That needs no privilege.
     pub async fn has_had_rows(&self, table: &str) -> Result<bool, Fault> {
         let mut locked = self.lock().await?;
-        locked.control().has_had_rows(table).await.inspect(|_| locked.keep())
+        locked.control().has_had_rows(table).await.inspect(|_| locked.keep_open())
     }
 
     /// Returns the version of a part of schema `waljet`, or 0 if it is not installed.
     ///
     /// # Errors
     ///
-    /// The part needs a newer program, or any fault of the connection.
+    /// The schema needs a newer waljet binary, or any fault of the connection.
     pub async fn version_of(&self, part: Part) -> Result<usize, Fault> {
         let mut locked = self.lock().await?;
         let state = cached_state(locked.control(), part).await?;
-        locked.keep();
+        locked.keep_open();
         state.refusal().map_or(Ok(state.version), Err)
     }
 
-    async fn lock(&self) -> Result<Locked<'_>, Fault> {
+    async fn lock(&self) -> Result<PinnedGuard<'_>, Fault> {
         match &self.connection {
-            Connection::Own(control) => Ok(Locked::Own(control.lock().await)),
-            Connection::Common { common, options, started } => {
-                let control = Box::pin(common.turn(Control::connect(options))).await?;
+            PinnedConnection::Own(control) => Ok(PinnedGuard::Own(control.lock().await)),
+            PinnedConnection::Common { common, options, started } => {
+                let control = Box::pin(common.acquire(ControlConnection::connect(options))).await?;
                 if control.started == *started {
-                    return Ok(Locked::Common(Box::new(control)));
+                    return Ok(PinnedGuard::Common(Box::new(control)));
                 }
-                control.keep();
+                control.keep_open();
                 Err(Fault::new(CONNECTION_LOST, "the server was restarted or replaced since the last query"))
             }
         }
     }
 }
 
-impl Locked<'_> {
-    fn control(&mut self) -> &mut Control {
+impl PinnedGuard<'_> {
+    fn control(&mut self) -> &mut ControlConnection {
         match self {
             Self::Own(control) => control,
             Self::Common(control) => control,
@@ -170,9 +172,9 @@ impl Locked<'_> {
     }
 
     /// Ends a request that has succeeded.
-    fn keep(self) {
+    fn keep_open(self) {
         if let Self::Common(control) = self {
-            control.keep();
+            control.keep_open();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The settings of a connection that may lead through a pooler in transaction mode.
 //!
-//! Such a pooler refuses settings at the login, and gives each transaction another session, which other clients use,
-//! too. So the settings are sent at the start of each transaction, and end with it.
+//! A pooler in transaction mode rejects settings at login, and gives each transaction a different session, which other
+//! clients also use. So the settings are sent with `SET LOCAL` at the start of each transaction.
 
 use std::fmt::Write as _;
 
@@ -41,14 +41,14 @@ pub(crate) struct LocalSettings {
     /// Whether a transaction is open that already has the settings.
     pub(crate) in_transaction: bool,
     /// The statement of [`stay_with_server`](Self::stay_with_server).
-    guard: Option<String>,
+    server_check: Option<String>,
 }
 
 impl LocalSettings {
     /// Returns the same settings as a session of its own has. `path` comes from [`FIRST_QUERY`].
     pub(crate) fn new(version: u32, path: Option<String>) -> Self {
         let values = vec![("search_path", path.unwrap_or_else(|| "''".to_owned()))];
-        let mut settings = Self { values, writes: false, policies: false, in_transaction: false, guard: None };
+        let mut settings = Self { values, writes: false, policies: false, in_transaction: false, server_check: None };
         settings.set(PINNED);
         // These come too late for a transaction that has begun.
         settings.values.retain(|(name, _)| !name.starts_with("default_transaction"));
@@ -66,7 +66,7 @@ impl LocalSettings {
         self.values.extend(settings.iter().map(|(name, value)| (*name, quote_literal(value))));
     }
 
-    /// Lets all later transactions fail unless their server was `started` at this time. A pooler keeps its clients
+    /// Makes all later transactions fail unless their server's start time is `started`. A pooler keeps its clients
     /// connected through a failover.
     pub(crate) fn stay_with_server(&mut self, started: &str) {
         let body = format!(
@@ -74,7 +74,7 @@ impl LocalSettings {
              RAISE 'the server was restarted or replaced' USING ERRCODE = '{SERVER_REPLACED}'; END IF; END",
             quote_literal(started)
         );
-        self.guard = Some(format!("DO {};", quote_literal(&body)));
+        self.server_check = Some(format!("DO {};", quote_literal(&body)));
     }
 
     /// Returns the first statements of a transaction with this isolation level. They return no rows. `locks` runs
@@ -86,7 +86,7 @@ impl LocalSettings {
             let _ = write!(sql, "SET LOCAL {name}={value};");
         }
         sql.push_str(locks);
-        sql.extend(self.guard.as_deref());
+        sql.extend(self.server_check.as_deref());
         if self.policies {
             let allow = ALLOW_POLICIES.replace("'on', false)", "'on', true)");
             let _ = write!(sql, "SELECT FROM ({allow}) allowed WHERE set_config IS NULL;");

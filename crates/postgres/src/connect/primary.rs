@@ -1,11 +1,11 @@
-//! Follows the primary when a former one stays up, as after a blue/green switchover.
+//! Switches to the new primary when the former primary stays up read-only, as after a blue/green switchover.
 //!
-//! A server whose default for transactions is read-only may be a former primary, or have a full disk. So its sessions
-//! continue, and one of them keeps opening new connections. When one of those reaches another server that is writable,
-//! all sessions with the read-only one end, and each part connects again as it does after a failover.
+//! A server whose transactions are read-only by default may be a former primary, or may have a full disk. So its
+//! sessions continue, while one of them keeps probing with new connections. When a probe reaches a different, writable
+//! server, all sessions with the read-only server end, and each component reconnects as it does after a failover.
 //!
-//! On hosted servers, only `ALTER DATABASE` or `ALTER ROLE` can change that default. But such a setting can also be a
-//! lasting precaution, so it counts only in a process that has seen the same login writable.
+//! On managed servers, only `ALTER DATABASE` or `ALTER ROLE` can change the default. Such a setting can also be a
+//! permanent precaution, so it only counts in a process that has seen the same login writable.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,13 +22,14 @@ use crate::error::UNAVAILABLE;
 /// The setting that makes a server read-only.
 pub(super) const SETTING: &str = "default_transaction_read_only";
 
-/// The column of a session's first query for [`Access::parse`]. Reading `pg_settings` is slow, hence the condition.
+/// The column of a session's first query for [`DefaultAccess::parse`]. Reading `pg_settings` is slow, hence the
+/// condition.
 pub(super) const READ_ONLY_BY: &str = "CASE WHEN pg_catalog.current_setting('default_transaction_read_only') = 'on' \
     THEN (SELECT source FROM pg_catalog.pg_settings WHERE name = 'default_transaction_read_only') END AS read_only_by";
 
 /// The condition that a new session would be read-only. A session that overrides the server's default sees it only by
 /// going back to it, which this does until the end of the transaction. A change for the role or the database reaches no
-/// open session, so that is read from the catalogue. An option in the URL has priority over both.
+/// open session, so that is read from the catalog. An option in the URL has priority over both.
 pub(super) const IS_READ_ONLY: &str = "(SELECT CASE WHEN coalesce(stored, own) THEN \
       (SELECT source <> 'client' AND (stored OR source IN ('configuration file', 'command line')) \
       FROM pg_settings WHERE name = 'default_transaction_read_only') END \
@@ -39,14 +40,15 @@ pub(super) const IS_READ_ONLY: &str = "(SELECT CASE WHEN coalesce(stored, own) T
       ORDER BY setrole DESC, setdatabase DESC LIMIT 1)::bool AS stored) d)";
 
 /// The pause between two logins that look for a writable server.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// By role, hosts and database. All parts of a process have to move together, also if each has read its own options.
-static ADDRESSES: Mutex<BTreeMap<String, Arc<Address>>> = Mutex::new(BTreeMap::new());
+/// The known servers, keyed by role, hosts and database. The map is process-wide, because all components must switch
+/// together, even if each has read its own options.
+static ADDRESSES: Mutex<BTreeMap<String, Arc<AddressState>>> = Mutex::new(BTreeMap::new());
 
-/// What a new session has found as its default.
+/// The default access mode that a new session found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum DefaultAccess {
     Writable,
     /// The whole server is read-only.
     ReadOnly,
@@ -56,7 +58,7 @@ pub(super) enum Access {
     Hidden,
 }
 
-impl Access {
+impl DefaultAccess {
     pub(super) fn parse(read_only_by: &str) -> Self {
         match read_only_by {
             "" => Self::Writable,
@@ -69,9 +71,9 @@ impl Access {
 
 /// What is known about the servers behind one URL.
 #[derive(Debug, Default)]
-struct Address {
-    /// The read-only ones, by the time of their start.
-    servers: watch::Sender<BTreeMap<String, Standing>>,
+struct AddressState {
+    /// The read-only servers, keyed by their start time.
+    servers: watch::Sender<BTreeMap<String, ServerStatus>>,
     /// Whether any login of this process has found a writable default.
     was_writable: AtomicBool,
     /// Is held by the session that looks for a writable server.
@@ -79,7 +81,7 @@ struct Address {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum ServerStatus {
     /// No other server has been seen to accept writes.
     InUse,
     Replaced,
@@ -88,29 +90,32 @@ enum Standing {
 /// The server of a session, unless it is a standby.
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
-    address: Arc<Address>,
+    address: Arc<AddressState>,
     started: String,
 }
 
 impl Primary {
     /// Takes note of a login. Returns `None` if the session cannot see whether its server becomes read-only.
-    pub(super) fn at_login(options: &ConnectOptions, started: &str, access: Access) -> Option<Self> {
+    pub(super) fn at_login(options: &ConnectOptions, started: &str, access: DefaultAccess) -> Option<Self> {
         let primary = Self { address: options.address(), started: started.to_owned() };
-        let was_writable = primary.address.was_writable.fetch_or(access == Access::Writable, Ordering::Relaxed);
-        let access = if access == Access::ReadOnlyLogin && !was_writable { Access::Hidden } else { access };
+        let was_writable = primary.address.was_writable.fetch_or(access == DefaultAccess::Writable, Ordering::Relaxed);
+        let access =
+            if access == DefaultAccess::ReadOnlyLogin && !was_writable { DefaultAccess::Hidden } else { access };
         match access {
-            Access::ReadOnly | Access::ReadOnlyLogin => primary.note_read_only(),
-            Access::Writable => primary.address.servers.send_modify(|servers| {
+            DefaultAccess::ReadOnly | DefaultAccess::ReadOnlyLogin => primary.note_read_only(),
+            DefaultAccess::Writable => primary.address.servers.send_modify(|servers| {
                 servers.remove(started);
-                servers.values_mut().for_each(|standing| *standing = Standing::Replaced);
+                servers.values_mut().for_each(|status| *status = ServerStatus::Replaced);
             }),
-            Access::Hidden => primary.address.servers.send_modify(|servers| _ = servers.remove(started)),
+            DefaultAccess::Hidden => primary.address.servers.send_modify(|servers| _ = servers.remove(started)),
         }
-        (access != Access::Hidden).then_some(primary)
+        (access != DefaultAccess::Hidden).then_some(primary)
     }
 
     pub(super) fn note_read_only(&self) {
-        self.address.servers.send_modify(|servers| _ = servers.entry(self.started.clone()).or_insert(Standing::InUse));
+        self.address
+            .servers
+            .send_modify(|servers| _ = servers.entry(self.started.clone()).or_insert(ServerStatus::InUse));
     }
 
     pub(super) fn is_read_only(&self) -> bool {
@@ -118,48 +123,48 @@ impl Primary {
     }
 
     pub(super) fn is_replaced(&self) -> bool {
-        self.address.servers.borrow().get(&self.started) == Some(&Standing::Replaced)
+        self.address.servers.borrow().get(&self.started) == Some(&ServerStatus::Replaced)
     }
 
     /// Waits until a writable server has replaced this one. Cancel safe.
     pub(super) async fn replaced(&self) {
-        self.until(Standing::Replaced).await;
+        self.until(ServerStatus::Replaced).await;
     }
 
     /// Calls `log_in` again and again while the server is read-only, unless another session does so. It never ends.
     pub(super) async fn search<F: Future<Output = ()>>(&self, options: &ConnectOptions, log_in: impl Fn() -> F) {
         loop {
-            self.until(Standing::InUse).await;
-            let _turn = self.address.search.lock().await;
-            // Most commands have ended by then, and so log nothing.
-            sleep(LOOK).await;
+            self.until(ServerStatus::InUse).await;
+            let _search_lock = self.address.search.lock().await;
+            // Wait first, so that short commands end without logging a warning.
+            sleep(PROBE_INTERVAL).await;
             if let Some(fault) = options.read_only_server() {
                 tracing::warn!(hint = fault.printed_hint().map(display), "{}", fault.message);
             }
             while self.is_read_only() {
                 log_in().await;
-                sleep(LOOK).await;
+                sleep(PROBE_INTERVAL).await;
             }
         }
     }
 
-    async fn until(&self, standing: Standing) {
+    async fn until(&self, status: ServerStatus) {
         let mut servers = self.address.servers.subscribe();
         // This cannot fail, because `self` has the sender.
-        let _ = servers.wait_for(|servers| servers.get(&self.started) == Some(&standing)).await;
+        let _ = servers.wait_for(|servers| servers.get(&self.started) == Some(&status)).await;
     }
 }
 
 impl ConnectOptions {
-    /// Reports that the sessions of this process have found their server read-only. It answers from memory.
+    /// Returns a fault if the sessions of this process have found their server read-only. Sends no query.
     #[must_use]
     pub fn read_only_server(&self) -> Option<Fault> {
         let address = self.address();
-        let is_in_use = address.servers.borrow().values().any(|standing| *standing == Standing::InUse);
+        let is_in_use = address.servers.borrow().values().any(|status| *status == ServerStatus::InUse);
         is_in_use.then(|| read_only(UNAVAILABLE, self))
     }
 
-    fn address(&self) -> Arc<Address> {
+    fn address(&self) -> Arc<AddressState> {
         Arc::clone(ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner).entry(self.describe()).or_default())
     }
 }
@@ -169,8 +174,8 @@ pub(crate) fn read_only(code: Code, options: &ConnectOptions) -> Fault {
     let what =
         format!("the server at {} is read-only ({SETTING} = on), so timers and workers wait", options.addresses());
     Fault::new(code, what).hint(
-        "if it is a former primary, let its name lead to the new one, and all parts follow; if its disk is full, make \
-         room, and turn that setting off",
+        "if this is a former primary, point its host name at the new primary, and waljet reconnects; if \
+         its disk is full, free some space and turn the setting off",
     )
 }
 

@@ -1,4 +1,4 @@
-//! A session for SQL that comes from outside this crate.
+//! An SQL session for queries that other crates supply.
 
 use std::sync::Once;
 
@@ -8,9 +8,9 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_schema::{CONSUMERS, WEBHOOKS};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::{Reopening, Turn};
 use crate::setup::install::usable;
 use crate::sql::NO_JIT;
 
@@ -18,52 +18,55 @@ use crate::sql::NO_JIT;
 #[derive(Debug)]
 pub struct SqlSession {
     options: ConnectOptions,
-    purpose: Purpose,
-    connection: Reopening,
+    purpose: SessionPurpose,
+    connection: LazyConnection,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Purpose {
+enum SessionPurpose {
     Any,
-    Reading,
+    ReadPattern,
     Webhooks,
     Consumers,
 }
 
 impl SqlSession {
-    /// Makes a session for the tables of webhooks. It connects at the first request, unless they need a newer program.
+    /// Creates a session for the webhook tables. It connects at the first request, and fails if the tables need a newer
+    /// binary.
     #[must_use]
     pub fn for_webhooks(options: &ConnectOptions) -> Self {
-        Self::new(options, Purpose::Webhooks)
+        Self::new(options, SessionPurpose::Webhooks)
     }
 
-    /// Connects for the tables of consumers, unless they need a newer program.
+    /// Connects for the consumer tables. Fails if the tables need a newer binary.
     pub fn for_consumers(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
-        Box::pin(Self::new(options, Purpose::Consumers).connected())
+        Box::pin(Self::new(options, SessionPurpose::Consumers).connected())
     }
 
     /// Connects.
     pub fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
-        Box::pin(Self::new(options, Purpose::Any).connected())
+        Box::pin(Self::new(options, SessionPurpose::Any).connected())
     }
 
     /// Uses the [common connection](ConnectOptions::use_common_connection), or else connects at the first request.
     #[must_use]
     pub fn common(options: &ConnectOptions) -> Self {
-        Self::new(options, Purpose::Any).sharing()
+        Self::new(options, SessionPurpose::Any).sharing()
     }
 
     /// Connects with a session that can only read.
     pub fn read_only(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
-        Box::pin(Self::new(options, Purpose::Reading).connected())
+        Box::pin(Self::new(options, SessionPurpose::ReadPattern).connected())
     }
 
     /// Lets later requests use the [common connection](ConnectOptions::use_common_connection), if there is one.
     #[must_use]
     pub fn sharing(self) -> Self {
         match self.purpose {
-            Purpose::Reading => self,
-            _ if self.options.has_common_connection() => Self { connection: Reopening::common(&self.options), ..self },
+            SessionPurpose::ReadPattern => self,
+            _ if self.options.has_common_connection() => {
+                Self { connection: LazyConnection::common(&self.options), ..self }
+            }
             _ => self,
         }
     }
@@ -76,48 +79,48 @@ impl SqlSession {
 
     /// Runs a query and returns the first column of each row, without NULL. `context` is a verb and its object.
     pub async fn first_column(&self, context: &str, query: &str) -> Result<Vec<String>, Fault> {
-        let control = self.turn().await?;
+        let control = self.acquire().await?;
         let rows = control.rows(context, query).await?;
-        control.keep();
+        control.keep_open();
         Ok(first_column(&rows))
     }
 
     /// Like [`first_column`](Self::first_column), for one statement that is prepared if it comes again. `settings` are
     /// statements of `SET LOCAL`.
     pub async fn repeated(&self, context: &str, settings: &str, statement: &str) -> Result<Vec<String>, Fault> {
-        let control = self.turn().await?;
+        let control = self.acquire().await?;
         let rows = control.repeated(context, settings, &[statement]).await?;
-        control.keep();
+        control.keep_open();
         Ok(first_column(&rows))
     }
 
     /// Like [`first_column`](Self::first_column), for one query without side effects. The server does not send a result
     /// that stays the same.
     pub async fn cached(&self, context: &str, query: &str) -> Result<Vec<String>, Fault> {
-        let control = self.turn().await?;
+        let control = self.acquire().await?;
         let rows = control.cached(context, NO_JIT, query).await?;
-        control.keep();
+        control.keep_open();
         Ok(first_column(&rows))
     }
 
     /// Returns whether a condition is true. It is prepared if it comes again.
     pub async fn holds(&self, context: &str, condition: &str) -> Result<bool, Fault> {
-        let control = self.turn().await?;
-        control.holds(context, "", condition).await.inspect(|_| control.keep())
+        let control = self.acquire().await?;
+        control.holds(context, "", condition).await.inspect(|_| control.keep_open())
     }
 
     /// Runs one statement on a table of schema `waljet`, and returns the first column of its first row. Whatever the
     /// table's owner has attached to it runs with the owner's privileges, not with those of a superuser who calls this.
     pub async fn value_as_owner(&self, context: &str, table: &str, statement: &str) -> Result<Option<String>, Fault> {
-        let control = self.turn().await?;
+        let control = self.acquire().await?;
         let value = control.value_as_owner(context, &[table], statement).await?;
-        control.keep();
+        control.keep_open();
         Ok(value)
     }
 
     /// Returns the driver's client. The session ends when that is dropped.
     pub async fn into_client(self) -> Result<tokio_postgres::Client, Fault> {
-        Ok(self.turn().await?.into_control().into_client())
+        Ok(self.acquire().await?.into_connection().into_client())
     }
 
     /// Lets the next request open a new connection.
@@ -125,23 +128,25 @@ impl SqlSession {
         self.connection.close().await;
     }
 
-    fn new(options: &ConnectOptions, purpose: Purpose) -> Self {
-        Self { options: options.clone(), purpose, connection: Reopening::default() }
+    fn new(options: &ConnectOptions, purpose: SessionPurpose) -> Self {
+        Self { options: options.clone(), purpose, connection: LazyConnection::default() }
     }
 
     async fn connected(self) -> Result<Self, Fault> {
-        self.turn().await?.keep();
+        self.acquire().await?.keep_open();
         Ok(self)
     }
 
     /// Waits for the connection. A new one may lead to another server, so it is checked again.
-    pub(crate) async fn turn(&self) -> Result<Turn<'_>, Fault> {
+    pub(crate) async fn acquire(&self) -> Result<ConnectionGuard<'_>, Fault> {
         static LOGGED: Once = Once::new();
-        let control = self.connection.turn(Control::connect(&self.options)).await?;
+        let control = self.connection.acquire(ControlConnection::connect(&self.options)).await?;
         match self.purpose {
-            Purpose::Reading if control.is_first_use("reading") => control.forbid_writes().await?,
-            Purpose::Consumers if control.is_first_use("consumers") => drop(usable(&control, CONSUMERS).await?),
-            Purpose::Webhooks if control.is_first_use("webhooks") && usable(&control, WEBHOOKS).await?.is_older() => {
+            SessionPurpose::ReadPattern if control.is_first_use("reading") => control.forbid_writes().await?,
+            SessionPurpose::Consumers if control.is_first_use("consumers") => drop(usable(&control, CONSUMERS).await?),
+            SessionPurpose::Webhooks
+                if control.is_first_use("webhooks") && usable(&control, WEBHOOKS).await?.is_older() =>
+            {
                 let hint = hint!("as their owner: {}", command("init --deliver"));
                 LOGGED.call_once(|| {
                     tracing::info!(

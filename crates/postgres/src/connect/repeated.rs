@@ -1,7 +1,7 @@
-//! Statements that an idle process repeats. Hosted databases charge for traffic, so neither their text nor an unchanged
-//! result is sent again.
+//! Prepared statements and result caching for the statements that an idle process repeats. Managed databases charge for
+//! traffic, so neither the statement's text nor an unchanged result is sent again.
 //!
-//! A statement is known by its text, so one whose values keep changing is planned for them each time. Nothing is
+//! Statements are keyed by their text, so a statement whose values keep changing is planned anew each time. Nothing is
 //! prepared on a connection that may lead to a pooler.
 
 use std::any::Any;
@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 
-use crate::connect::control::{ANSWER_TIMEOUT, Control};
+use crate::connect::control_connection::{ControlConnection, RESPONSE_TIMEOUT};
 use crate::connect::primary::IS_READ_ONLY;
 use crate::connect::row::parsed;
 use crate::connect::server_error::ServerError;
@@ -27,21 +27,23 @@ const HASH: &str = "hashtextextended(cached::text, 0)";
 /// The rows of a cached query.
 pub(crate) type CachedRows = Arc<Vec<SimpleQueryRow>>;
 
-impl Control {
-    /// Runs statements in one transaction, and prepares those that come again. `settings` are statements of `SET LOCAL`.
+impl ControlConnection {
+    /// Runs statements in one transaction, and prepares those that come again. `settings` are statements of `SET
+    /// LOCAL`.
     ///
-    /// An upgrade of a table must not change the columns of their results. A prepared statement takes its snapshot before
-    /// it waits for its tables, so one that is rewritten meanwhile seems empty, unless an earlier statement has locked it.
+    /// An upgrade of a table must not change the columns of their results. A prepared statement takes its snapshot
+    /// before it waits for its tables, so one that is rewritten meanwhile seems empty, unless an earlier statement has
+    /// locked it.
     pub(crate) async fn repeated(
         &self,
         context: &str,
         settings: &str,
         statements: &[&str],
     ) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.repeated_within(context, (settings, statements), ANSWER_TIMEOUT).await
+        self.repeated_within(context, (settings, statements), RESPONSE_TIMEOUT).await
     }
 
-    /// Like [`repeated`](Self::repeated), with another time limit.
+    /// Like [`repeated`](Self::repeated), with a different timeout.
     pub(crate) fn repeated_within<'a>(
         &'a self,
         context: &'a str,
@@ -51,7 +53,7 @@ impl Control {
         Box::pin(async move {
             let request = self.cache().as_mut().map(|cache| cache.request(settings, statements));
             if let Some(request) = request {
-                match self.alone(context, &request.sql, limit).await {
+                match self.run_standalone(context, &request.sql, limit).await {
                     Ok(rows) => {
                         if let Some(cache) = self.cache().as_mut() {
                             cache.note_success(request);
@@ -59,7 +61,7 @@ impl Control {
                         return Ok(rows);
                     }
                     // A pooler has accepted the login for a direct connection. The transaction is rolled back.
-                    Err(fault) if ServerError::is_behind(&fault, UNKNOWN_STATEMENT) => *self.cache() = None,
+                    Err(fault) if ServerError::has_sqlstate(&fault, UNKNOWN_STATEMENT) => *self.cache() = None,
                     Err(fault) => return Err(fault),
                 }
             }
@@ -69,19 +71,23 @@ impl Control {
 
     /// Returns whether a condition is true. A result without columns has the fewest bytes.
     pub(crate) async fn holds(&self, context: &str, settings: &str, condition: &str) -> Result<bool, Fault> {
-        Ok(self.watch(context, settings, &format!("SELECT WHERE {condition}"), "").await?.is_some())
+        Ok(self
+            .repeat_with_read_only_check(context, settings, &format!("SELECT WHERE {condition}"), "")
+            .await?
+            .is_some())
     }
 
     /// Repeats a query with one column and at most one row.
     pub(crate) async fn repeated_row(&self, context: &str, query: &str) -> Result<Option<SimpleQueryRow>, Fault> {
-        self.watch(context, "", query, "NULL").await
+        self.repeat_with_read_only_check(context, "", query, "NULL").await
     }
 
     /// Repeats a query with at most one row. `nulls` has a NULL for each of its columns.
     ///
-    /// Each idle part has such a query, so it also finds out that the server has become read-only: that one sends two
-    /// more rows. In a prepared statement, this costs no traffic while the server is writable.
-    async fn watch(
+    /// Every idle component runs such a query, so the query also detects that the server has become read-only: a
+    /// read-only server returns two extra rows. In a prepared statement, this costs no traffic while the server is
+    /// writable.
+    async fn repeat_with_read_only_check(
         &self,
         context: &str,
         settings: &str,
@@ -132,7 +138,7 @@ impl Control {
         Ok((!self.holds(context, "", &differs).await?).then_some(result))
     }
 
-    /// Takes the result of a query that has run [with hashes](with_hashes).
+    /// Caches the result of a query that has run [with hashes](with_hashes).
     pub(super) fn remember<T: Any + Send + Sync>(&self, query: &str, hashes: Vec<i64>, result: T) -> Arc<T> {
         let result = Arc::new(result);
         if let Some(cache) = self.cache().as_mut() {

@@ -84,23 +84,23 @@ impl ServerError {
 
     /// Whether a server error with this SQLSTATE caused the fault. Two characters match the whole class.
     #[must_use]
-    pub fn is_behind(fault: &Fault, sqlstate: &str) -> bool {
+    pub fn has_sqlstate(fault: &Fault, sqlstate: &str) -> bool {
         Self::of(fault).is_some_and(|error| error.sqlstate.starts_with(sqlstate))
     }
 
     /// Whether the server has ended a statement at `lock_timeout` or at `statement_timeout`.
     pub(crate) fn is_time_limit(fault: &Fault) -> bool {
-        [LOCK_NOT_AVAILABLE, QUERY_CANCELED].into_iter().any(|sqlstate| Self::is_behind(fault, sqlstate))
+        [LOCK_NOT_AVAILABLE, QUERY_CANCELED].into_iter().any(|sqlstate| Self::has_sqlstate(fault, sqlstate))
     }
 
-    /// Whether a fault says that a text of the statement is no value of its column: it has another form, is out of
-    /// range, or has a character that the database's encoding lacks. So no row has that value.
+    /// Whether a fault says that a literal is not a valid value for its column: it has the wrong format, is out of
+    /// range, or has a character that the database's encoding lacks. No row can have that value.
     #[must_use]
     pub fn is_no_such_value(fault: &Fault) -> bool {
-        ["22P02", "22003", "22P05"].into_iter().any(|sqlstate| Self::is_behind(fault, sqlstate))
+        ["22P02", "22003", "22P05"].into_iter().any(|sqlstate| Self::has_sqlstate(fault, sqlstate))
     }
 
-    /// Whether it reports that the slot waits for a standby.
+    /// Whether this notice reports that the slot waits for a standby.
     pub(crate) fn is_about_standbys(&self) -> bool {
         self.code() == SLOT_WAITS
     }
@@ -168,26 +168,26 @@ impl ServerError {
             }
             // These routines compare the client's channel binding with the server's TLS session.
             (AUTHENTICATION, Some("read_client_first_message" | "read_client_final_message")) => {
-                "a proxy ends the TLS session before it reaches PostgreSQL, so channel binding fails: connect \
+                "a proxy terminates the TLS session before it reaches PostgreSQL, so channel binding fails: connect \
                  directly, or if you trust that proxy, set postgres.channel_binding = \"disable\""
             }
             (AUTHENTICATION, Some("ClientAuthentication")) => {
-                "let this client in with a line in pg_hba.conf; if that line requires a certificate, set sslcert and \
+                "allow this client with a line in pg_hba.conf; if that line requires a certificate, set sslcert and \
                  sslkey"
             }
             (AUTHENTICATION, _) => {
-                "correct role and password (postgres.url, or postgres.user and postgres.password), or let this client \
-                 in with a line in pg_hba.conf"
+                "correct the role and the password (postgres.url, or postgres.user and \
+                 postgres.password), or allow this client with a line in pg_hba.conf"
             }
             (DATABASE_MISSING, _) => "correct the database in postgres.url or postgres.dbname, or create the database",
             (POOLER, _) => CONNECT_DIRECTLY,
-            // The server refuses these to a role without the attribute.
+            // These routines reject a role without the REPLICATION attribute.
             (PRIVILEGE, Some("InitPostgres" | "CheckSlotPermissions" | "check_permissions")) => {
                 "give the role that waljet connects as the REPLICATION attribute: ALTER ROLE … REPLICATION;"
             }
             (PRIVILEGE, _) => {
                 return Some(hint!(
-                    "grant the role that waljet connects as what the message names; {} does so",
+                    "grant the missing privilege to the role that waljet connects as, for example with {}",
                     command("init --grant-to ROLE")
                 ));
             }
@@ -225,8 +225,8 @@ impl ServerError {
             (STANDBY, _) => "connect to the primary",
             (PUBLICATION_MISSING, _) => {
                 return Some(hint!(
-                    "{} creates it; the server skips rows between the slot's position and the creation of the \
-                     publication",
+                    "create the publication with {}; PostgreSQL never sends rows that were written \
+                     between the slot's position and the creation of the publication",
                     Init
                 ));
             }
@@ -275,10 +275,10 @@ pub(crate) fn at_login(fault: Fault) -> Fault {
 /// Returns the fault for the first command of a replication session. It is a syntax error only in an ordinary session,
 /// which a pooler such as Supavisor opens by dropping the parameters of the login.
 pub(crate) fn at_replication_command(fault: Fault) -> Fault {
-    if !ServerError::is_behind(&fault, "42601") {
+    if !ServerError::has_sqlstate(&fault, "42601") {
         return fault;
     }
-    let what = "expected a replication session, found an ordinary one, as a pooler opens it";
+    let what = "expected a replication session, found an ordinary one, which suggests a connection pooler";
     Fault::new(POOLER, what).cause(fault).hint(CONNECT_DIRECTLY)
 }
 

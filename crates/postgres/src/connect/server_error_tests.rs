@@ -94,8 +94,10 @@ fn a_fault_keeps_what_the_server_said() {
     assert_eq!(fault.hint.as_deref(), Some("wait"));
     let outer = Fault::new(SERVER, "outer").cause(fault);
     assert_eq!(ServerError::of(&outer), Some(&error));
-    assert!(ServerError::is_behind(&outer, "55006") && ServerError::is_behind(&outer, "55"));
-    assert!(!ServerError::is_behind(&outer, "22") && !ServerError::is_behind(&Fault::new(SERVER, "55006"), "55006"));
+    assert!(ServerError::has_sqlstate(&outer, "55006") && ServerError::has_sqlstate(&outer, "55"));
+    assert!(
+        !ServerError::has_sqlstate(&outer, "22") && !ServerError::has_sqlstate(&Fault::new(SERVER, "55006"), "55006")
+    );
 }
 
 #[test]
@@ -142,7 +144,7 @@ fn no_text_of_the_server_decides_anything() {
         found.extend(product.lines().filter(|line| compares_text(line)).map(|line| format!("{name}: {}", line.trim())));
     }
     assert!(files > 100, "only {files} files were looked at");
-    assert!(found.is_empty(), "decide by SQLSTATE and routine (ServerError::is_behind):\n{}", found.join("\n"));
+    assert!(found.is_empty(), "decide by SQLSTATE and routine (ServerError::has_sqlstate):\n{}", found.join("\n"));
 }
 
 fn compares_text(line: &str) -> bool {

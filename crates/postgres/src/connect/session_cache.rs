@@ -1,4 +1,4 @@
-//! What a session remembers of its [repeated](super::repeated) statements. Nothing here does I/O.
+//! A session's LRU caches of prepared statements and results, for [repeated](super::repeated) queries. Does no I/O.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -11,11 +11,11 @@ const CAPACITY: usize = 64;
 #[derive(Debug)]
 pub(super) struct SessionCache {
     /// The number in the name of each statement; `None` if it has run, but is not prepared yet.
-    statements: Recent<Option<u64>>,
+    statements: LruCache<Option<u64>>,
     /// Prepared statements that have left the cache, and that the server still has.
     evicted: Vec<u64>,
     last_number: u64,
-    results: Recent<KnownResult>,
+    results: LruCache<KnownResult>,
 }
 
 /// The last result of a query.
@@ -23,12 +23,12 @@ pub(super) struct SessionCache {
 struct KnownResult {
     /// One for each row.
     hashes: Vec<i64>,
-    /// Set if the result before was the same. If a result changes each time, asking whether it has would double the work.
+    /// Set if the previous result was the same. If a result changes each time, revalidating it would double the work.
     stable: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// Statements as they are sent.
-pub(super) struct Request {
+/// The SQL to send for a list of statements.
+pub(super) struct PreparedRequest {
     pub(super) sql: String,
     /// What the cache learns if the request succeeds.
     learned: Vec<(String, Option<u64>)>,
@@ -36,13 +36,14 @@ pub(super) struct Request {
 
 impl SessionCache {
     pub(super) fn new() -> Self {
-        // Behind a pooler that nobody has noticed, a name must not mean the statement of another client.
+        // Start at a random number, so that behind an undetected pooler a name does not collide with another client's
+        // statement.
         let last_number = fastrand::u64(..1 << 24);
-        Self { statements: Recent::new(), evicted: Vec::new(), last_number, results: Recent::new() }
+        Self { statements: LruCache::new(), evicted: Vec::new(), last_number, results: LruCache::new() }
     }
 
     /// Writes each statement as its text at first, prepares it at its second use, and from then on only names it.
-    pub(super) fn request(&mut self, settings: &str, statements: &[&str]) -> Request {
+    pub(super) fn request(&mut self, settings: &str, statements: &[&str]) -> PreparedRequest {
         let mut sql: String = self.evicted.drain(..).map(|number| format!("DEALLOCATE w{number:x};")).collect();
         let mut learned = Vec::new();
         sql.push_str(settings);
@@ -63,10 +64,10 @@ impl SessionCache {
                 }
             }
         }
-        Request { sql, learned }
+        PreparedRequest { sql, learned }
     }
 
-    pub(super) fn note_success(&mut self, request: Request) {
+    pub(super) fn note_success(&mut self, request: PreparedRequest) {
         for (statement, number) in request.learned {
             self.evicted.extend(self.statements.insert(statement, number).flatten());
         }
@@ -86,9 +87,9 @@ impl SessionCache {
 
 /// Values by the text of their statement, the most recently used one first.
 #[derive(Debug)]
-struct Recent<T>(VecDeque<(String, T)>);
+struct LruCache<T>(VecDeque<(String, T)>);
 
-impl<T> Recent<T> {
+impl<T> LruCache<T> {
     fn new() -> Self {
         Self(VecDeque::new())
     }
@@ -99,7 +100,7 @@ impl<T> Recent<T> {
         self.0.front().map(|(_, value)| value)
     }
 
-    /// Returns the value that had to make room.
+    /// Inserts a value, and returns the value that it evicts.
     fn insert(&mut self, text: String, value: T) -> Option<T> {
         let evicted = self.remove(&text).or_else(|| self.0.remove(CAPACITY - 1));
         self.0.push_front((text, value));

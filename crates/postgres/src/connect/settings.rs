@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::connect::primary::READ_ONLY_BY;
 use crate::sql::quote_ident;
 
-/// The server's limit for one statement. Queries of the catalogue take milliseconds.
+/// The server's limit for one statement. Queries of the catalog take milliseconds.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Settings of every session. Versions that are too old for waljet have them as well: so the login works, and the check

@@ -1,4 +1,4 @@
-//! Remembers which addresses have not answered, so that the others are tried first.
+//! Remembers which addresses did not respond, so that the others are tried first.
 //!
 //! After a failover, the first host of a URL may be a machine that is gone. A recovery opens dozens of connections,
 //! one after the other, and each would wait for that host.
@@ -7,10 +7,11 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::connect::options::Endpoint;
 
-/// The one that was silent last is at the end. All parts of a process share it, also if each has read its own options.
+/// The unresponsive addresses, the most recent one last. All components of a process share the list, even if each has
+/// read its own options.
 static SILENT: Mutex<Vec<Endpoint>> = Mutex::new(Vec::new());
 
-/// Takes note of an attempt to connect. A refusal is an answer, too.
+/// Records a connection attempt. A refused connection counts as a response.
 pub(super) fn note_attempt(endpoint: &Endpoint, is_silent: bool) {
     let mut silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner);
     silent.retain(|known| known != endpoint);
@@ -34,7 +35,7 @@ mod tests {
         let hosts = ["a", "b", "c"].map(|host| Endpoint::Tcp { host: host.into(), address: None, port: 1 });
         for (tried, is_silent, order) in [(0, true, [1, 2, 0]), (1, true, [2, 0, 1]), (0, false, [0, 2, 1])] {
             note_attempt(&hosts[tried].at(Some([127, 0, 0, 1].into())), is_silent);
-            assert_eq!(silent_last(&hosts), order.map(|place: usize| hosts[place].clone()));
+            assert_eq!(silent_last(&hosts), order.map(|index: usize| hosts[index].clone()));
         }
     }
 }

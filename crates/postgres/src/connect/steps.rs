@@ -1,9 +1,9 @@
-//! Lets the steps of a command, or of the setup of a process, use one session after each other.
+//! Reuses one session across the successive steps of a command, or of a process's startup, to save logins.
 //!
-//! A step that drops its `Control` leaves the session to the next one, unless it has left a lock, a request or a
-//! transaction open. At most one session waits like this, and each login closes it first. So a command never has more
-//! connections than if each step logged in. Running parts get no such session: they log in to find out which server
-//! answers now.
+//! A step that drops its `ControlConnection` leaves the session to the next step, unless a lock, a request or a
+//! transaction is still open. At most one session is kept idle, and each login closes it first. So a command never has
+//! more connections than if each step logged in. Long-running components never reuse a session: they log in to find out
+//! which server currently responds.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -16,17 +16,17 @@ thread_local! {
     static CURRENT: RefCell<Weak<Steps>> = const { RefCell::new(Weak::new()) };
 }
 
-/// While it exists, the steps on its thread pass their session on. It must not outlive their runtime.
+/// A scope in which the steps on the current thread reuse one session. It must not outlive their runtime.
 #[derive(Debug)]
 pub struct Steps {
-    /// A `Control`. That type is built on this module, so it cannot be named here.
+    /// The idle `ControlConnection`, type-erased to avoid a dependency cycle between the two modules.
     idle: Mutex<Option<Box<dyn Any + Send>>>,
     /// Short requests wait here for each other.
     pub(super) queue: Common<()>,
 }
 
 impl Steps {
-    /// Begins with no session.
+    /// Opens the scope, without a session.
     #[must_use]
     pub fn begin() -> Arc<Self> {
         let steps = Arc::new(Self { idle: Mutex::default(), queue: Common::of_command() });
@@ -42,7 +42,7 @@ impl Steps {
         Self::current().upgrade()?.idle.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    pub(super) fn leave(&self, control: impl Any + Send) {
+    pub(super) fn put_idle(&self, control: impl Any + Send) {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(control));
     }
 }

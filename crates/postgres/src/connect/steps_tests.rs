@@ -1,10 +1,10 @@
-//! Which sessions the next step gets, and what a step may read of a row.
+//! Tests which sessions the next step may reuse, and that reading a misspelt column fails.
 
 use futures_util::FutureExt as _;
 use waljet_fault::Fault;
 use waljet_testbed::{Pair, Postgres, PostgresOptions};
 
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, if_present, parsed};
 use crate::connect::steps::Steps;
@@ -17,14 +17,17 @@ async fn server() -> (ConnectOptions, Postgres) {
 }
 
 /// Runs a step, and returns its server process.
-async fn step<T>(options: &ConnectOptions, work: impl AsyncFnOnce(&mut Control) -> T) -> Result<u32, Fault> {
-    let mut control = Control::connect(options).await?;
+async fn step<T>(options: &ConnectOptions, work: impl AsyncFnOnce(&mut ControlConnection) -> T) -> Result<u32, Fault> {
+    let mut control = ControlConnection::connect(options).await?;
     let pid = parsed(&control.row(CONTEXT, "SELECT pg_backend_pid() AS pid").await?, "pid");
     work(&mut control).await;
     pid
 }
 
-async fn is_passed_on<T>(options: &ConnectOptions, work: impl AsyncFnOnce(&mut Control) -> T) -> Result<bool, Fault> {
+async fn is_passed_on<T>(
+    options: &ConnectOptions,
+    work: impl AsyncFnOnce(&mut ControlConnection) -> T,
+) -> Result<bool, Fault> {
     Ok(step(options, work).await? == step(options, async |_| ()).await?)
 }
 
@@ -51,7 +54,7 @@ async fn only_a_session_of_the_same_login_with_nothing_open_is_passed_on() -> Re
     }
 
     step(options, async |_| ()).await?;
-    let _own = Control::log_in(options).await?;
+    let _own = ControlConnection::log_in(options).await?;
     assert!(Steps::take_idle().is_none(), "a session has waited during a login");
     drop(steps);
     assert!(!is_passed_on(options, async |_| ()).await?);
@@ -68,9 +71,10 @@ async fn no_step_gets_the_settings_of_the_last_one() -> Result<(), Fault> {
     pooled.pooled = true;
     let _steps = Steps::begin();
     for (options, usual) in [(&direct, "10s local off"), (&pooled, "10s local on")] {
-        let settings =
-            async |control: &mut Control| parsed::<String>(&control.row(CONTEXT, SETTINGS).await?, "settings");
-        let change = async |control: &mut Control| {
+        let settings = async |control: &mut ControlConnection| {
+            parsed::<String>(&control.row(CONTEXT, SETTINGS).await?, "settings")
+        };
+        let change = async |control: &mut ControlConnection| {
             control.set(&[("statement_timeout", "0"), ("synchronous_commit", "on"), ("jit", "off")]).await.unwrap();
             assert_eq!(settings(control).await.unwrap(), "0 on off");
         };

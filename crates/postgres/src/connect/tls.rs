@@ -87,7 +87,7 @@ fn warn(message: String, hint: &'static str) {
     }
 }
 
-/// Warns of a session that libpq would have refused, or verified more strictly.
+/// Warns about a session that libpq would have rejected, or verified more strictly.
 fn warn_of_weaknesses(options: &ConnectOptions, host: &str, stream: &Encrypted) {
     let has_libpq_root = || std::env::home_dir().is_some_and(|home| home.join(".postgresql/root.crt").exists());
     match (options.ssl_mode, &options.ssl_root_cert) {
@@ -101,11 +101,11 @@ fn warn_of_weaknesses(options: &ConnectOptions, host: &str, stream: &Encrypted) 
         ),
         _ => {}
     }
-    // rustls refuses a protocol that was not offered, but accepts a server that chooses none.
+    // rustls rejects a protocol that was not offered, but accepts a server that chooses none.
     if options.ssl_negotiation == SslNegotiation::Direct && stream.get_ref().1.alpn_protocol().is_none() {
         warn(
             format!("{host} has not confirmed with ALPN that it is PostgreSQL, as sslnegotiation=direct expects"),
-            "let the proxy that ends TLS choose the protocol \"postgresql\", or set sslnegotiation=postgres",
+            "make the proxy that terminates TLS select the protocol \"postgresql\", or set sslnegotiation=postgres",
         );
     }
 }

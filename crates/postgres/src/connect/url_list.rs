@@ -18,7 +18,8 @@ pub fn split_urls(text: &str) -> Vec<String> {
     urls
 }
 
-/// What follows the name of a database is meant as the next item, even if it is no URL.
+/// Returns whether a URL ends in a database name. A comma after the name starts the next item, even if that is not a
+/// URL.
 fn ends_in_database(url: &str) -> bool {
     url.split_once("://").is_some_and(|(_, rest)| rest.contains('/') && !rest.contains('?'))
 }

@@ -1,11 +1,11 @@
-//! Positions and the timeline as SQL, also for servers that refuse the functions of the WAL. Aurora does so unless
-//! `wal_level` is logical.
+//! SQL expressions for the WAL position and the timeline, with substitutes for servers that reject the WAL functions.
+//! Aurora rejects them unless `wal_level` is logical.
 
 use waljet_fault::Fault;
 
 use super::server_error::ServerError;
 
-/// Fails if the server refuses one of the functions.
+/// Fails if the server rejects one of the functions.
 pub(super) const PROBE: &str = "SELECT pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_insert_lsn()";
 
 /// The timeline of a primary, from its control file. From a promotion until the next checkpoint, only the second value
@@ -13,12 +13,12 @@ pub(super) const PROBE: &str = "SELECT pg_walfile_name(pg_current_wal_lsn()), pg
 pub(crate) const TIMELINE: &str =
     "greatest((pg_control_checkpoint()).timeline_id, (pg_control_recovery()).min_recovery_end_timeline)::bigint";
 
-/// A position that is counted from the transaction ids alone. Each transaction writes more than 8 bytes, so it stays
-/// before the end of the WAL, and a relay can change to real positions at any time.
+/// A synthetic position, computed from the transaction ids alone. Each transaction writes more than 8 bytes, so the
+/// value stays before the end of the WAL, and a relay can switch to real positions at any time.
 pub(crate) const FIRST_POSITION: &str = "('0/0'::pg_lsn + 8 * pg_snapshot_xmax(pg_current_snapshot())::text::numeric)";
 
-/// A counted position after all checkpoints and rounds, which may have real positions. It grows with each transaction,
-/// and is a multiple of 8, as the end of the WAL is.
+/// A synthetic position after all checkpoints and rounds, which may have real positions. It grows with each
+/// transaction, and is a multiple of 8, as the end of the WAL is.
 const NEXT_POSITION: &str = "(SELECT '0/0'::pg_lsn + 8 * greatest(next, \
        max(div(known.confirmed_lsn - '0/0', 8) + next - pg_snapshot_xmax(known.snapshot::pg_snapshot)::text::numeric), \
        max(div(greatest(known.confirmed_lsn, (SELECT max(lsn) FROM waljet.round \
@@ -40,7 +40,7 @@ impl WalFunctions {
         let refusals = ["42501", "42883", "55000", "0A000", "XX000"];
         match result {
             Ok(()) => Ok(Self::Allowed),
-            Err(fault) if refusals.iter().any(|state| ServerError::is_behind(&fault, state)) => Ok(Self::Refused),
+            Err(fault) if refusals.iter().any(|state| ServerError::has_sqlstate(&fault, state)) => Ok(Self::Refused),
             Err(fault) => Err(fault),
         }
     }

@@ -24,7 +24,7 @@ use tokio_postgres::config::ChannelBinding;
 use waljet_fault::Fault;
 
 use crate::connect::frames::{Frame, Frames, send, unwritten};
-use crate::connect::keepalives::{self, Reading};
+use crate::connect::keepalives::{self, ReadPattern};
 use crate::connect::login::Login;
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::server_error::{ServerError, at_login, scram_hint};
@@ -33,14 +33,14 @@ use crate::connect::settings::{OF_STREAM, PINNED};
 use crate::error;
 use crate::error::{AUTHENTICATION, AUTHENTICATION_METHOD};
 
-/// How long a query may take that the server answers from memory.
+/// The timeout for a query that the server can serve from memory.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Two messages that `postgres-protocol` has no names for.
 const COPY_BOTH_RESPONSE_TAG: u8 = b'W';
 const NEGOTIATE_PROTOCOL_VERSION_TAG: u8 = b'v';
 
-/// The authentication requests that waljet answers: the number that an authentication message begins with.
+/// The authentication requests that waljet supports: the number that an authentication message begins with.
 mod request {
     pub(super) const OK: i32 = 0;
     pub(super) const CLEARTEXT_PASSWORD: i32 = 3;
@@ -59,10 +59,10 @@ pub(crate) struct Wire<S> {
     pub(crate) pid: i32,
     /// The session's name as the server reports it: cut to 63 bytes, and with other characters than ASCII replaced.
     pub(crate) application_name: String,
-    /// Whether the answer to earlier statements must be read first.
-    has_pending_answer: bool,
-    /// Statements that are sent together with the next query, and that the server may refuse.
-    wishes: Vec<String>,
+    /// Whether the response to earlier statements must be read first.
+    has_pending_response: bool,
+    /// Best-effort statements that are sent together with the next query. Their errors are ignored.
+    optional_statements: Vec<String>,
 }
 
 /// One row of text values.
@@ -79,7 +79,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     ) -> Result<Self, Fault> {
         let frames = Frames::before_login();
         let application_name = options.application_name().to_owned();
-        let mut wire = Self { stream, frames, pid: 0, application_name, has_pending_answer: false, wishes: Vec::new() };
+        let mut wire = Self {
+            stream,
+            frames,
+            pid: 0,
+            application_name,
+            has_pending_response: false,
+            optional_statements: Vec::new(),
+        };
         let login = Login::at(endpoint, options)?;
         let context = format!("connect to {endpoint}");
         let started = timeout(limit, wire.start_up(options, &login, &context, end_point)).await;
@@ -126,32 +133,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
         let settings_query = settings::of_server(&version, &encoding);
         if !settings_query.is_empty() {
-            // The answer is read with the next one, which saves a round trip.
+            // The response is read together with the next one, which saves a round trip.
             send(&mut self.stream, |to| query(&settings_query, to)).await.map_err(unwritten)?;
-            self.has_pending_answer = true;
+            self.has_pending_response = true;
         }
         Ok(())
     }
 
     /// Asks for [`keepalives`], with the next query.
-    pub(crate) fn ask_for_keepalives(&mut self, reading: Reading) {
-        self.wishes.push(keepalives::request(self.pid, reading));
+    pub(crate) fn ask_for_keepalives(&mut self, read_pattern: ReadPattern) {
+        self.optional_statements.push(keepalives::request(self.pid, read_pattern));
     }
 
     /// Asks the server to cancel the next query if the connection ends.
     pub(crate) fn cancel_when_closed(&mut self) {
-        self.wishes.push(keepalives::CANCEL_WITHOUT_CLIENT.to_owned());
+        self.optional_statements.push(keepalives::CANCEL_WITHOUT_CLIENT.to_owned());
     }
 
-    /// Sends a query. The next message is the start of its answer.
+    /// Sends a query. The next message is the start of its response.
     async fn send_query(&mut self, context: &str, sql: &str) -> Result<(), Fault> {
-        let wishes = std::mem::take(&mut self.wishes);
-        let all = |to: &mut _| wishes.iter().map(String::as_str).chain([sql]).try_for_each(|sql| query(sql, to));
+        let optional_statements = std::mem::take(&mut self.optional_statements);
+        let all =
+            |to: &mut _| optional_statements.iter().map(String::as_str).chain([sql]).try_for_each(|sql| query(sql, to));
         send(&mut self.stream, all).await.map_err(unwritten)?;
-        while self.has_pending_answer {
-            self.has_pending_answer = self.read(context).await?.tag != READY_FOR_QUERY_TAG;
+        while self.has_pending_response {
+            self.has_pending_response = self.read(context).await?.tag != READY_FOR_QUERY_TAG;
         }
-        for _ in wishes {
+        for _ in optional_statements {
             while self.read_any(context).await?.tag != READY_FOR_QUERY_TAG {}
         }
         Ok(())
@@ -186,11 +194,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 let first = |to: &mut _| sasl_initial_response(mechanism, scram.message(), to);
                 send(&mut self.stream, first).await.map_err(unwritten)?;
                 let challenge = self.read_step(context, request::SASL_CONTINUE, "the challenge of SCRAM").await?;
-                scram.update(&challenge).map_err(refused)?;
+                scram.update(&challenge).map_err(scram_fault)?;
                 send(&mut self.stream, |to| sasl_response(scram.message(), to)).await.map_err(unwritten)?;
-                let proof =
+                let server_signature =
                     self.read_step(context, request::SASL_FINAL, "its proof that it knows the password").await?;
-                scram.finish(&proof).map_err(refused)?;
+                scram.finish(&server_signature).map_err(scram_fault)?;
             }
             request::SASL_CONTINUE | request::SASL_FINAL => return Err(unexpected(AUTHENTICATION_TAG)),
             method => return Err(method_fault(method)),
@@ -203,7 +211,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         let (found, data) = self.read_request(context).await?;
         if found != expected {
             return Err(error::protocol(format_args!("expected {description}, found authentication request {found}"))
-                .hint("another program may answer in the server's place; sslmode=verify-full rules that out"));
+                .hint("another program may be impersonating the server; sslmode=verify-full rules that out"));
         }
         Ok(data)
     }
@@ -232,7 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.query_within(context, sql, QUERY_TIMEOUT).await
     }
 
-    /// Like [`query`](Self::query), with another time limit.
+    /// Like [`query`](Self::query), with a different timeout.
     pub(crate) async fn query_within(
         &mut self,
         context: &str,
@@ -307,7 +315,7 @@ fn choose_mechanism(
         }
         _ if wanted == ChannelBinding::Require => Err(error::unbound()),
         // The server did not offer channel binding. Tell it that this client supports it: if an attacker removed the
-        // offer, the server detects that and refuses the login.
+        // offer, the server detects that and rejects the login.
         Some(_) if offers(sasl::SCRAM_SHA_256) => Ok((sasl::SCRAM_SHA_256, sasl::ChannelBinding::unrequested())),
         None if offers(sasl::SCRAM_SHA_256) => Ok((sasl::SCRAM_SHA_256, sasl::ChannelBinding::unsupported())),
         _ => {
@@ -353,7 +361,7 @@ fn data_row(payload: &[u8]) -> Option<TextRow> {
     Some(row)
 }
 
-fn refused(error: std::io::Error) -> Fault {
+fn scram_fault(error: std::io::Error) -> Fault {
     let hint = scram_hint(&error.to_string()).map(Into::into);
     Fault::new(AUTHENTICATION, "could not authenticate with SCRAM").cause(error).with_advice(hint)
 }
@@ -372,16 +380,16 @@ mod tests {
 
     use super::*;
 
-    /// Runs the start-up against a test server that sends one of `answers` for each message.
-    async fn start(url: &str, answers: &'static [&'static [u8]]) -> Result<(), Fault> {
+    /// Runs the start-up against a test server that sends one of `responses` for each message.
+    async fn start(url: &str, responses: &'static [&'static [u8]]) -> Result<(), Fault> {
         let (client, mut server) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move {
             let mut buffer = vec![0; 4096];
-            for answer in answers {
+            for response in responses {
                 let _ = server.read(&mut buffer).await;
-                let _ = server.write_all(answer).await;
+                let _ = server.write_all(response).await;
             }
-            // The connection stays open. So a missing answer gives a time-out, not a lost connection.
+            // The connection stays open, so a missing response causes a timeout, not a lost connection.
             std::future::pending::<()>().await;
         });
         let options = ConnectOptions::parse(url).unwrap();
@@ -400,7 +408,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_way_to_fail_has_its_code() {
-        let why = async |url: &str, answers| start(url, answers).await.unwrap_err().code;
+        let why = async |url: &str, responses| start(url, responses).await.unwrap_err().code;
         // An empty password file, so that the user's own `~/.pgpass` is not read.
         let passfile = std::env::temp_dir().join(format!("waljet-no-passwords-{}", std::process::id()));
         File::options().create(true).append(true).mode(0o600).open(&passfile).unwrap();

@@ -1,34 +1,38 @@
-//! The condition of `waljet init --backfill --where`, and the mark that says that this command has not finished.
+//! Validates the condition of `waljet init --backfill --where`, and keeps a marker while that command is unfinished.
 //!
-//! The mark is a function, as `schema/README.md` describes it. So it stops release 0.5.0, whose catch-up would publish
-//! the excluded rows, and every role can read it. Its copy of the condition is compared and printed, but never run.
+//! The marker is an SQL function, as described in `schema/README.md`. In this form it stops release 0.5.0, whose
+//! catch-up would publish the excluded rows, and every role can read it. The marker's copy of the condition is compared
+//! and printed, but never run.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_option};
 use waljet_pipeline::error::GAP_PENDING;
 
-use crate::connect::control::Control;
+#[doc(hidden)]
+pub use crate::compat::backfill::*;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{parsed, text};
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{PRIVILEGE, hint_for};
 use crate::options::{SourceOptions, TableName};
-use crate::outbox::row::NEXT_ROW;
+use crate::outbox::row::NEXT_ROW_TIMEOUT;
 use crate::source::repair_lock::ask;
 use crate::sql::{quote_ident, quote_literal};
 
-/// What the body of the mark has before the condition, which is in Base64.
+/// The start of the marker function's body. The condition follows in Base64.
 const BODY: &str = "SELECT '0.6.0' -- ";
 
 /// Checks that a text is one condition, which only reads, and works for each row of a table.
 pub async fn check_condition(source: &SourceOptions, table: &TableName, condition: &str) -> Result<(), Fault> {
     let context = format!("apply the condition of --where to table {table}");
-    let mut control = Control::connect(&source.connect).await?;
+    let mut control = ControlConnection::connect(&source.connect).await?;
     control.forbid_writes().await?;
     control.set(&[("statement_timeout", "0")]).await?;
     let rows = format!("SELECT count(*) FROM {} WHERE", table.quoted());
     let (bare, enclosed) = (format!("{rows} {condition}"), format!("{rows} ({condition}\n) IS NOT TRUE"));
-    // A prepared statement is only one, and a text that fits both forms cannot leave its parentheses.
+    // Guard against SQL injection: a prepared statement is a single statement, and a text that parses both with and
+    // without parentheses cannot escape from them.
     let parse = async {
         let transaction = control.transaction().await?;
         transaction.prepare(&bare).await?;
@@ -37,7 +41,7 @@ pub async fn check_condition(source: &SourceOptions, table: &TableName, conditio
     };
     let parsed = parse.await;
     parsed.map_err(|error| control.failed(&context, error))?;
-    control.rows_within(&context, &enclosed, NEXT_ROW).await.map(drop)
+    control.rows_within(&context, &enclosed, NEXT_ROW_TIMEOUT).await.map(drop)
 }
 
 /// Counts the rows that a [checked](check_condition) condition excludes, among those that meet `filter`.
@@ -47,12 +51,12 @@ pub async fn count_excluded(
     condition: &str,
     filter: &str,
 ) -> Result<u64, Fault> {
-    let control = Control::connect(&source.connect).await?;
+    let control = ControlConnection::connect(&source.connect).await?;
     control.forbid_writes().await?;
     control.set(&[("statement_timeout", "0")]).await?;
     // The line break ends a comment.
     let sql = format!("SELECT count(*) FROM {} WHERE ({condition}\n) IS NOT TRUE AND ({filter})", table.quoted());
-    let rows = control.rows_within(&format!("count the excluded rows of {table}"), &sql, NEXT_ROW).await?;
+    let rows = control.rows_within(&format!("count the excluded rows of {table}"), &sql, NEXT_ROW_TIMEOUT).await?;
     rows.first().map_or(Ok(0), |row| parsed(row, "count"))
 }
 
@@ -62,23 +66,23 @@ pub fn backfill_command(condition: Option<&str>) -> Hint {
     command(format!("init --backfill {}", condition.map(|text| shell_option("--where", text)).unwrap_or_default()))
 }
 
-/// Returns why nothing may use the slot: a backfill has not finished, and its condition is not the `given` one. It asks
-/// over the `shared` connection, if that is open.
-pub async fn obstacle(
+/// Returns a fault if the slot must not be used, because a backfill with a condition other than the `given` one has not
+/// finished. Uses the `shared` connection if it is open.
+pub async fn block_reason(
     source: &SourceOptions,
-    shared: &SharedControl,
+    shared: &SharedControlConnection,
     given: Option<&str>,
 ) -> Result<Option<Fault>, Fault> {
     let other = unfinished(source, shared).await?.filter(|condition| Some(condition.as_str()) != given);
     Ok(other.map(|condition| {
         let what = format!("a backfill with --where has not finished for slot {:?}", source.slot);
         Fault::new(GAP_PENDING, what)
-            .hint(hint!("unless it is still running, continue it: {}", backfill_command(Some(&condition))))
+            .hint(hint!("unless it is still running, resume it: {}", backfill_command(Some(&condition))))
     }))
 }
 
 /// Reads the condition of the mark, if there is one.
-pub async fn unfinished(source: &SourceOptions, shared: &SharedControl) -> Result<Option<String>, Fault> {
+pub async fn unfinished(source: &SourceOptions, shared: &SharedControlConnection) -> Result<Option<String>, Fault> {
     let sql = format!(
         "SELECT prosrc FROM pg_proc WHERE proname = {}::name AND pronamespace = to_regnamespace('waljet')",
         quote_literal(&name(source))

@@ -1,8 +1,8 @@
-//! Finds out with one query whether the checks of a database could have another result than before.
+//! Computes a fingerprint of the catalog with one query, to tell whether the database checks need to run again.
 
 use waljet_fault::Fault;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
@@ -36,6 +36,6 @@ pub async fn catalog_version(source: &SourceOptions) -> Result<String, Fault> {
          (SELECT wal_status FROM pg_replication_slots WHERE slot_name = {})) AS version FROM ({rows}) catalog",
         quote_literal(&source.slot)
     );
-    let row = Control::connect(&source.connect).await?.row("look for changes of the catalogue", &sql).await?;
+    let row = ControlConnection::connect(&source.connect).await?.row("look for changes in the catalog", &sql).await?;
     Ok(text(&row, "version").to_owned())
 }

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::options::{SourceOptions, TableName};
 use crate::setup::check::before_init::check_slot;
 use crate::setup::install;
@@ -11,11 +11,11 @@ use crate::setup::polling::objects;
 use crate::setup::publication::Published;
 use crate::store::checkpoint::HAS_EVENT;
 
-/// Returns whether [`init`](crate::init) has nothing to create, upgrade or refuse. The functions of logical messages
-/// are not looked at.
+/// Returns whether [`init`](crate::init) has nothing to create, upgrade or reject. The functions for logical messages
+/// are not checked.
 pub fn is_complete(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let control = source.connect.turn().await?;
+        let control = source.connect.acquire().await?;
         let sql = format!(
             "SELECT WHERE {HAS_EVENT} AND {} IS NOT NULL \
              AND NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace('waljet') AND relrowsecurity)",
@@ -24,12 +24,12 @@ pub fn is_complete(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>>
         let own_tables = control.rows("look for the relay's tables", &sql);
         let (other_versions, own_tables, is_readable) =
             tokio::try_join!(install::check(&control), own_tables, is_readable(&control, source))?;
-        control.keep();
+        control.keep_open();
         Ok(other_versions.is_empty() && !own_tables.is_empty() && is_readable)
     })
 }
 
-async fn is_readable(control: &Control, source: &SourceOptions) -> Result<bool, Fault> {
+async fn is_readable(control: &ControlConnection, source: &SourceOptions) -> Result<bool, Fault> {
     if let Some(tables) = &source.polled {
         let mut is_ready = objects::is_migrated(control).await?;
         for table in tables {

@@ -1,4 +1,4 @@
-//! What a copy has got from its original.
+//! Lists what a copy of a database has inherited from its original.
 
 use serde::Serialize;
 use waljet_event::Timestamp;
@@ -12,9 +12,9 @@ use super::Installation;
 pub struct Contents {
     /// Whether the database was set up for a relay.
     pub has_relay: bool,
-    /// The slots of its relays.
+    /// The slots of the database's relays.
     pub slots: Vec<String>,
-    /// When the streams were created that its relays and consumers have used.
+    /// The creation times of the streams that the database's relays and consumers have used.
     pub streams: Vec<Timestamp>,
     /// The consumers that workers have declared.
     pub consumers_of_workers: Vec<String>,
@@ -28,14 +28,14 @@ pub struct Contents {
     pub unfinished: Unfinished,
 }
 
-/// The events that each part has not finished.
+/// The number of unfinished events of each component.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Unfinished {
-    /// Those of relays.
+    /// The open dead letters of relays.
     pub relay: u64,
-    /// Those of consumers.
+    /// The unfinished events of consumers.
     pub consumers: u64,
-    /// Those of targets.
+    /// The unfinished events of webhook targets.
     pub targets: u64,
 }
 

@@ -1,6 +1,7 @@
-//! What stays when a database is reset by dropping its schemas or tables: the slot, and an empty publication.
+//! Removes the leftovers of a database that was reset by dropping its schemas or tables: the slot, and an empty
+//! publication.
 //!
-//! That slot would send the dropped rows, and none of those that the new outbox has got so far.
+//! The leftover slot would send the dropped rows, and none of the rows that the new outbox has received so far.
 
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
@@ -13,10 +14,10 @@ use crate::options::TableName;
 use crate::setup::slot;
 use crate::sql::{quote_ident, quote_literal};
 
-const CONTEXT: &str = "remove what the dropped outbox has left";
+const CONTEXT: &str = "remove the slot and publication of the dropped outbox";
 
 /// The objects of an outbox that no longer exists.
-struct Remains {
+struct Leftovers {
     has_slot: bool,
     /// The process that still reads the slot.
     reader: Option<i32>,
@@ -27,31 +28,32 @@ impl Installation {
     /// Drops slot and publication if their `public.outbox` was dropped, and returns whether it has done so. The setup
     /// then creates both again: as a first start, or with a catch-up if schema `waljet` has stayed.
     pub async fn forget_dropped_outbox(&self, publication: &str) -> Result<bool, Fault> {
-        let Some(remains) = self.remains(publication).await? else { return Ok(false) };
-        if let Some(pid) = remains.reader {
+        let Some(leftovers) = self.leftovers(publication).await? else { return Ok(false) };
+        if let Some(pid) = leftovers.reader {
             return Err(slot::active(&self.control, &self.slot, pid, Action::Retry).await);
         }
         if self.unsent_rows().await?.is_some() {
-            // The catch-up must leave out a load, as a first start does.
+            // The catch-up must skip rows that were loaded from elsewhere, as a first start does.
             self.note_unsent_rows().await?;
         }
         let mut statements = Vec::new();
-        if remains.has_empty_publication {
+        if leftovers.has_empty_publication {
             statements.push(format!("DROP PUBLICATION {};", quote_ident(publication)));
         }
-        // They are one transaction. A rollback does not bring a slot back, so it comes last.
-        if remains.has_slot {
+        // The statements run in one transaction. A rollback does not restore a slot, so the slot is dropped last.
+        if leftovers.has_slot {
             statements.push(format!("SELECT pg_drop_replication_slot({});", quote_literal(&self.slot)));
         }
         let sql = statements.join(" ");
         let dropped = self.control.rows(CONTEXT, &sql).await;
-        let warning = if remains.has_slot { format!(" ({DROP_SLOT_WARNING})") } else { String::new() };
-        let hint = format!("let an administrator run{warning}: {sql}");
+        let warning = if leftovers.has_slot { format!(" ({DROP_SLOT_WARNING})") } else { String::new() };
+        let hint = format!("have an administrator run{warning}: {sql}");
         dropped.map(|_| true).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
     }
 
-    /// The mark alone proves nothing, because a relay may not have been allowed to remove it.
-    async fn remains(&self, publication: &str) -> Result<Option<Remains>, Fault> {
+    /// Finds the leftovers of a dropped outbox. The marker of a new outbox alone proves nothing, because a relay may
+    /// not have been allowed to remove it.
+    async fn leftovers(&self, publication: &str) -> Result<Option<Leftovers>, Fault> {
         let (slot, publication) = (quote_literal(&self.slot), quote_literal(publication));
         let outbox = TableName::new("public", "outbox").oid();
         // A slot that has other tables or logical messages may have the only copy of their events. Functions for
@@ -89,6 +91,6 @@ impl Installation {
             (true, true) => false,
         };
         let (has_slot, reader) = (flag(&found, "has_slot"), parsed(&found, "active_pid").ok());
-        Ok(was_dropped.then_some(Remains { has_slot, reader, has_empty_publication }))
+        Ok(was_dropped.then_some(Leftovers { has_slot, reader, has_empty_publication }))
     }
 }

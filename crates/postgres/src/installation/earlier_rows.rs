@@ -1,20 +1,22 @@
-//! The record of the *earlier rows*: those that an outbox had before its relay began, or that `--where` has excluded.
+//! Records the *earlier rows*, which the relay must not publish: rows that an outbox had before its relay started, or
+//! that `--where` has excluded.
 //!
-//! It has a hash of each id. A highest number or time would not do: many tables have neither, and the rows that a poller
-//! has not sent lie between those that it has. An id also survives an update of its row, a rewritten table and a dump.
+//! The record contains a hash of each id. A high watermark would not work: many tables have neither a sequence nor a
+//! timestamp, and the rows that a previous poller has not sent are interleaved with those that it has. An id also
+//! survives an update of its row, a table rewrite and a dump.
 
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::{OutboxTable, Visible};
 
-use crate::connect::control::{Control, REPEATABLE_READ};
+use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::{PRIVILEGE, TABLE_MISSING, hint_own_tables};
 use crate::options::{SourceOptions, TableName};
 use crate::outbox::limits::AgeColumns;
-use crate::outbox::row::{NEXT_ROW, micros, until_writers_end};
+use crate::outbox::row::{NEXT_ROW_TIMEOUT, micros, until_writers_end};
 use crate::outbox::writer::is_stored;
-use crate::setup::slot::DEFAULT_CREATE_WAIT;
+use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 use crate::sql::{array_literal, quote_ident, quote_literal};
 
 /// The tables of the record, in schema `waljet`.
@@ -28,27 +30,27 @@ const CONTEXT: &str = "record the earlier rows";
 /// The end of the stream before the relay's first event.
 #[derive(Clone, Debug, Default)]
 pub struct StreamBefore {
-    /// When the stream was created, as the broker writes it.
+    /// When the stream was created, in the format of NATS.
     pub created: String,
-    /// Its last sequence.
+    /// The stream's last sequence.
     pub sequence: u64,
 }
 
-/// What the record says.
+/// The record of the earlier rows.
 #[derive(Debug)]
 pub struct EarlierRows {
     /// For each table, the condition that a row is an earlier one, if any is.
     pub conditions: Vec<Option<String>>,
     /// `None` if there is no record.
     pub stream: Option<StreamBefore>,
-    /// Whether `--where` has excluded them. Otherwise, a backfill without a condition publishes them.
+    /// Whether `--where` has excluded the rows. Otherwise, a backfill without a condition publishes them.
     pub by_condition: bool,
 }
 
 impl EarlierRows {
-    /// Reads it. A role needs no privilege if nothing was ever recorded.
+    /// Reads the record. A role needs no privilege if nothing was ever recorded.
     pub async fn read(source: &SourceOptions, tables: &[(&OutboxTable, &TableName)]) -> Result<Self, Fault> {
-        let (control, slot) = (Control::connect(&source.connect).await?, quote_literal(&source.slot));
+        let (control, slot) = (ControlConnection::connect(&source.connect).await?, quote_literal(&source.slot));
         let mut found = Self { conditions: vec![None; tables.len()], stream: None, by_condition: false };
         if !control.has_had_rows("takeover").await? {
             return Ok(found);
@@ -69,7 +71,7 @@ impl EarlierRows {
             let rows = control.rows("read which rows are from before the relay", &sql).await;
             let Some(row) = rows.map_err(|fault| with_grant(fault, "SELECT", &control))?.pop() else { continue };
             let hash = hash(name, &optional(&row, "id").unwrap_or_else(|| table.columns.id.clone()));
-            // This form is one look into the index for each row. For a join, the planner would need statistics.
+            // This form costs one index lookup per row. For a join, the planner would need statistics.
             let mut is_earlier = format!(
                 "{hash} = ANY ((SELECT hashes FROM waljet.earlier_rows \
                  WHERE slot = {slot} AND outbox = {}::oid AND bucket = {hash} & {BUCKET_MASK})::bigint[])",
@@ -86,9 +88,9 @@ impl EarlierRows {
         Ok(found)
     }
 
-    /// Returns whether a table that the role may read has rows, and the database has a place for their record.
+    /// Returns whether a table that the role may read has rows, and the tables for the record exist.
     pub async fn can_be_recorded(source: &SourceOptions, tables: &[(&OutboxTable, &TableName)]) -> Result<bool, Fault> {
-        let control = Control::connect(&source.connect).await?;
+        let control = ControlConnection::connect(&source.connect).await?;
         for ((_, name), columns) in tables.iter().zip(AgeColumns::read(&control, tables).await?) {
             let any_row = format!("SELECT FROM {} LIMIT 1", name.quoted());
             if columns.is_readable && !control.rows(CONTEXT, &any_row).await?.is_empty() {
@@ -98,10 +100,10 @@ impl EarlierRows {
         Ok(false)
     }
 
-    /// Removes the record, because a backfill publishes these rows. Returns `false` if it stays, because a condition has
-    /// excluded them.
+    /// Removes the record, because a backfill publishes these rows. Returns `false` if it stays, because a condition
+    /// has excluded them.
     pub async fn release(source: &SourceOptions) -> Result<bool, Fault> {
-        let (control, slot) = (Control::connect(&source.connect).await?, quote_literal(&source.slot));
+        let (control, slot) = (ControlConnection::connect(&source.connect).await?, quote_literal(&source.slot));
         if !control.has_had_rows("takeover").await? {
             return Ok(true);
         }
@@ -116,18 +118,18 @@ impl EarlierRows {
 /// Which rows of a table the relay has to publish. All others are earlier rows.
 #[derive(Debug)]
 pub enum OwnRows<'a> {
-    /// Those that meet a [checked](super::backfill::check_condition) condition.
+    /// The rows that meet a [checked](super::backfill::check_condition) condition.
     Matching(&'a str),
-    /// Those with these ids, which the slot will send.
+    /// The rows with these ids, which the slot will send.
     InSlot(Vec<&'a str>),
-    /// Those that the first snapshot of a polling relay does not show.
+    /// The rows that are not visible in the first snapshot of a polling relay.
     After(&'a Visible),
 }
 
 /// A transaction that replaces the record. It sees the rows that were committed at its start.
 #[derive(Debug)]
 pub struct Recording {
-    control: Control,
+    control: ControlConnection,
     /// As SQL.
     slot: String,
 }
@@ -135,13 +137,13 @@ pub struct Recording {
 impl Recording {
     /// Begins when the present writers of the `awaited` tables have ended.
     pub async fn begin(source: &SourceOptions, awaited: &[&TableName]) -> Result<Self, Fault> {
-        let control = Control::connect(&source.connect).await?;
+        let control = ControlConnection::connect(&source.connect).await?;
         if !has_tables(&control).await? {
             return Err(Fault::acting(TABLE_MISSING, Action::Halt, "table waljet.takeover does not exist")
                 .hint(hint!("ask the owner of schema waljet to upgrade it, with this command or {}", Init)));
         }
         for table in awaited {
-            until_writers_end(&control, table, DEFAULT_CREATE_WAIT).await?;
+            until_writers_end(&control, table, DEFAULT_CREATE_TIMEOUT).await?;
         }
         control.set(&[("statement_timeout", "0")]).await?;
         // A table that is rewritten after the snapshot would seem to be empty.
@@ -186,7 +188,7 @@ impl Recording {
         control.rows(CONTEXT, &declare).await?;
         let (mut count, mut newest) = (0, None);
         loop {
-            let buckets = control.rows_within(CONTEXT, "FETCH 512 FROM earlier", NEXT_ROW).await?;
+            let buckets = control.rows_within(CONTEXT, "FETCH 512 FROM earlier", NEXT_ROW_TIMEOUT).await?;
             if buckets.is_empty() {
                 break;
             }
@@ -217,18 +219,18 @@ impl Recording {
         as_owner(control, &insert).await.map(|_| count)
     }
 
-    /// Makes the new record count.
+    /// Commits the new record.
     pub async fn commit(self) -> Result<(), Fault> {
         self.control.commit(CONTEXT).await
     }
 }
 
-async fn has_tables(control: &Control) -> Result<bool, Fault> {
+async fn has_tables(control: &ControlConnection) -> Result<bool, Fault> {
     let sql = format!("SELECT {} IS NOT NULL AS present", TableName::new("waljet", "takeover").oid());
     Ok(flag(&control.row(CONTEXT, &sql).await?, "present"))
 }
 
-async fn remove(control: &Control, slot: &str) -> Result<(), Fault> {
+async fn remove(control: &ControlConnection, slot: &str) -> Result<(), Fault> {
     let sql = format!(
         "WITH hashes AS (DELETE FROM waljet.earlier_rows WHERE slot = {slot})
         DELETE FROM waljet.takeover WHERE slot = {slot} RETURNING NULL"
@@ -236,12 +238,12 @@ async fn remove(control: &Control, slot: &str) -> Result<(), Fault> {
     as_owner(control, &sql).await.map(drop)
 }
 
-async fn as_owner(control: &Control, statement: &str) -> Result<Option<String>, Fault> {
+async fn as_owner(control: &ControlConnection, statement: &str) -> Result<Option<String>, Fault> {
     let value = control.value_as_owner(CONTEXT, &TABLES, statement).await;
     value.map_err(|fault| with_grant(fault, "SELECT, INSERT, DELETE", control))
 }
 
-fn with_grant(fault: Fault, privileges: &str, control: &Control) -> Fault {
+fn with_grant(fault: Fault, privileges: &str, control: &ControlConnection) -> Fault {
     if fault.code != PRIVILEGE {
         return fault;
     }

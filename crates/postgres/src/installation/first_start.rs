@@ -1,7 +1,8 @@
-//! The rows that `public.outbox` has before the first start of `waljet serve`.
+//! Decides what happens to the rows that `public.outbox` has before the first start of `waljet serve`.
 //!
-//! The migration that creates the table marks it. If no row is older than that mark, the rows are this installation's,
-//! and a backfill publishes them. Otherwise, they are [unsent](UnsentRows): another installation may have published them.
+//! The migration that creates the table leaves a marker. If no row is older than the marker, the rows belong to this
+//! installation, and a backfill publishes them. Otherwise they stay [unsent](UnsentRows), because another installation
+//! may have published them.
 
 use waljet_fault::Fault;
 
@@ -9,14 +10,14 @@ use super::Installation;
 use super::mark::Marks;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::TableName;
-use crate::outbox::row::{NEXT_ROW, until_writers_end};
+use crate::outbox::row::{NEXT_ROW_TIMEOUT, until_writers_end};
 use crate::sql::quote_literal;
 
 /// The columns of the outbox that waljet creates, in the order of the alphabet.
 const OWN_COLUMNS: &str =
     "aggregate_id aggregate_type created_at event_type headers id payload schema_version seq tenant_id xid";
 
-/// The table `waljet.installation`, unless it is too old to know of unsent rows. No privilege is needed to find it.
+/// The table `waljet.installation`, unless its version is too old to record unsent rows. Finding it needs no privilege.
 const RECORD: &str = "(SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'installation' AND attname = 'unsent_to')";
 
@@ -34,7 +35,7 @@ pub struct UnsentRows {
 /// The unsent rows that are still in the outbox.
 #[derive(Debug)]
 pub struct UnsentCount {
-    /// Their number.
+    /// The number of unsent rows.
     pub rows: u64,
     /// Whether the first start was less than a week ago.
     pub is_recent: bool,
@@ -43,7 +44,8 @@ pub struct UnsentCount {
 }
 
 impl Installation {
-    /// Returns whether a table has other columns than the one that waljet creates. It then had another reader before.
+    /// Returns whether a table's columns differ from those of waljet's own outbox, which means that it had another
+    /// reader before.
     pub async fn has_other_columns(&self, table: &TableName) -> Result<bool, Fault> {
         let query = format!(
             "SELECT 1 FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped
@@ -60,7 +62,7 @@ impl Installation {
         if is_built_in && self.has_publication && self.marks().await?.own_time.is_some() {
             self.has_publication = false;
         }
-        let obstacles = format!(
+        let blockers = format!(
             "SELECT 1 FROM pg_class WHERE oid = {} AND NOT pg_has_role(relowner, 'USAGE') AND {RECORD} IS NULL
             UNION ALL SELECT 1 FROM pg_attribute WHERE attrelid = {}
             HAVING NOT (array_agg(attname::text) @> '{{seq,created_at}}' AND bool_and(has_table_privilege(attrelid, 'SELECT')))",
@@ -68,12 +70,13 @@ impl Installation {
             outbox().oid()
         );
         Ok(!self.is_copy
-            && self.texts(&[], &obstacles).await?.is_empty()
+            && self.texts(&[], &blockers).await?.is_empty()
             && self.texts(&["journal"], "SELECT slot FROM waljet.journal").await?.is_empty()
             && self.trace_of_another().await?.is_none())
     }
 
-    /// Stores which rows stay unsent. It comes before the first checkpoint, so an interrupted start repeats it.
+    /// Stores which rows stay unsent. This runs before the first checkpoint is stored, so an interrupted start repeats
+    /// it.
     pub async fn note_unsent_rows(&self) -> Result<(), Fault> {
         let since =
             if self.has_other_columns(&outbox()).await? { "now()" } else { &start_of_own_rows(&self.marks().await?) };
@@ -85,15 +88,16 @@ impl Installation {
             FROM {since} since WHERE slot = {} RETURNING unsent_to > 0 AS has_some",
             quote_literal(&self.slot)
         );
-        let stored = self.control.rows_within("look for earlier rows of the outbox", &sql, NEXT_ROW).await?;
+        let stored = self.control.rows_within("look for earlier rows of the outbox", &sql, NEXT_ROW_TIMEOUT).await?;
         if stored.iter().any(|row| flag(row, "has_some")) {
-            // An open transaction may have drawn a lower number. Its row must not be both unsent and published.
-            until_writers_end(&self.control, &outbox(), NEXT_ROW).await?;
+            // An open transaction may hold a lower sequence number. Its row must not be both unsent and published.
+            until_writers_end(&self.control, &outbox(), NEXT_ROW_TIMEOUT).await?;
         }
         Ok(())
     }
 
-    /// Returns `None` if the installation has begun in another way, or if the role is not that of its relay or a reader.
+    /// Returns `None` if the installation has begun in another way, or if the role is not that of its relay or a
+    /// reader.
     pub async fn unsent_rows(&self) -> Result<Option<UnsentRows>, Fault> {
         let is_known = format!("SELECT 1 WHERE has_table_privilege({RECORD}, 'SELECT')");
         if self.is_copy || self.texts(&["installation"], &is_known).await?.is_empty() {
@@ -123,7 +127,8 @@ impl Installation {
         Ok((rows > 0).then(|| UnsentCount { rows, is_recent, delete: format!("DELETE {unsent};") }))
     }
 
-    /// Replaces them with new rows of the same events, which any relay publishes while it runs. Returns their number.
+    /// Replaces the unsent rows with new rows of the same events, which a running relay then publishes. Returns their
+    /// number.
     pub async fn insert_again(&self, unsent: &UnsentRows) -> Result<u64, Fault> {
         let Some(is_unsent) = &unsent.condition else { return Ok(0) };
         let columns = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = 'public.outbox'::regclass
@@ -136,7 +141,8 @@ impl Installation {
             SELECT count(*) FROM unsent",
             quote_literal(&self.slot)
         );
-        let rows = self.control.rows_within("insert the unpublished rows of the outbox again", &sql, NEXT_ROW).await?;
+        let rows =
+            self.control.rows_within("insert the unpublished rows of the outbox again", &sql, NEXT_ROW_TIMEOUT).await?;
         rows.first().map_or(Ok(0), |row| parsed(row, "count"))
     }
 }
@@ -147,7 +153,8 @@ fn start_of_own_rows(Marks { exist, own_time }: &Marks) -> String {
     // An older row shows that data was loaded. Its source may have had newer rows, too, which look like our own.
     let unless_loaded =
         format!("SELECT {marked_at} WHERE NOT EXISTS (SELECT FROM public.outbox WHERE created_at < {marked_at})");
-    // An unfinished first start keeps its time, also if the installation has moved since. A finished one leaves no mark.
+    // An unfinished first start keeps its time, even if the installation has moved since. A finished one leaves no
+    // marker.
     let begun_at = format!(
         "SELECT max(created_at) FROM waljet.installation WHERE {exist} AND created_at > coalesce({marked_at}, '-infinity')"
     );

@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use waljet_fault::Fault;
 
 use super::Installation;
-use super::places::RUN;
+use super::location::RUN;
 use super::served::{SHARED_STORE, is_current};
 use crate::error::{PRIVILEGE, hint_own_tables, protocol};
 
@@ -16,7 +16,7 @@ pub struct BuiltIn {
     pub slot: String,
     /// The settings of that process, as JSON. Release 0.4.0 stores none.
     pub settings: Option<String>,
-    /// The process that has the lease, or has ended without giving it back.
+    /// The process that holds the lease, or that ended without releasing it.
     pub leader: Option<Leader>,
 }
 
@@ -25,11 +25,11 @@ pub struct BuiltIn {
 pub struct Leader {
     /// Host and process id.
     pub process: String,
-    /// Whether its lease is valid.
+    /// Whether the leader's lease is valid.
     pub runs: bool,
     /// The age of the last renewal.
     pub silent_for: f64,
-    /// Its status, as JSON.
+    /// The leader's status, as JSON.
     pub state: Option<String>,
     /// The age of that status.
     pub state_age: Option<f64>,
@@ -46,7 +46,7 @@ impl BuiltIn {
 impl Installation {
     /// Reads the installations with a built-in NATS server, of all slots.
     pub async fn built_in(&self) -> Result<Vec<BuiltIn>, Fault> {
-        // So a role needs no privilege for this where `waljet serve` has never run.
+        // This check lets a role without privileges succeed where `waljet serve` has never run.
         if !self.has("installation") || !self.control.has_had_rows("installation").await? {
             return Ok(Vec::new());
         }
@@ -66,7 +66,8 @@ impl Installation {
         self.list("read the settings and the state of waljet serve", &["installation", "store_lease"], &sql).await
     }
 
-    /// Runs a query for an array of JSON on these tables of schema `waljet`. A refusal names the grant for them.
+    /// Runs a query that returns a JSON array from these tables of schema `waljet`. A privilege error gets a hint with
+    /// the grant.
     pub(super) async fn list<T: DeserializeOwned>(
         &self,
         what: &str,

@@ -1,7 +1,7 @@
-//! The *mark*, with which a migration says that it has created `public.outbox`.
+//! The marker with which a migration records that it has created `public.outbox`.
 //!
-//! It is a text with the time, the cluster, the database and the table's sequence. It is a row of `waljet.outbox_mark`,
-//! or else the comment of that sequence.
+//! The marker is a text with the time, the cluster, the database and the table's sequence. It is stored as a row of
+//! `waljet.outbox_mark`, or else as the comment of the sequence.
 
 use waljet_fault::Fault;
 use waljet_schema::UNMARK_OUTBOX;
@@ -15,7 +15,7 @@ use crate::sql::array_literal;
 const SEQUENCE: &str = "(SELECT pg_get_serial_sequence('public.outbox', attname)::regclass::oid FROM pg_attribute
     WHERE attrelid = to_regclass('public.outbox') AND attname = 'seq')";
 
-/// It has a row if the table exists, and the role may read it.
+/// A query that returns a row if `waljet.outbox_mark` exists and the role may read it.
 const IS_READABLE: &str = "SELECT 1 FROM pg_class
     WHERE relnamespace = to_regnamespace('waljet') AND relname = 'outbox_mark' AND relkind = 'r'
         AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(oid, 'SELECT')";
@@ -25,9 +25,9 @@ const ROWS: &str = "SELECT mark FROM ONLY waljet.outbox_mark";
 
 /// The marks of a database.
 pub(super) struct Marks {
-    /// Whether there is any, even one that has come with a dump or a template.
+    /// Whether there is any marker, even one that came with a dump or a template.
     pub(super) exist: bool,
-    /// The time of the one that was made for this very table.
+    /// The time of the marker that was made for this very table.
     pub(super) own_time: Option<String>,
 }
 
@@ -41,7 +41,8 @@ impl Installation {
         if marks.is_empty() {
             return Ok(Marks { exist: false, own_time: None });
         }
-        // Servers from one image can have the same ids. The later time then publishes no row of the other one.
+        // Servers made from one image can have the same ids. With the latest time, no row of the other server is
+        // published.
         let own_time = format!(
             "SELECT max(substring(mark
                 FROM format('waljet.created: ([0-9T:.+-]+) %s/%s/%s]', system_identifier, d.oid, {SEQUENCE}))::timestamptz)
@@ -55,7 +56,7 @@ impl Installation {
 /// Removes the mark from the outbox, if the role may do that.
 pub async fn remove_mark(database: &ConnectOptions) -> Result<(), Fault> {
     const CONTEXT: &str = "remove the mark of the new outbox";
-    let control = database.turn().await?;
+    let control = database.acquire().await?;
     let sql = format!(
         "{UNMARK_OUTBOX}{IS_READABLE} AND has_table_privilege(oid, 'DELETE')
             AND current_setting('transaction_read_only') = 'off'"
@@ -66,6 +67,6 @@ pub async fn remove_mark(database: &ConnectOptions) -> Result<(), Fault> {
             return if fault.code == PRIVILEGE { Ok(()) } else { Err(fault) };
         }
     }
-    control.keep();
+    control.keep_open();
     Ok(())
 }

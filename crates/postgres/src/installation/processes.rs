@@ -1,4 +1,4 @@
-//! Finds a process that works with the database now.
+//! Detects whether a waljet process is currently using the database.
 //!
 //! The name of a session is not enough, because it can be configured, and a pooler hides it. A lease is not enough
 //! either: a fresh copy has the leases of its original, and a process that was killed leaves its own. So a lease counts
@@ -15,24 +15,24 @@ use crate::connect::options::DEFAULT_APPLICATION_NAME;
 use crate::connect::row::text;
 use crate::source::polling::is_owned;
 
-/// For how long the server may still list the sessions of a process that has ended.
-const CLOSING: Duration = Duration::from_secs(1);
-/// Every living owner renews its lease within this time. The clock does not show that for a lease from another server.
-const LONGEST_LEASE: Duration = CONSUMER_LEASE;
-/// The pause between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+/// How long the server may still list the sessions of a process that has ended.
+const SESSION_CLOSE_DELAY: Duration = Duration::from_secs(1);
+/// Every live owner renews its lease within this time. Timestamps cannot show expiry for a lease from another server.
+const MAX_LEASE_TTL: Duration = CONSUMER_LEASE;
+/// How often sessions and leases are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Which processes count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Counted {
-    /// Those of the program `waljet`.
+    /// Processes of the `waljet` binary.
     Program,
-    /// Also services that own a consumer through the crate `waljet-consumer`.
+    /// Processes of the binary, and services that own a consumer through the crate `waljet-consumer`.
     ProgramAndServices,
 }
 
 #[derive(PartialEq, Eq)]
-struct Lease {
+struct ObservedLease {
     holder: String,
     renewed: String,
 }
@@ -47,14 +47,14 @@ impl Installation {
                 return Ok(Some(renewed.holder.clone()));
             }
             match self.other_session().await? {
-                Some(session) if began.elapsed() >= CLOSING => return Ok(Some(session)),
-                None if leases.is_empty() || began.elapsed() >= LONGEST_LEASE => return Ok(None),
-                _ => sleep(LOOK).await,
+                Some(session) if began.elapsed() >= SESSION_CLOSE_DELAY => return Ok(Some(session)),
+                None if leases.is_empty() || began.elapsed() >= MAX_LEASE_TTL => return Ok(None),
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Finds a session that has the program's name, or reads the slot of a relay. Every role may see that. If this
+    /// Finds a session that has waljet's default name, or reads the slot of a relay. Every role may see that. If this
     /// process has the same name, the session may be its own.
     async fn other_session(&self) -> Result<Option<String>, Fault> {
         let sql = format!(
@@ -70,7 +70,7 @@ impl Installation {
     }
 
     /// Reads the leases that have not ended.
-    async fn leases(&self, counted: Counted) -> Result<Vec<Lease>, Fault> {
+    async fn leases(&self, counted: Counted) -> Result<Vec<ObservedLease>, Fault> {
         let of_relays = format!(
             "SELECT format('the relay of checkpoint \"%s\"', slot) AS holder, renewed_at AS renewed
             FROM waljet.checkpoint WHERE {}",
@@ -91,7 +91,10 @@ impl Installation {
         for (table, query) in [("round", &*of_relays), ("delivery", of_deliverer), (needed, &*of_consumers)] {
             if self.has(table) {
                 for row in self.control.rows("look for running processes", query).await? {
-                    leases.push(Lease { holder: text(&row, "holder").into(), renewed: text(&row, "renewed").into() });
+                    leases.push(ObservedLease {
+                        holder: text(&row, "holder").into(),
+                        renewed: text(&row, "renewed").into(),
+                    });
                 }
             }
         }

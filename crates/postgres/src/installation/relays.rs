@@ -1,4 +1,4 @@
-//! Finds the relays of a database, for a command that may have been given another slot than its relay.
+//! Finds the relays of a database, for a command whose configured slot may differ from that of the running relay.
 
 use serde::Deserialize;
 use waljet_fault::Fault;
@@ -10,30 +10,31 @@ use crate::sql::quote_literal;
 
 /// A relay, as its checkpoint shows it.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Relay {
-    /// Its `postgres.slot`.
+pub struct RelayRecord {
+    /// The relay's `postgres.slot`.
     pub slot: String,
     /// The fingerprint of its publication, or [`POLLED`].
     pub publication: Option<String>,
-    /// Whether that publication has only other tables than the configured ones.
+    /// Whether the relay's publication contains none of the configured tables.
     pub has_other_tables: bool,
-    /// Whether its checkpoint names the stream and the source, and, if it polls, the configured tables are set up for polling.
+    /// Whether its checkpoint names the stream and the source, and, if it polls, the configured tables are set up for
+    /// polling.
     pub is_established: bool,
-    /// Whether its slot is being read. `None` if it has no slot.
+    /// Whether the relay's slot is being read. `None` if it has no slot.
     pub is_active: Option<bool>,
 }
 
 /// The relays that matter to one configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Relays {
-    /// That of the configured slot.
-    pub own: Option<Relay>,
+    /// The relay of the configured slot.
+    pub own: Option<RelayRecord>,
     /// The others that publish to the configured stream.
-    pub others: Vec<Relay>,
+    pub others: Vec<RelayRecord>,
 }
 
-impl Relay {
-    /// Returns whether it polls the outbox.
+impl RelayRecord {
+    /// Returns whether the relay polls the outbox.
     #[must_use]
     pub fn polls(&self) -> bool {
         self.publication.as_deref() == Some(POLLED)
@@ -65,7 +66,7 @@ impl Installation {
             FROM waljet.checkpoint LEFT JOIN pg_replication_slots ON slot_name = slot AND database = current_database()
             WHERE slot = {slot} OR slot NOT LIKE '%/%' AND coalesce(stream = {stream}, true)) found"
         );
-        let all: Vec<Relay> = self.list("look for the relays", &["checkpoint"], &sql).await?;
+        let all: Vec<RelayRecord> = self.list("look for the relays", &["checkpoint"], &sql).await?;
         let (mut own, others): (Vec<_>, _) = all.into_iter().partition(|relay| relay.slot == source.slot);
         Ok(Relays { own: own.pop(), others })
     }

@@ -1,7 +1,7 @@
 //! `waljet reset`: removes all events from the database of `waljet dev`, and keeps what services have set up.
 //!
-//! The checkpoint stays, because it shows whose database this is. It gets the position 0/0, which no relay stores. By
-//! that, `waljet dev` knows that it has to begin with a new stream.
+//! The checkpoint stays, because it shows who owns the database. Its position is set to 0/0, which no relay stores.
+//! This tells `waljet dev` to start with a new stream.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use waljet_fault::Fault;
 use waljet_schema::LOCK;
 
 use super::Installation;
-use crate::connect::control::READ_COMMITTED;
+use crate::connect::control_connection::READ_COMMITTED;
 use crate::connect::row::parsed;
 use crate::options::TableName;
 use crate::sql::quote_literal;
@@ -17,7 +17,7 @@ use crate::sql::quote_literal;
 const CONTEXT: &str = "remove the events";
 
 /// How long the statements may take. A copy of production can have millions of rows.
-const LIMIT: Duration = Duration::from_secs(3600);
+const RESET_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The tables that are emptied. `TRUNCATE` would wait for each open transaction that has only read one of them.
 const EMPTIED: [&str; 15] = [
@@ -48,12 +48,12 @@ const OF_TARGETS: &str = "DO $$ BEGIN
     END IF;
 END $$;";
 
-/// What a database has of events that have not had their effect.
+/// The counts of events in a database that have not been processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
     /// The dead letters of relay, consumers and targets.
     pub dead_letters: u64,
-    /// Their other events that wait in the database.
+    /// The other events of relay, consumers and targets that wait in the database.
     pub waiting: u64,
     /// The timers.
     pub timers: u64,
@@ -150,8 +150,8 @@ impl Installation {
         Ok(self.texts(&["consumer"], &sql).await?.pop())
     }
 
-    /// Returns the statements after which the consumers of a stream are as if no dispatcher had served them yet. A
-    /// declaration keeps its identity, so a running worker continues to ask at the right subject.
+    /// Returns the statements that reset the consumers of a stream, as if no dispatcher had served them yet. A
+    /// declaration keeps its identity, so a running worker keeps sending its requests to the right subject.
     fn forget_stream_of_consumers(&self, stream: &str) -> String {
         if !self.has("consumer_declaration") {
             return String::new();
@@ -177,7 +177,7 @@ impl Installation {
     async fn in_one_transaction(&self, sql: &str) -> Result<(), Fault> {
         self.control.begin(CONTEXT, READ_COMMITTED).await?;
         let sql = format!("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '5s'; {sql}");
-        self.control.rows_within(CONTEXT, &sql, LIMIT).await?;
+        self.control.rows_within(CONTEXT, &sql, RESET_TIMEOUT).await?;
         self.control.commit(CONTEXT).await
     }
 

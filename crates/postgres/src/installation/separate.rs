@@ -1,4 +1,5 @@
-//! Makes a copy forget the streams and the events of its original, and pauses what could act on its own.
+//! Detaches a copy of a database from its original: removes the original's stream positions and events, and pauses what
+//! could act on its own.
 
 use std::time::Duration;
 
@@ -6,17 +7,17 @@ use waljet_fault::{Fault, hint};
 use waljet_schema::{CONSUMERS, PARTS, Part, RELAY, TIMERS, WEBHOOKS};
 
 use super::{Installation, ORIGINAL_STREAMS};
-use crate::connect::control::READ_COMMITTED;
+use crate::connect::control_connection::READ_COMMITTED;
 use crate::connect::row::text;
 use crate::error::PRIVILEGE;
-use crate::setup::install::{self, Outcome};
+use crate::setup::install::{self, StepOutcome};
 use crate::sql::quote_literal;
 use crate::timers::pause_all;
 
 const CONTEXT: &str = "separate the copy from its original";
 
 /// How long the statements of one part may take. There can be millions of timers.
-const LIMIT: Duration = Duration::from_secs(3600);
+const SEPARATE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The tables of relays. Which of them exist depends on the configuration.
 const OF_RELAYS: [&str; 8] = [
@@ -31,7 +32,8 @@ const OF_RELAYS: [&str; 8] = [
 ];
 
 impl Installation {
-    /// Upgrades the schema, since older versions have no pauses. Then it changes everything in one transaction.
+    /// Separates a copy from its original, in one transaction. First upgrades the schema, since older versions cannot
+    /// pause.
     ///
     /// # Errors
     ///
@@ -39,7 +41,7 @@ impl Installation {
     pub async fn separate(self) -> Result<(), Fault> {
         let upgrades = install::upgrade(&self.control, &PARTS).await?;
         for upgrade in upgrades {
-            if let Outcome::Outdated(hint) = upgrade.outcome {
+            if let StepOutcome::Outdated(hint) = upgrade.outcome {
                 return Err(
                     Fault::new(PRIVILEGE, format!("could not upgrade {}", upgrade.what)).hint(hint!("it is {}", hint))
                 );
@@ -87,7 +89,7 @@ impl Installation {
         if !tables.is_empty() {
             sql.push_str(&format!("TRUNCATE {};", tables.join(", ")));
         }
-        // `waljet serve` then takes the copy for its own, wherever it runs.
+        // Without a stored location, `waljet serve` adopts the copy wherever it runs.
         if self.has("installation") {
             sql.push_str("UPDATE waljet.installation SET place = NULL, timeline = NULL;");
         }
@@ -95,9 +97,12 @@ impl Installation {
     }
 
     async fn run_as_owner(&self, part: Part, sql: &str) -> Result<(), Fault> {
-        let refused =
+        let denied =
             || Fault::new(PRIVILEGE, format!("could not act as the owner of part {} of the schema", part.name));
-        let script = install::usable(&self.control, part).await?.script(sql).ok_or_else(refused)?;
-        self.control.rows_within(CONTEXT, &format!("{script}\n;SET LOCAL role TO DEFAULT"), LIMIT).await.map(drop)
+        let script = install::usable(&self.control, part).await?.script(sql).ok_or_else(denied)?;
+        self.control
+            .rows_within(CONTEXT, &format!("{script}\n;SET LOCAL role TO DEFAULT"), SEPARATE_TIMEOUT)
+            .await
+            .map(drop)
     }
 }

@@ -1,7 +1,7 @@
-//! What `waljet serve` keeps in its database: where it runs, and which store of NATS is in use.
+//! The state that `waljet serve` keeps in its database: where it runs, and a lease that elects the active NATS store.
 //!
-//! Each process may have a NATS server of its own. A consumer that two of them served at the same time would see two
-//! streams. So a process starts its parts only while it has a lease, and all leases name the same store.
+//! Each process may have its own NATS server. A consumer served by two of them at once would see two streams. So a
+//! process starts its components only while it holds a lease, and all current leases name the same store.
 
 use std::time::Duration;
 
@@ -12,15 +12,17 @@ use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::{POLL_START, SLOT_MOVED};
 use waljet_pipeline::poll::POLLED;
 
-use super::places::{CONFIRMED, OBJECT_IDS, RUN};
+use super::location::{CONFIRMED, OBJECT_IDS, RUN};
 use super::{LACKS_KEYS, earlier_rows};
-use crate::connect::control::Control;
+#[doc(hidden)]
+pub use crate::compat::served::*;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::fence::{Fence, INCARNATION};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
+use crate::connect::lazy_connection::LazyConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::Reopening;
 use crate::connect::row::{flag, optional, parsed, text};
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{TOO_MANY_CONNECTIONS, UNAVAILABLE};
 use crate::options::SourceOptions;
 use crate::setup::check::pooler::shares_sessions;
@@ -28,13 +30,13 @@ use crate::setup::check::{check, why_no_slot, why_untried};
 use crate::setup::risks::child_tables::ChildTables;
 use crate::sql::quote_literal;
 
-/// A lease ends so long after its last renewal.
+/// A lease expires this long after its last renewal.
 pub const STORE_LEASE: Duration = Duration::from_secs(4);
 
-/// How often a new installation tries a replication command before it polls, and the pause in between. Some proxies
-/// just close such a connection, which looks like a temporary fault.
-const REPLICATION_TRIES: u32 = 3;
-const REPLICATION_PAUSE: Duration = Duration::from_secs(1);
+/// How often a new installation attempts a replication command before it falls back to polling, and the delay in
+/// between. Some proxies just close such a connection, which looks like a temporary fault.
+const REPLICATION_ATTEMPTS: u32 = 3;
+const REPLICATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The name of the store of all processes with a shared NATS server.
 pub const SHARED_STORE: &str = "shared";
@@ -46,7 +48,7 @@ const CREATED_AT: &str = "(extract(epoch FROM created_at - '2000-01-01 00:00+00'
 pub struct LastStart {
     /// Whether the table is polled.
     pub polls: bool,
-    /// As in the [`Record`].
+    /// See [`InstallationRecord::created_at`].
     pub created_at: Option<Timestamp>,
     /// The [fence](Served::fence) of the database as it is now.
     pub fence: Fence,
@@ -54,8 +56,8 @@ pub struct LastStart {
 
 /// What the database knows about its installation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
-    /// Where it has run. `None` after `waljet copy`.
+pub struct InstallationRecord {
+    /// Where the installation has run. `None` after `waljet copy`.
     pub place: Option<String>,
     /// Whether the row has come with a restored dump.
     pub is_restored: bool,
@@ -65,8 +67,8 @@ pub struct Record {
 
 /// Where the relay gets its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
-    /// An earlier start has decided.
+pub enum SourceChoice {
+    /// An earlier start has chosen the source.
     Kept {
         /// Whether the table is polled.
         polls: bool,
@@ -87,16 +89,16 @@ pub struct Served {
     slot: String,
     /// The name of this process, as SQL.
     process: String,
-    session: Reopening,
+    session: LazyConnection,
 }
 
 impl Served {
-    /// Makes a session for a process with a name that no other one has; connects to nothing.
+    /// Creates a session for a process with a name that no other one has; connects to nothing.
     #[must_use]
     pub fn new(mut connect: ConnectOptions, slot: &str, process: &str) -> Self {
         connect.use_one_connection();
         Self {
-            session: Reopening::common(&connect),
+            session: LazyConnection::common(&connect),
             connect,
             slot: quote_literal(slot),
             process: quote_literal(process),
@@ -111,16 +113,16 @@ impl Served {
         options
     }
 
-    /// Returns whether this session surely has the pinned settings if the parts have them. It may be from before the
-    /// choice of polling, and has then sent them only at its login, where a pooler can drop them.
+    /// Returns whether this session is certain to have the pinned settings if the components have them. The session may
+    /// predate the choice of polling. In that case it sent the settings only at login, where a pooler can drop them.
     #[must_use]
     pub fn has_settings_of(&self, parts: &ConnectOptions) -> bool {
         self.connect.pooled || !parts.pooled || parts.is_known_direct
     }
 
-    /// Returns what the last start has left, if that was a finished one of `waljet serve` at this place, and nothing has
-    /// happened since that a setup has to judge: no restore, no gap, and no `waljet run`.
-    pub async fn last_start(&self, place: &str) -> Result<Option<LastStart>, Fault> {
+    /// Returns the state of the last start, if that was a completed start of `waljet serve` at this location, and
+    /// nothing has happened since that requires a new setup: no restore, no gap, and no `waljet run`.
+    pub async fn last_start(&self, location: &str) -> Result<Option<LastStart>, Fault> {
         // An old session may still lead to a server that has been replaced.
         self.session.close().await;
         if !self.has("installation").await? {
@@ -133,7 +135,7 @@ impl Served {
                 AND has_table_privilege('waljet.installation', 'UPDATE')
                 AND NOT EXISTS (SELECT FROM waljet.installation WHERE slot = '{RUN}' || i.slot)",
             self.slot,
-            self.is_at(place)
+            self.is_at(location)
         );
         Ok(self.rows("read what the last start has left", &sql).await?.first().map(|row| LastStart {
             polls: flag(row, "polls"),
@@ -144,8 +146,8 @@ impl Served {
 
     /// Opens the connection before it is needed. A fault is left to the next request.
     pub async fn log_in(&self) {
-        if let Ok(control) = self.session.turn(Control::connect(&self.connect)).await {
-            control.keep();
+        if let Ok(control) = self.session.acquire(ControlConnection::connect(&self.connect)).await {
+            control.keep_open();
         }
     }
 
@@ -159,7 +161,7 @@ impl Served {
     #[must_use]
     pub fn sharing(&self, parts: &ConnectOptions) -> Self {
         let (slot, process) = (self.slot.clone(), self.process.clone());
-        Self { connect: parts.clone(), slot, process, session: Reopening::common(parts) }
+        Self { connect: parts.clone(), slot, process, session: LazyConnection::common(parts) }
     }
 
     /// Reads the record. `None` if `waljet serve` has never run with this database.
@@ -167,7 +169,7 @@ impl Served {
     /// # Errors
     ///
     /// Any fault of the connection. The same holds for all other methods.
-    pub async fn record(&self) -> Result<Option<Record>, Fault> {
+    pub async fn record(&self) -> Result<Option<InstallationRecord>, Fault> {
         if !self.has("installation").await? {
             return Ok(None);
         }
@@ -176,14 +178,14 @@ impl Served {
             FROM waljet.installation WHERE slot = {}",
             self.slot
         );
-        Ok(self.rows("read where the installation runs", &sql).await?.first().map(|row| Record {
+        Ok(self.rows("read where the installation runs", &sql).await?.first().map(|row| InstallationRecord {
             place: optional(row, "place"),
             is_restored: flag(row, "is_restored"),
             created_at: parsed(row, "created_at").ok().map(Timestamp),
         }))
     }
 
-    /// Gives a slot without a record the place of another slot, so that other commands know who uses this slot.
+    /// Gives a slot without a record the location of another slot, so that other commands know who uses this slot.
     pub async fn inherit_record(&self) -> Result<(), Fault> {
         if !self.has("installation").await? {
             return Ok(());
@@ -198,21 +200,22 @@ impl Served {
     }
 
     /// Stores where the installation runs. `is_new` says that it was created just now.
-    pub async fn store_place(&self, place: &str, is_new: bool) -> Result<(), Fault> {
+    pub async fn store_location(&self, location: &str, is_new: bool) -> Result<(), Fault> {
         let sql = format!(
             "INSERT INTO waljet.installation AS i (slot, place, object_ids, created_at)
             VALUES ({}, {}, {OBJECT_IDS}, CASE WHEN {is_new} THEN now() END)
             ON CONFLICT (slot) DO UPDATE SET place = excluded.place, object_ids = excluded.object_ids,
                 created_at = coalesce(excluded.created_at, i.created_at)",
             self.slot,
-            quote_literal(place)
+            quote_literal(location)
         );
         let sql = format!("{sql}; DELETE FROM waljet.installation WHERE slot = '{RUN}' || {}", self.slot);
         self.rows("store where the installation runs", &sql).await.map(drop)
     }
 
-    /// Stores the position of a new slot, so that a backup from before the relay's first connection shows a lost slot, and
-    /// no new installation. It stores nothing if a table has rows, since the catch-up would then publish those, too.
+    /// Stores the position of a new slot, so that a backup from before the relay's first connection shows a lost slot,
+    /// and no new installation. It stores nothing if a table has rows, since the catch-up would then publish those,
+    /// too.
     pub async fn store_first_checkpoint(&self, source: &SourceOptions) -> Result<(), Fault> {
         let are_empty =
             source.tables.iter().map(|table| format!(" AND NOT EXISTS (SELECT FROM {})", table.name.quoted()));
@@ -226,8 +229,8 @@ impl Served {
         self.rows("store the first checkpoint", &sql).await.map(drop)
     }
 
-    /// Makes the relay catch up from the tables if the database comes from a dump. In the same cluster, nothing else shows
-    /// that, and a slot that has stayed would send the events that were committed after the dump.
+    /// Makes the relay catch up from the tables if the database comes from a dump. In the same cluster, nothing else
+    /// shows that, and a slot that has stayed would send the events that were committed after the dump.
     pub async fn note_dump(&self) -> Result<(), Fault> {
         let sql = format!(
             "UPDATE waljet.checkpoint c SET gap = format('the database was restored from a dump [%s]',
@@ -240,7 +243,7 @@ impl Served {
 
     /// Returns the source of an earlier start, or else the best one that the server and the role allow. `with_slot` has
     /// the settings for a slot.
-    pub async fn source(&self, with_slot: &SourceOptions) -> Result<Source, Fault> {
+    pub async fn source(&self, with_slot: &SourceOptions) -> Result<SourceChoice, Fault> {
         const CONTEXT: &str = "find out how the outbox is read";
         let slot = &self.slot;
         let mut had_slot = false;
@@ -248,7 +251,7 @@ impl Served {
             let sql = format!("SELECT publication = '{POLLED}' AS polls FROM waljet.checkpoint WHERE slot = {slot}");
             if let Some(checkpoint) = self.rows(CONTEXT, &sql).await?.first() {
                 if flag(checkpoint, "polls") {
-                    return Ok(Source::Kept { polls: true });
+                    return Ok(SourceChoice::Kept { polls: true });
                 }
                 had_slot = true;
             }
@@ -256,31 +259,32 @@ impl Served {
         let sql =
             format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = {slot} AND database = current_database()");
         if !self.rows(CONTEXT, &sql).await?.is_empty() {
-            return Ok(Source::Kept { polls: false });
+            return Ok(SourceChoice::Kept { polls: false });
         }
         if had_slot {
-            let reason = self.why_no_slot(with_slot, &check(with_slot, &SharedControl::default()).await).await?;
-            return Ok(reason.map_or(Source::Kept { polls: false }, Source::NoSlotHere));
+            let reason =
+                self.why_no_slot(with_slot, &check(with_slot, &SharedControlConnection::default()).await).await?;
+            return Ok(reason.map_or(SourceChoice::Kept { polls: false }, SourceChoice::NoSlotHere));
         }
         Box::pin(self.first_source(with_slot)).await
     }
 
     /// Chooses a slot only after a replication command has worked, and only if it would show the events.
-    async fn first_source(&self, with_slot: &SourceOptions) -> Result<Source, Fault> {
-        for tries in 1.. {
-            let checks = check(with_slot, &SharedControl::default()).await;
+    async fn first_source(&self, with_slot: &SourceOptions) -> Result<SourceChoice, Fault> {
+        for attempt in 1.. {
+            let checks = check(with_slot, &SharedControlConnection::default()).await;
             if let Some(reason) = self.why_no_slot(with_slot, &checks).await? {
-                return Ok(Source::Polling(reason));
+                return Ok(SourceChoice::Polling(reason));
             }
             match why_untried(checks) {
                 None => break,
                 Some(fault) if [TOO_MANY_CONNECTIONS, UNAVAILABLE].contains(&fault.code) => return Err(fault),
-                Some(fault) if tries == REPLICATION_TRIES => return Ok(Source::Polling(fault.summary())),
-                Some(_) => tokio::time::sleep(REPLICATION_PAUSE).await,
+                Some(fault) if attempt == REPLICATION_ATTEMPTS => return Ok(SourceChoice::Polling(fault.summary())),
+                Some(_) => tokio::time::sleep(REPLICATION_RETRY_DELAY).await,
             }
         }
-        let routed = ChildTables::routed(&Control::connect(&with_slot.connect).await?, with_slot).await?;
-        Ok(routed.map_or(Source::Slot, |fault| Source::Polling(fault.message)))
+        let routed = ChildTables::routed(&ControlConnection::connect(&with_slot.connect).await?, with_slot).await?;
+        Ok(routed.map_or(SourceChoice::Slot, |fault| SourceChoice::Polling(fault.message)))
     }
 
     async fn why_no_slot(&self, with_slot: &SourceOptions, checks: &[Check]) -> Result<Option<String>, Fault> {
@@ -358,35 +362,35 @@ impl Served {
 
     /// Returns whether the address leads to the server itself. It is `false` if that cannot be found out.
     pub async fn is_direct(&self) -> bool {
-        // The own session serves, unless it has logged in without settings.
+        // Reuse this process's session, unless it has logged in without settings.
         let own = &self.connect;
         let direct = if own.pooled { own.named(own.application_name()).direct() } else { own.clone() };
-        let Ok(control) = direct.turn().await else { return false };
+        let Ok(control) = direct.acquire().await else { return false };
         // A pooler in session mode may accept the login, and drop its settings.
         let sql = "SELECT FROM pg_settings WHERE name = 'bytea_output' AND source = 'client'";
         let has_settings = control.rows("look for a pooler", sql).await.is_ok_and(|rows| !rows.is_empty());
         has_settings
             && Box::pin(shares_sessions(&control, &direct))
                 .await
-                .inspect(|_| control.keep())
+                .inspect(|_| control.keep_open())
                 .is_ok_and(|shares| !shares)
     }
 
-    /// Returns a text that changes with the journal and its privileges, while another store is in use at this place.
-    pub async fn leader_progress(&self, store: &str, place: &str) -> Result<Option<String>, Fault> {
+    /// Returns a text that changes with the journal and its privileges, while another store is active at this location.
+    pub async fn leader_progress(&self, store: &str, location: &str) -> Result<Option<String>, Fault> {
         let query = format!(
             "SELECT concat_ws(' ', pg_postmaster_start_time(), (SELECT xmin FROM waljet.journal WHERE slot = {slot}),
                 (SELECT max(last_sequence) FROM waljet.journal_page WHERE slot = {slot}),
                 ARRAY(SELECT xmin FROM pg_class
                     WHERE oid IN ('waljet.journal'::regclass, 'waljet.journal_page'::regclass))) AS progress
             WHERE {} AND EXISTS (SELECT FROM waljet.store_lease WHERE {})",
-            self.is_at(place),
+            self.is_at(location),
             self.is_lease_of_another(store),
             slot = self.slot,
         );
-        let control = self.session.turn(Control::connect(&self.connect)).await?;
+        let control = self.session.acquire(ControlConnection::connect(&self.connect)).await?;
         let rows = control.cached("read the leases of the stores", "", &query).await?;
-        control.keep();
+        control.keep_open();
         Ok(rows.first().and_then(|row| optional(row, "progress")))
     }
 
@@ -396,8 +400,8 @@ impl Served {
         Ok(!self.rows("read the leases of the stores", &sql).await?.is_empty())
     }
 
-    /// Takes a lease, unless a process has one for another store, or the installation is not that of this place.
-    pub async fn take_lease(&self, store: &str, place: &str) -> Result<bool, Fault> {
+    /// Acquires a lease, unless a process holds one for another store, or the installation belongs to another location.
+    pub async fn take_lease(&self, store: &str, location: &str) -> Result<bool, Fault> {
         let Self { slot, process, .. } = self;
         // One request is one transaction, so a process that freezes cannot keep the lock.
         let sql = format!(
@@ -409,12 +413,13 @@ impl Served {
             is_current(),
             quote_literal(store),
             self.is_lease_of_another(store),
-            self.is_at(place),
+            self.is_at(location),
         );
         Ok(!self.rows("take the lease of the store", &sql).await?.is_empty())
     }
 
-    /// Replaces the settings for other commands. Returns `false` if the tables are too old for them, and for a state.
+    /// Replaces the settings that other commands read. Returns `false` if the tables are too old to store settings and
+    /// state.
     pub async fn store_settings(&self, settings: Option<&Value>) -> Result<bool, Fault> {
         const CONTEXT: &str = "store the settings for other commands";
         let sql =
@@ -424,21 +429,21 @@ impl Served {
         }
         let settings = settings.map_or_else(|| "NULL".to_owned(), ascii_literal);
         let sql = format!("UPDATE waljet.installation SET settings = {settings} WHERE slot = {}", self.slot);
-        // This process leads at its stored place, so the confirmation of a repair has served its purpose.
+        // This process is the leader at its stored location, so a repair's confirmation is no longer needed.
         let sql = format!("{sql}; DELETE FROM waljet.installation WHERE slot = '{CONFIRMED}' || {}", self.slot);
         self.rows(CONTEXT, &sql).await.map(|_| true)
     }
 
-    /// Renews the lease, and stores a new state of the process. That also works after the end of the lease, as long as no
-    /// other process has taken one since.
-    pub async fn renew_lease(&self, place: &str, state: Option<&Value>) -> Result<bool, Fault> {
+    /// Renews the lease, and stores a new state of the process. That also works after the end of the lease, as long as
+    /// no other process has taken one since.
+    pub async fn renew_lease(&self, location: &str, state: Option<&Value>) -> Result<bool, Fault> {
         let state = state.map(|state| format!(", state = {}, state_at = clock_timestamp()", ascii_literal(state)));
         let sql = format!(
             "WITH renewed AS (UPDATE waljet.store_lease SET renewed_at = clock_timestamp(){} \
              WHERE process = {} AND {} RETURNING 1) SELECT FROM renewed",
             state.unwrap_or_default(),
             self.process,
-            self.is_at(place)
+            self.is_at(location)
         );
         Ok(!self.repeated("renew the lease of the store", &sql).await?.is_empty())
     }
@@ -461,16 +466,16 @@ impl Served {
         Ok(self.repeated("compare the timelines", &sql).await?.first().and_then(|row| parsed(row, "timeline").ok()))
     }
 
-    /// Returns whether the database has the installation of this place.
-    pub async fn is_installed_at(&self, place: &str) -> Result<bool, Fault> {
-        Ok(self.record().await?.is_some_and(|record| record.place.as_deref() == Some(place) && !record.is_restored))
+    /// Returns whether the database's installation belongs to this location.
+    pub async fn is_installed_at(&self, location: &str) -> Result<bool, Fault> {
+        Ok(self.record().await?.is_some_and(|record| record.place.as_deref() == Some(location) && !record.is_restored))
     }
 
-    fn is_at(&self, place: &str) -> String {
+    fn is_at(&self, location: &str) -> String {
         format!(
             "EXISTS (SELECT FROM waljet.installation WHERE slot = {} AND place = {} AND object_ids = {OBJECT_IDS})",
             self.slot,
-            quote_literal(place)
+            quote_literal(location)
         )
     }
 
@@ -485,12 +490,12 @@ impl Served {
     }
 
     async fn repeated(&self, context: &str, statement: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let control = self.session.turn(Control::connect(&self.connect)).await?;
-        control.repeated(context, "", &[statement]).await.inspect(|_| control.keep())
+        let control = self.session.acquire(ControlConnection::connect(&self.connect)).await?;
+        control.repeated(context, "", &[statement]).await.inspect(|_| control.keep_open())
     }
 
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.session.turn(Control::connect(&self.connect)).await?.finish(context, sql).await
+        self.session.acquire(ControlConnection::connect(&self.connect)).await?.finish(context, sql).await
     }
 }
 
@@ -498,7 +503,7 @@ fn ascii_literal(json: &Value) -> String {
     crate::sql::ascii_json_literal(&json.to_string())
 }
 
-/// Returns the condition for a lease that has not ended. One from the future is from before the clock was set back.
+/// Returns the condition that a lease has not expired. A timestamp in the future means that the clock was set back.
 pub(super) fn is_current() -> String {
     format!("(abs(extract(epoch FROM clock_timestamp() - renewed_at)) < {})", STORE_LEASE.as_secs())
 }

@@ -1,6 +1,6 @@
-//! Tells a database that only one polling relay and its parts have used from one of another installation.
+//! Detects whether a database was used by an installation other than one polling relay and its components.
 //!
-//! Earlier releases leave no note of who they are. So this goes by what every relay leaves in its database.
+//! Earlier releases do not record their identity, so this relies on what every relay leaves in its database.
 
 use waljet_fault::Fault;
 use waljet_pipeline::poll::POLLED;

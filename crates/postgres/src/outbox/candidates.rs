@@ -1,4 +1,4 @@
-//! Finds the tables that look like an outbox. It reads only the catalogue, and so needs no privilege.
+//! Finds the tables that look like an outbox. It reads only the catalog, and so needs no privilege.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -18,7 +18,8 @@ pub fn outbox_tables(connect: &ConnectOptions) -> BoxFuture<'_, Result<Vec<Table
             return Ok(named);
         }
         let layouts = Columns::PRESETS.map(Columns::preset).map(|preset| {
-            // Few columns, such as `uuid` and `payload`, prove nothing without the others.
+            // A preset with few columns, such as `uuid` and `payload`, matches too easily, so require its sequence
+            // column, too.
             let is_vague = preset.required().count() < 5;
             let names = preset.required().chain(preset.sequence.as_deref().filter(|_| is_vague));
             format!("{}::name[] <@ names", array_literal(names.map(Some)))

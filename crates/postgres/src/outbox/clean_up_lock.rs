@@ -1,4 +1,4 @@
-//! Keeps a round of the cleanup apart from those who give a consumer an earlier position.
+//! An advisory lock that keeps a cleanup round from running while a consumer is moved to an earlier position.
 //!
 //! The lock belongs to a transaction on a connection of its own, so it also works behind a pooler. That transaction has
 //! no snapshot, and does not delay VACUUM.
@@ -13,7 +13,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
 use waljet_schema::journal::clean_up_key;
 
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::timed_out;
@@ -22,26 +22,26 @@ use crate::sql::quote_literal;
 
 const CONTEXT: &str = "hold the lock of the cleanup";
 
-/// The server takes the lock from a process that is frozen or cut off.
+/// Makes the server release the lock of a process that is frozen or cut off, so the lock works like a lease.
 const EXPIRY: &str = "SET LOCAL idle_in_transaction_session_timeout = '30s'";
-const RENEWAL: Duration = Duration::from_secs(5);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round fails after this wait, so that the log warns, and the next round creates the partitions that producers need.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause between two tries, and the number of tries after which the wait is reported.
-const AGAIN: Duration = Duration::from_millis(100);
-const TRIES_UNTIL_REPORT: u64 = 10;
+/// The delay between two attempts, and the number of attempts after which the wait is reported.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const ATTEMPTS_UNTIL_REPORT: u64 = 10;
 
 /// Holds the lock of a stream until it is dropped. The default holds none.
 #[derive(Debug, Default)]
 pub struct CleanUpLock {
-    /// One for each database. That of the relay is the first.
-    controls: Vec<Control>,
+    /// One connection for each database, starting with the relay's.
+    controls: Vec<ControlConnection>,
     stream: String,
 }
 
 impl CleanUpLock {
-    /// Waits until no consumer of these databases is getting a position.
+    /// Takes the lock for a cleanup round. Waits until no consumer of these databases is being given a position.
     pub fn for_round<'a>(
         own: &'a ConnectOptions,
         others: &'a [ConnectOptions],
@@ -50,7 +50,7 @@ impl CleanUpLock {
         Box::pin(async move {
             let (mut controls, mut known) = (Vec::new(), HashSet::new());
             for database in std::iter::once(own).chain(others) {
-                let control = Control::connect(database).await?;
+                let control = ControlConnection::connect(database).await?;
                 // Two addresses can lead to one database, where the round would wait for itself.
                 let row = control.row(CONTEXT, "SELECT current_database() AS name").await?;
                 if known.insert((control.started.clone(), text(&row, "name").to_owned())) {
@@ -59,10 +59,13 @@ impl CleanUpLock {
             }
             let on_wait = || tracing::info!(stream, "waiting for the lock of the cleanup");
             let taken =
-                timeout(LONGEST_WAIT, Self::take(controls, stream, "pg_try_advisory_xact_lock", &on_wait)).await;
+                timeout(ACQUIRE_TIMEOUT, Self::acquire_all(controls, stream, "pg_try_advisory_xact_lock", &on_wait))
+                    .await;
             taken.map_err(|_| {
-                timed_out(&format!("get the lock for the cleanup of stream {stream:?}"), LONGEST_WAIT)
-                    .hint("the cleanup of another relay holds it, or a command that rewinds or moves a consumer")
+                timed_out(&format!("get the lock for the cleanup of stream {stream:?}"), ACQUIRE_TIMEOUT).hint(
+                    "the lock is held by another relay's cleanup, or by a command that rewinds or \
+                     moves a consumer; wait for it to finish",
+                )
             })?
         })
     }
@@ -74,20 +77,25 @@ impl CleanUpLock {
         on_wait: &'a (dyn Fn() + Sync),
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            Self::take(vec![Control::connect(database).await?], stream, "pg_try_advisory_xact_lock_shared", on_wait)
-                .await
+            Self::acquire_all(
+                vec![ControlConnection::connect(database).await?],
+                stream,
+                "pg_try_advisory_xact_lock_shared",
+                on_wait,
+            )
+            .await
         })
     }
 
     /// Takes the lock in all databases or in none, so that two relays cannot wait for each other.
-    async fn take(
-        controls: Vec<Control>,
+    async fn acquire_all(
+        controls: Vec<ControlConnection>,
         stream: &str,
         function: &str,
         on_wait: &(dyn Fn() + Sync),
     ) -> Result<Self, Fault> {
         let sql = format!("{EXPIRY}; SELECT {function}({}) AS is_taken", clean_up_key(&quote_literal(stream)));
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             let mut has_all = true;
             for control in &controls {
@@ -100,11 +108,11 @@ impl CleanUpLock {
             for control in &controls {
                 control.commit(CONTEXT).await?;
             }
-            tries += 1;
-            if tries == TRIES_UNTIL_REPORT {
+            attempts += 1;
+            if attempts == ATTEMPTS_UNTIL_REPORT {
                 on_wait();
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -131,11 +139,11 @@ impl CleanUpLock {
     ///
     /// The fault of the work, or the lock is lost. The work is cancelled then.
     pub async fn during<T>(self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        // It may have expired since it was taken, for example while a command waited for the broker.
+        // The lock may have expired since it was taken, for example while a command waited for NATS.
         self.renew().await?;
         let result = tokio::select! {
             biased;
-            Err(fault) = self.keep() => return Err(fault),
+            Err(fault) = self.keep_renewing() => return Err(fault),
             result = work => result,
         };
         for control in &self.controls {
@@ -145,9 +153,9 @@ impl CleanUpLock {
         result
     }
 
-    async fn keep(&self) -> Result<Infallible, Fault> {
+    async fn keep_renewing(&self) -> Result<Infallible, Fault> {
         loop {
-            sleep(RENEWAL).await;
+            sleep(RENEWAL_INTERVAL).await;
             self.renew().await?;
         }
     }

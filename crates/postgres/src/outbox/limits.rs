@@ -1,4 +1,5 @@
-//! Reads the values by which a boundary tells the old rows of an outbox table from the new ones.
+//! Reads the high watermarks of an outbox table: the highest values of its sequence and time columns. The journal
+//! stores them as its boundary, so that a catch-up can tell old rows from missing events.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -7,15 +8,15 @@ use waljet_pipeline::journal::{Limit, Limits, Survey};
 use waljet_pipeline::recovery::RowAge;
 use waljet_pipeline::{OutboxTable, Visible};
 
-use super::row::{NEXT_ROW, RowOptions, micros, until_writers_end_quietly};
-use super::writer::{Snapshot, shows_unfinished};
-use crate::connect::control::Control;
+use super::row::{NEXT_ROW_TIMEOUT, RowOptions, micros, until_writers_end_quietly};
+use super::writer::{SqlSnapshot, shows_unfinished};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::options::{SourceOptions, TableName};
 use crate::sql::{quote_ident, quote_literal};
 
-/// The columns of a table that show the age of a row. Those of another type than the usual one do not count.
+/// The columns of a table that show the age of a row. Columns with an unusual type are ignored.
 #[derive(Clone, Debug)]
 pub struct AgeColumns {
     table: TableName,
@@ -23,7 +24,8 @@ pub struct AgeColumns {
     pub(crate) created_at: Option<String>,
     xid: Option<String>,
     pub(crate) is_readable: bool,
-    /// Whether no session can keep numbers for later inserts, as it does with a cache, or with the blocks of an ORM.
+    /// Whether sequence values only increase: no session can reserve values for later inserts, as it does with a
+    /// sequence cache or an ORM's blocks.
     counts_up: bool,
 }
 
@@ -33,10 +35,13 @@ impl AgeColumns {
         connect: &'a ConnectOptions,
         tables: &'a [(&'a OutboxTable, &'a TableName)],
     ) -> BoxFuture<'a, Result<Vec<Self>, Fault>> {
-        Box::pin(async move { Self::read(&Control::connect(connect).await?, tables).await })
+        Box::pin(async move { Self::read(&ControlConnection::connect(connect).await?, tables).await })
     }
 
-    pub(crate) async fn read(control: &Control, tables: &[(&OutboxTable, &TableName)]) -> Result<Vec<Self>, Fault> {
+    pub(crate) async fn read(
+        control: &ControlConnection,
+        tables: &[(&OutboxTable, &TableName)],
+    ) -> Result<Vec<Self>, Fault> {
         let mut all = Vec::new();
         for (table, name) in tables {
             let find = |column: &Option<String>, types: &str| {
@@ -75,7 +80,8 @@ impl AgeColumns {
         format!("{} ({}, {})", self.table.quoted(), value(self.sequence.as_deref()), value(self.created_at.as_deref()))
     }
 
-    /// Returns the table's limit. Of one that was read with other settings, it keeps the part of the unchanged column.
+    /// Returns the table's limit. If the limit was read with other columns configured, only the value of the unchanged
+    /// column is kept.
     #[must_use]
     pub fn limit_in(&self, limits: &Limits) -> Option<Limit> {
         let table = format!("{} (", self.table.quoted());
@@ -94,7 +100,7 @@ impl AgeColumns {
         }
     }
 
-    /// Returns the condition that a row is not within the table's limit, unless no row is known to be.
+    /// Returns the condition that a row is beyond the table's limit, or `None` if no row is known to be within it.
     #[must_use]
     pub fn is_beyond(&self, limits: &Limits) -> Option<String> {
         let Limit::Sequence { last, created_at } = limits.get(&self.key())? else { return None };
@@ -110,7 +116,7 @@ impl AgeColumns {
         mut each: impl FnMut(&str, RowAge),
     ) -> Result<(), Fault> {
         let is_before = |visible: &Visible| {
-            let written_since = Snapshot::new(&visible.snapshot).written_since();
+            let written_since = SqlSnapshot::new(&visible.snapshot).written_since();
             format!("NOT ({written_since} OR (SELECT {}))", shows_unfinished(visible))
         };
         let sql = format!(
@@ -132,7 +138,7 @@ impl AgeColumns {
     }
 
     /// Reads the whole table. A column gives no limit if a row has no value in it.
-    async fn limit(&self, control: &Control) -> Result<Option<Limit>, Fault> {
+    async fn limit(&self, control: &ControlConnection) -> Result<Option<Limit>, Fault> {
         let sql = format!(
             "SET LOCAL statement_timeout = 0; \
              SELECT count(*) = 0 AS is_empty, CASE WHEN count(sequence) = count(*) THEN max(sequence) END AS sequence, \
@@ -142,7 +148,8 @@ impl AgeColumns {
             micros(self.created_at.as_deref()),
             self.table.quoted()
         );
-        let rows = control.rows_within(&format!("find the newest row of {}", self.table), &sql, NEXT_ROW).await?;
+        let rows =
+            control.rows_within(&format!("find the newest row of {}", self.table), &sql, NEXT_ROW_TIMEOUT).await?;
         let Some(row) = rows.first() else { return Ok(None) };
         Ok(match ["sequence", "created_at"].map(|column| text(row, column).parse().ok()) {
             _ if flag(row, "is_empty") => Some(Limit::Empty),
@@ -159,7 +166,7 @@ pub fn survey_tables<'a>(
     tables: &'a [(&'a OutboxTable, &'a TableName)],
 ) -> BoxFuture<'a, Result<Survey, Fault>> {
     Box::pin(async move {
-        let (control, mut limits) = (Control::connect(&source.connect).await?, Limits::new());
+        let (control, mut limits) = (ControlConnection::connect(&source.connect).await?, Limits::new());
         for columns in AgeColumns::read(&control, tables).await? {
             if !columns.is_readable {
                 continue;
@@ -167,7 +174,7 @@ pub fn survey_tables<'a>(
             // A slot sends a transaction before it is visible, for example while it waits for a standby.
             until_writers_end_quietly(&control, &columns.table).await?;
             limits.extend(columns.limit(&control).await?.map(|limit| (columns.key(), limit)));
-            // An open transaction may have drawn a lower number.
+            // An open transaction may hold a lower sequence number.
             until_writers_end_quietly(&control, &columns.table).await?;
         }
         if limits.values().filter(|limit| **limit == Limit::Empty).count() == tables.len() {

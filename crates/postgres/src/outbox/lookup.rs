@@ -18,7 +18,7 @@ use waljet_pipeline::journal::{Entry, IdRule, TableIds};
 use waljet_pipeline::{Columns, EventIds, OutboxOptions, TableLayout};
 
 use super::layout;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, parsed, text};
 use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
@@ -32,7 +32,7 @@ const BYTEA: Oid = Oid(17);
 /// How long the search for ids may take. Without an index, the whole table is read.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The server waits while the stream is slow. An index is always the right way, whatever the statistics say.
+/// No timeout, because the server waits while publishing is slow. Force an index scan, whatever the statistics say.
 const SETTINGS: &[(&str, &str)] = &[("statement_timeout", "0"), ("enable_seqscan", "off"), ("jit", "off")];
 
 /// By how many microseconds the time in a row differs from that of its commit, except in rare cases.
@@ -42,11 +42,11 @@ const NEAR_COMMIT: i64 = 600_000_000;
 pub struct RowLookup {
     /// If this is `false`, each row has `{}` in place of its payload, unless that is NULL.
     pub reads_payloads: bool,
-    control: Arc<Control>,
-    tables: Vec<Table>,
-    /// How the ids were made, each from a sequence on.
+    control: Arc<ControlConnection>,
+    tables: Vec<LookupTable>,
+    /// The recorded rules for making event ids, each with the sequence from which it applies.
     noted_ids: Vec<(u64, TableIds)>,
-    /// What is tried for an id that does not fit those: the present settings, and no prefix.
+    /// The rules to try for an id that matches no recorded rule: the current settings, and no prefix.
     other_ids: Vec<TableIds>,
     rows: Option<Pin<Box<SimpleQueryStream>>>,
     /// A row that was read too early, with the index of its id.
@@ -65,7 +65,7 @@ pub(super) enum Reads {
     Ids,
 }
 
-struct Table {
+struct LookupTable {
     name: TableName,
     layout: TableLayout,
     id: IdColumn,
@@ -78,7 +78,7 @@ struct Table {
 }
 
 struct IdColumn {
-    /// Its place in the layout.
+    /// The column's index in the layout.
     index: usize,
     form: IdForm,
     is_indexed: bool,
@@ -104,32 +104,34 @@ impl RowLookup {
         Self::open_for(source, outbox, Reads::Rows).await
     }
 
-    /// Like [`open`](Self::open), but only for [`exist`](Self::exist). The role need not read other columns than the id.
+    /// Like [`open`](Self::open), but only for [`exist`](Self::exist). The role need not read other columns than the
+    /// id.
     ///
     /// # Errors
     ///
-    /// The same.
+    /// As for [`open`](Self::open).
     pub async fn open_for_ids(source: &SourceOptions, outbox: &OutboxOptions) -> Result<Self, Fault> {
         Self::open_for(source, outbox, Reads::Ids).await
     }
 
     async fn open_for(source: &SourceOptions, outbox: &OutboxOptions, reads: Reads) -> Result<Self, Fault> {
-        let lookup = Self::on(Arc::new(Control::connect(&source.connect).await?), source, outbox, reads).await?;
+        let lookup =
+            Self::on(Arc::new(ControlConnection::connect(&source.connect).await?), source, outbox, reads).await?;
         lookup.control.set(SETTINGS).await?;
         Ok(lookup)
     }
 
     pub(super) async fn on(
-        control: Arc<Control>,
+        control: Arc<ControlConnection>,
         source: &SourceOptions,
         outbox: &OutboxOptions,
         reads: Reads,
     ) -> Result<Self, Fault> {
-        let mut tables: Vec<Table> = Vec::new();
+        let mut tables: Vec<LookupTable> = Vec::new();
         for (table, options) in source.tables.iter().zip(&outbox.tables) {
             // The first column of the result is the number of the id.
             let first = tables.last().map_or(1, |before| before.columns.end);
-            tables.push(Table::read(&control, (table, &options.columns), first, reads).await?);
+            tables.push(LookupTable::read(&control, (table, &options.columns), first, reads).await?);
         }
         let mut other_ids = vec![IdRule::of(outbox).for_tables(outbox)];
         // Among several tables, a number without its prefix could find the wrong row.
@@ -137,13 +139,13 @@ impl RowLookup {
         Ok(Self { reads_payloads: true, control, tables, noted_ids: Vec::new(), other_ids, rows: None, next: None })
     }
 
-    /// Lets it find the rows of events whose ids were made with earlier settings.
+    /// Adds the id rules of earlier settings, so that the rows of older events can be found.
     #[must_use]
     pub fn with_id_rules(self, rules: &[IdRule], outbox: &OutboxOptions) -> Self {
         Self { noted_ids: rules.iter().map(|rule| (rule.from, rule.for_tables(outbox))).collect(), ..self }
     }
 
-    /// Returns how a row of the table with this index can have got the id of an entry.
+    /// Returns the rule by which a row of the table with this index could have produced an entry's event id.
     #[must_use]
     pub fn ids_of(&self, entry: &Entry, table: usize) -> Option<&EventIds> {
         self.fitting_ids(entry)?.get(table)?.as_ref()
@@ -151,14 +153,14 @@ impl RowLookup {
 
     fn fitting_ids(&self, entry: &Entry) -> Option<&TableIds> {
         let noted = self.noted_ids.iter().rfind(|(from, _)| *from <= entry.sequence).or(self.noted_ids.first());
-        let fits = |(table, ids): (&Table, &Option<EventIds>)| table.row_id(ids.as_ref(), entry).is_some();
+        let fits = |(table, ids): (&LookupTable, &Option<EventIds>)| table.row_id(ids.as_ref(), entry).is_some();
         let mut candidates = noted.map(|(_, ids)| ids).into_iter().chain(&self.other_ids);
         candidates.find(|ids| self.tables.iter().zip(*ids).any(fits))
     }
 
     /// Returns the array of the ids that the rows of these events have in a table. It has NULL where no row can have
     /// the event.
-    fn array(&self, (index, table): (usize, &Table), entries: &[Entry]) -> String {
+    fn array(&self, (index, table): (usize, &LookupTable), entries: &[Entry]) -> String {
         let ids = entries.iter().map(|entry| table.row_id(self.ids_of(entry, index), entry));
         format!("{}::{}[]", array_literal(ids), table.id.form.name())
     }
@@ -220,8 +222,8 @@ impl RowLookup {
         Ok((1..=entries.len()).map(|number| found.contains(&number)).collect())
     }
 
-    /// Returns whether an event may have a row that cannot be looked for: its id fits no known settings, and it is older
-    /// than the first that were noted.
+    /// Returns whether an event may have a row that cannot be looked for: its id fits no known settings, and it is
+    /// older than the first that were noted.
     #[must_use]
     pub fn has_unknown_prefix(&self, entry: &Entry) -> bool {
         self.noted_ids.first().is_none_or(|(from, _)| entry.sequence < *from) && self.fitting_ids(entry).is_none()
@@ -276,9 +278,9 @@ impl RowLookup {
     }
 }
 
-impl Table {
+impl LookupTable {
     async fn read(
-        control: &Control,
+        control: &ControlConnection,
         (table, names): (&SourceTable, &Columns),
         first: usize,
         reads: Reads,
@@ -374,7 +376,7 @@ impl Table {
         Some(format!("own.{time} BETWEEN (SELECT {from}) AND (SELECT {to})"))
     }
 
-    /// Returns its columns in a row of the result. `None` if the table does not have that event.
+    /// Extracts this table's columns from a result row. Returns `None` if the table does not have that event.
     fn tuple(&self, row: &SimpleQueryRow) -> Result<Option<Tuple>, tokio_postgres::Error> {
         if row.try_get(self.columns.start + self.id.index)?.is_none() {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! How far the consumers and the targets of a database have come in a stream.
+//! Reads the stream positions of a database's consumers and webhook targets. The slowest position is a low watermark
+//! for the cleanup and for eviction.
 
 use std::time::Duration;
 
@@ -6,24 +7,24 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::journal::ReaderPosition;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, parsed, text};
 use crate::sql::quote_literal;
 
-/// The query for the targets whose copies have reached the limit for bytes. All targets share 1 GiB. Beyond that, each
-/// still gets 16 MiB, so that one of them cannot take the room of all others.
+/// The query for the targets whose stored copies of payloads have reached their quota. All targets share 1 GiB. Beyond
+/// that, each still gets 16 MiB, so that one target cannot use up the capacity of all others.
 pub const FULL_TARGETS: &str = "SELECT target FROM (
         SELECT target, sum(length(payload)) AS own, sum(sum(length(payload))) OVER () AS total
         FROM waljet.target_event GROUP BY target) copies
     WHERE total >= 1 << 30 AND own >= 16 << 20";
 
-/// So many of the slowest readers are named if they hold the cleanup back.
+/// How many of the slowest readers are named if they hold the cleanup back.
 pub const NAMED_READERS: usize = 20;
 
 /// After the deliverer has paused a target, none of its events expires for this long, or for `retention.keep` if that
 /// is shorter. After a long outage, they would otherwise expire together with the warning.
-const TIME_TO_REACT: Duration = Duration::from_secs(24 * 3600);
+const PAUSED_GRACE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// What the positions of targets are read for.
 #[derive(Clone, Copy, Debug)]
@@ -48,14 +49,14 @@ pub async fn reader_positions(
     stream: &str,
     targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
-    let control = database.turn().await?;
+    let control = database.acquire().await?;
     let all = positions_in(&control, stream, targets).await?;
-    control.keep();
+    control.keep_open();
     Ok(all)
 }
 
 pub(super) async fn positions_in(
-    control: &Control,
+    control: &ControlConnection,
     stream: &str,
     targets: Option<ReadTargets<'_>>,
 ) -> Result<Vec<ReaderPosition>, Fault> {
@@ -86,7 +87,7 @@ pub(super) async fn positions_in(
         WHERE name NOT IN (SELECT name FROM waljet.consumer) AND coalesce(to_jsonb(d) ->> 'stream', {stream}) = {stream}",
         stream = quote_literal(stream)
     );
-    // A crate without a dispatcher declares nothing.
+    // A service that uses the crate without a dispatcher has no declaration.
     let with_declarations = format!(
         "SELECT r.*, d.name IS NOT NULL AS is_declared, array_to_string(d.replays, ' ') AS replays
         FROM ({of_declared} UNION ALL {of_consumers}) r LEFT JOIN waljet.consumer_declaration d USING (name)"
@@ -106,7 +107,7 @@ pub(super) async fn positions_in(
         Some(ReadTargets::ForCleanUp(keep)) => {
             let is_given_up = format!(
                 "t.paused AND s.pause_cause IS NOT NULL AND s.last_failure_at < now() - interval '{} s'",
-                keep.min(TIME_TO_REACT).as_secs()
+                keep.min(PAUSED_GRACE_PERIOD).as_secs()
             );
             (slowest_targets(NAMED_READERS, &is_given_up), Vec::new())
         }

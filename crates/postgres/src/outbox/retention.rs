@@ -1,8 +1,8 @@
 //! Cleans up outbox tables: deletes rows whose events are stored in the stream, or drops or detaches whole partitions.
 //!
-//! The snapshot of the checkpoint decides which rows may be deleted. If a row is visible in this snapshot, it was
-//! committed before a position up to which everything is stored. So neither a long transaction nor a wrong clock can
-//! delete a row too early.
+//! The checkpoint's snapshot is the watermark that decides which rows may be deleted. A row that is visible in this
+//! snapshot was committed before a position up to which everything is stored. So neither a long transaction nor a wrong
+//! clock can cause a row to be deleted too early.
 
 mod rows;
 
@@ -18,20 +18,20 @@ use waljet_pipeline::poll::POLLED;
 use waljet_schema::{private_statement, relations_of};
 
 pub use self::rows::Deletes;
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::connect::identify::{SYSTEM_ID, TIMELINE, identify_at};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
 use crate::error::{PRIVILEGE, STANDBY, hint_grant};
 use crate::options::TableName;
-use crate::outbox::writer::Snapshot;
+use crate::outbox::writer::SqlSnapshot;
 use crate::setup::polling::restrict_partition_sql;
 use crate::source::polling::release_partition;
 use crate::sql::{array_literal, quote_ident, quote_literal, suffixed, timestamptz};
 
 /// How long a statement may take that reads a whole table.
-const LONG_LIMIT: Duration = Duration::from_secs(3600);
+const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to wait for a lock on the whole table. Producers wait at the same time.
 const LOCK_TIMEOUT: &str = "200ms";
 /// For how many future periods partitions are created.
@@ -79,7 +79,7 @@ impl CleanUp<'_> {
 
     /// Returns the condition for rows that may be deleted.
     fn condition(&self) -> String {
-        let mut all = vec![format!("({})", Snapshot::new(self.stored).is_deletable(self.xid))];
+        let mut all = vec![format!("({})", SqlSnapshot::new(self.stored).is_deletable(self.xid))];
         if let Some(created_at) = self.created_at {
             all.push(format!("{} < {}", quote_ident(created_at), self.cut_off()));
             let is_later = |since| format!("{} >= {}", quote_ident(created_at), timestamptz(since));
@@ -109,9 +109,9 @@ pub struct CleanUpEstimate {
 /// What happens to an old partition whose events are all stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldPartitions {
-    /// It is dropped.
+    /// The partition is dropped.
     Drop,
-    /// It becomes an ordinary table, with all its rows.
+    /// The partition becomes an ordinary table, with all its rows.
     Detach,
 }
 
@@ -129,7 +129,7 @@ pub struct PartitionChanges {
 /// Cleans up for one slot. Only one relay of a slot does this at a time.
 #[derive(Debug)]
 pub struct Cleaner {
-    control: Arc<Control>,
+    control: Arc<ControlConnection>,
     history: History,
     /// The role.
     role: String,
@@ -148,7 +148,7 @@ impl Cleaner {
     pub fn preview(connect: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let control = Self::begin(connect).await?;
-            Self::known(connect, control).await
+            Self::with_connection(connect, control).await
         })
     }
 
@@ -166,16 +166,16 @@ impl Cleaner {
             let control = Self::begin(connect).await?;
             let key = quote_literal(&format!("clean-up of slot {slot}"));
             let key = format!("hashtextextended({key}, 0)");
-            // The lock would stay in a session of a pooler. Of polling relays, the one with the lease cleans up.
+            // The lock would stay in a pooler's session. Among polling relays, only the lease owner cleans up anyway.
             if !connect.pooled && !control.try_lock("take the lock for the cleanup", &key).await? {
                 return Ok(None);
             }
-            Self::known(connect, control).await.map(Some)
+            Self::with_connection(connect, control).await.map(Some)
         })
     }
 
-    async fn begin(connect: &ConnectOptions) -> Result<Control, Fault> {
-        let control = Control::connect(connect).await?;
+    async fn begin(connect: &ConnectOptions) -> Result<ControlConnection, Fault> {
+        let control = ControlConnection::connect(connect).await?;
         if control.standby {
             let what = "rows cannot be deleted on a standby";
             return Err(Fault::new(STANDBY, what).hint("set retention.mode = \"off\" for this relay"));
@@ -185,7 +185,7 @@ impl Cleaner {
         Ok(control)
     }
 
-    async fn known(connect: &ConnectOptions, control: Control) -> Result<Self, Fault> {
+    async fn with_connection(connect: &ConnectOptions, control: ControlConnection) -> Result<Self, Fault> {
         let history = Box::pin(identify_at(connect, &control)).await?;
         let role = connect.user().to_owned();
         Ok(Self { control: Arc::new(control), history, role, deletes: Deletes::default() })
@@ -197,7 +197,7 @@ impl Cleaner {
         self.deletes
     }
 
-    /// Continues with what an earlier cleaner has counted until it was [closed](Self::close).
+    /// Resumes with the delete counters that an earlier cleaner returned when it was [closed](Self::close).
     #[must_use]
     pub fn after(self, deletes: Deletes) -> Self {
         Self { deletes, ..self }
@@ -249,7 +249,7 @@ impl Cleaner {
 
     /// Runs a statement that reads a whole table.
     async fn without_limit(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.control.rows_within(context, &format!("SET LOCAL statement_timeout = 0; {sql}"), LONG_LIMIT).await
+        self.control.rows_within(context, &format!("SET LOCAL statement_timeout = 0; {sql}"), FULL_SCAN_TIMEOUT).await
     }
 
     /// Creates partitions for the next periods, and returns their names.
@@ -280,7 +280,7 @@ impl Cleaner {
                 match self.control.rows(&format!("create partition {name}"), &sql).await {
                     Ok(_) => created.push(name.to_string()),
                     // The default partition already contains rows of this period.
-                    Err(fault) if ServerError::is_behind(&fault, "23514") => {}
+                    Err(fault) if ServerError::has_sqlstate(&fault, "23514") => {}
                     Err(fault) => return Err(fault),
                 }
             }

@@ -1,4 +1,7 @@
-//! Reads rows of an outbox table for a catch-up.
+//! Reads rows of an outbox table for a catch-up, which publishes the events that a lost slot has missed.
+//!
+//! A row is "certainly stored" if it is visible in the checkpoint's snapshot, so that its event is known to be in the
+//! stream.
 
 pub(crate) mod order;
 
@@ -13,19 +16,19 @@ use waljet_event::Timestamp;
 use waljet_fault::{Code, Fault};
 use waljet_pipeline::{EventIds, IdDigest, Visible};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
 use crate::error::{CATCH_UP, OPEN_TRANSACTION, hint_grant, timed_out};
 use crate::options::TableName;
 use crate::outbox::writer;
-use crate::setup::slot::waits::{NOTICEABLE, Wait, session_name};
+use crate::setup::slot::waits::{WAIT_REPORT_INTERVAL, Wait, session_name};
 use crate::sql::{quote_ident, quote_literal};
 
 /// How often to check whether transactions have ended.
-const WRITERS_AGAIN: Duration = Duration::from_millis(100);
+const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a statement that reads a whole table may take until its next row.
-pub(crate) const NEXT_ROW: Duration = Duration::from_secs(3600);
+pub(crate) const NEXT_ROW_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The table to read, and its columns.
 #[derive(Clone, Debug)]
@@ -70,7 +73,7 @@ pub fn has_reusable_ids(options: &RowOptions) -> BoxFuture<'_, Result<bool, Faul
     })
 }
 
-/// Reads id and time of the rows that are not certainly stored and whose ids are no uuids, oldest first. If a database
+/// Reads id and time of the rows that are not certainly stored and whose ids are not UUIDs, oldest first. If a database
 /// lost transactions and its ids are numbers, new rows get the ids of lost rows.
 pub async fn reusable_ids(options: &RowOptions, mut each: impl FnMut(&str, Option<Timestamp>)) -> Result<(), Fault> {
     let (id, rows) = (quote_ident(&options.id), options.rows_not_stored(Some(&options.is_no_uuid())));
@@ -125,11 +128,15 @@ pub fn wait_for_writers<'a>(
     table: &'a TableName,
     limit: Duration,
 ) -> BoxFuture<'a, Result<(), Fault>> {
-    Box::pin(async move { until_writers_end(&Control::connect(connect).await?, table, limit).await })
+    Box::pin(async move { until_writers_end(&ControlConnection::connect(connect).await?, table, limit).await })
 }
 
 /// Like [`wait_for_writers`], in a session that exists.
-pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limit: Duration) -> Result<(), Fault> {
+pub(crate) async fn until_writers_end(
+    control: &ControlConnection,
+    table: &TableName,
+    limit: Duration,
+) -> Result<(), Fault> {
     let mut wait = Wait::default();
     let report = |who: &str| {
         let what = format!("waiting for {who}, which has written to {table}");
@@ -140,19 +147,19 @@ pub(crate) async fn until_writers_end(control: &Control, table: &TableName, limi
 }
 
 /// Like [`until_writers_end`], for routine work in the background. No event waits for it, so the wait is not logged.
-pub(crate) async fn until_writers_end_quietly(control: &Control, table: &TableName) -> Result<(), Fault> {
-    let Some(who) = remaining_writer(control, table, NEXT_ROW, |_| {}).await? else { return Ok(()) };
-    Err(unfinished_writer(OPEN_TRANSACTION, &who, table, NEXT_ROW))
+pub(crate) async fn until_writers_end_quietly(control: &ControlConnection, table: &TableName) -> Result<(), Fault> {
+    let Some(who) = remaining_writer(control, table, NEXT_ROW_TIMEOUT, |_| {}).await? else { return Ok(()) };
+    Err(unfinished_writer(OPEN_TRANSACTION, &who, table, NEXT_ROW_TIMEOUT))
 }
 
 fn unfinished_writer(code: Code, who: &str, table: &TableName, limit: Duration) -> Fault {
     let what = format!("{who} has written to {table} and did not end within {} s", limit.as_secs());
-    Fault::new(code, what).hint("end that transaction")
+    Fault::new(code, what).hint("commit or end that transaction, then try again")
 }
 
 /// Waits for the present writers of a table, and names one that is left after `limit`.
 async fn remaining_writer(
-    control: &Control,
+    control: &ControlConnection,
     table: &TableName,
     limit: Duration,
     mut report: impl FnMut(&str),
@@ -181,11 +188,11 @@ async fn remaining_writer(
         if began.elapsed() >= limit {
             return Ok(Some(who));
         }
-        if began.elapsed() >= NOTICEABLE {
+        if began.elapsed() >= WAIT_REPORT_INTERVAL {
             report(&who);
         }
         left = Some(now);
-        sleep(WRITERS_AGAIN).await;
+        sleep(WRITER_POLL_INTERVAL).await;
     }
 }
 
@@ -247,7 +254,7 @@ impl RowOptions {
         format!("{}{}", self.table.quoted(), not_stored(self.stored.as_ref(), condition))
     }
 
-    /// Returns the condition that the id is no uuid, neither by its type nor as text.
+    /// Returns the condition that the id is not a UUID, either by its type or as text.
     fn is_no_uuid(&self) -> String {
         let id = quote_ident(&self.id);
         format!(
@@ -262,11 +269,13 @@ impl RowOptions {
 
     /// Runs a query that may read the whole table.
     pub(super) async fn read(&self, sql: &str, mut each: impl FnMut(&SimpleQueryRow)) -> Result<(), Fault> {
-        let control = Control::connect(&self.connect).await?;
+        let control = ControlConnection::connect(&self.connect).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         let context = format!("read the rows of {}", self.table);
         let mut rows = Box::pin(control.stream(&context, sql).await.map_err(|fault| self.readable(fault))?);
-        while let Some(message) = timeout(NEXT_ROW, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW))? {
+        while let Some(message) =
+            timeout(NEXT_ROW_TIMEOUT, rows.next()).await.map_err(|_| timed_out(&context, NEXT_ROW_TIMEOUT))?
+        {
             if let SimpleQueryMessage::Row(row) =
                 message.map_err(|error| self.readable(control.failed(&context, error)))?
             {
@@ -278,9 +287,9 @@ impl RowOptions {
 
     /// Like [`read`](Self::read), for a query with at most one row.
     async fn first_row(&self, sql: &str) -> Result<Option<SimpleQueryRow>, Fault> {
-        let control = Control::connect(&self.connect).await?;
+        let control = ControlConnection::connect(&self.connect).await?;
         control.set(&[("statement_timeout", "0")]).await?;
-        let rows = control.rows_within(&format!("read the rows of {}", self.table), sql, NEXT_ROW).await;
+        let rows = control.rows_within(&format!("read the rows of {}", self.table), sql, NEXT_ROW_TIMEOUT).await;
         Ok(rows.map_err(|fault| self.readable(fault))?.pop())
     }
 

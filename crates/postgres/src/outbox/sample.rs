@@ -19,29 +19,30 @@ const VARCHAR: u32 = 1043;
 /// The flags in `pg_index.indoption` for the reverse of the default order.
 const DESC_NULLS_FIRST: u8 = 3;
 /// A value with more bytes is read as `{}`. It can only be a payload or headers, and would need further pages.
-const LONGEST_VALUE: u32 = 2000;
+const MAX_VALUE_BYTES: u32 = 2000;
 
 /// A table with some of its rows.
 #[derive(Clone, Debug)]
 pub struct TableSample {
-    /// Its name.
+    /// The table's name.
     pub name: TableName,
-    /// Its columns in their order, without generated ones, which a slot does not send. Empty if there is no such table.
+    /// The table's columns in order, without generated ones, which a slot does not send. Empty if there is no such
+    /// table.
     pub columns: Vec<SampledColumn>,
 }
 
 /// A column with its values in the sample.
 #[derive(Clone, Debug, Default)]
 pub struct SampledColumn {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// Its name for SQL, with quotes only if it needs them.
+    /// The column's name as SQL, quoted only if necessary.
     pub sql_name: String,
     /// The name of its base type in `pg_type`, such as `int8`. All kinds of strings and enums are `text`.
     pub type_name: String,
     /// The object id of its type.
     pub type_oid: u32,
-    /// Whether it allows NULL.
+    /// Whether the column allows NULL.
     pub is_nullable: bool,
     /// Whether a sequence gives it its values.
     pub is_serial: bool,
@@ -51,14 +52,14 @@ pub struct SampledColumn {
     pub is_indexed: bool,
     /// Whether such an index also has the order of a plain `ORDER BY`, forward or backward.
     pub is_ordered: bool,
-    /// Its default, as SQL.
+    /// The column's default, as SQL.
     pub default: Option<String>,
-    /// Its text in each row.
+    /// The column's text value in each sampled row.
     pub values: Vec<Option<String>>,
 }
 
 impl TableSample {
-    /// Reads the columns from the catalogue, which needs no privilege.
+    /// Reads the columns from the catalog, which needs no privilege.
     pub fn without_rows<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
             let sql = format!(
@@ -175,13 +176,14 @@ impl SampledColumn {
         (is_searchable && !valid.is_empty()).then(|| format!("{column} = ANY ({}{cast})", array_literal(valid)))
     }
 
-    /// Returns SQL for its text. The stored size is known without reading the value, but may be that of a compressed one.
+    /// Returns SQL for its text. The stored size is known without reading the value, but may be that of a compressed
+    /// one.
     fn short_text(&self) -> String {
         let name = quote_ident(&self.name);
         let empty = if self.type_name == "bytea" { "'{}'::bytea::text" } else { "'{}'" };
         format!(
-            "CASE WHEN pg_column_size({name}) > {LONGEST_VALUE} THEN {empty} \
-             WHEN octet_length({name}::text) > {LONGEST_VALUE} THEN {empty} ELSE {name}::text END"
+            "CASE WHEN pg_column_size({name}) > {MAX_VALUE_BYTES} THEN {empty} \
+             WHEN octet_length({name}::text) > {MAX_VALUE_BYTES} THEN {empty} ELSE {name}::text END"
         )
     }
 }

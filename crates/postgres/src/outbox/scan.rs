@@ -16,7 +16,7 @@ use waljet_fault::hint::command;
 use waljet_pgoutput::{Oid, Value, Xid};
 use waljet_pipeline::{Assembler, ColumnLayout, Columns, MessageOptions, SourceChange, Step};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
@@ -25,14 +25,14 @@ use crate::outbox::layout;
 use crate::setup::publication;
 use crate::sql::quote_ident;
 
-/// The number of pages of a statement changes so that it takes at most about this long, whatever the size of the
+/// The number of pages per statement adapts so that a statement takes at most about this long, whatever the size of the
 /// payloads.
-const STATEMENT_TIME: Duration = Duration::from_millis(50);
-/// The most pages of a statement, in each partition. They take the server less than a millisecond, so no producer waits
-/// long for its core.
+const SLOW_STATEMENT_THRESHOLD: Duration = Duration::from_millis(50);
+/// The maximum number of pages per statement and partition. They take the server less than a millisecond, so no
+/// producer waits long for a CPU core.
 const MAX_PAGES: u64 = 16;
 /// How long to wait for the next row.
-const SILENCE: Duration = Duration::from_secs(60);
+const ROW_TIMEOUT: Duration = Duration::from_secs(60);
 /// `timestamp` and `timestamptz` in `pg_type`.
 const TIMESTAMP: Oid = Oid(1114);
 const TIMESTAMPTZ: Oid = Oid(1184);
@@ -73,20 +73,20 @@ pub enum RowTime {
 /// One row.
 #[derive(Debug)]
 pub struct ScannedRow {
-    /// What the relay makes of it. Position and commit time have no meaning.
+    /// The result of converting the row as the relay would. Position and commit time have no meaning.
     pub step: Step,
     /// The value of the sequence column, if that is a number.
     pub sequence: Option<i64>,
-    /// When it was written.
+    /// When the row was written.
     pub created_at: Option<Timestamp>,
-    /// Whether it is selected.
+    /// Whether the row matches the [`ScanOptions`].
     pub selected: bool,
 }
 
 /// Reads one table, with its partitions and the tables that inherit from it.
 #[derive(Debug)]
 pub struct TableScan {
-    control: Control,
+    control: ControlConnection,
     assembler: Assembler,
     table: TableName,
     role: String,
@@ -108,13 +108,13 @@ impl TableScan {
     /// The table or a required column does not exist, or any fault of the connection.
     pub fn open<'a>(
         source: &'a SourceOptions,
-        making: MessageOptions,
+        message_options: MessageOptions,
         table: &'a TableName,
         names: &'a Columns,
         options: ScanOptions,
     ) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            let control = Control::connect(&source.connect).await?;
+            let control = ControlConnection::connect(&source.connect).await?;
             let mut columns = read_columns(&control, table, names).await?;
             let find = |name: &Option<String>| columns.iter().find(|column| Some(&column.name) == name.as_ref());
             let sequence = find(&names.sequence).map_or_else(|| "NULL".to_owned(), |column| quote_ident(&column.name));
@@ -150,7 +150,7 @@ impl TableScan {
             );
             Ok(Self {
                 mapped: columns.len(),
-                assembler: assembler(making, table, columns)?,
+                assembler: assembler(message_options, table, columns)?,
                 control,
                 table: table.clone(),
                 role: source.connect.user().to_owned(),
@@ -190,7 +190,7 @@ impl TableScan {
             // Most rows are received already, and need no timer.
             let next = match rows.next().now_or_never() {
                 Some(next) => next,
-                None => timeout(SILENCE, rows.next()).await.map_err(|_| error::timed_out(&context, SILENCE))?,
+                None => timeout(ROW_TIMEOUT, rows.next()).await.map_err(|_| error::timed_out(&context, ROW_TIMEOUT))?,
             };
             match next.transpose().map_err(|error| self.failed(&context, error))? {
                 Some(SimpleQueryMessage::Row(row)) => take(self.row(&row)?)?,
@@ -199,7 +199,8 @@ impl TableScan {
             }
         }
         self.page += self.batch;
-        self.batch = if began.elapsed() < STATEMENT_TIME { self.batch * 2 } else { self.batch / 2 }.clamp(1, MAX_PAGES);
+        self.batch = if began.elapsed() < SLOW_STATEMENT_THRESHOLD { self.batch * 2 } else { self.batch / 2 }
+            .clamp(1, MAX_PAGES);
         Ok(self.page < self.pages)
     }
 
@@ -222,7 +223,11 @@ impl TableScan {
 }
 
 /// Reads all columns of a table, which must have the required ones.
-async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> Result<Vec<ColumnLayout>, Fault> {
+async fn read_columns(
+    control: &ControlConnection,
+    table: &TableName,
+    names: &Columns,
+) -> Result<Vec<ColumnLayout>, Fault> {
     let sql = format!(
         "SELECT attname, {} FROM pg_attribute \
          WHERE attrelid = {} AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
@@ -244,11 +249,11 @@ async fn read_columns(control: &Control, table: &TableName, names: &Columns) -> 
 
 /// Returns the relay's own code that turns rows into messages, ready for the rows of one table.
 pub(super) fn assembler(
-    making: MessageOptions,
+    message_options: MessageOptions,
     table: &TableName,
     columns: Vec<ColumnLayout>,
 ) -> Result<Assembler, Fault> {
-    let mut assembler = Assembler::new(&making.outbox, making.route, making.headers);
+    let mut assembler = Assembler::new(&message_options.outbox, message_options.route, message_options.headers);
     let layout = layout::table(Oid(0), table, columns);
     assembler.step(SourceChange::Begin { commit_lsn: Lsn(1), commit_time: Timestamp(0), xid: Xid(0) }, 0)?;
     assembler.step(SourceChange::Layout(Box::new(layout)), 0)?;

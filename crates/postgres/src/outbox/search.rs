@@ -7,9 +7,9 @@ use waljet_event::{Timestamp, pasted};
 use waljet_fault::{Fault, QUERY_CANCELED};
 use waljet_pipeline::{Columns, Visible, constant};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::lazy_connection::LazyConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::Reopening;
 use crate::connect::row::{optional, text};
 use crate::connect::server_error::ServerError;
 use crate::options::TableName;
@@ -17,21 +17,21 @@ use crate::outbox::row::{created_at, micros};
 use crate::outbox::writer;
 use crate::sql::{quote_ident, quote_literal};
 
-/// So many characters of a row's type, aggregate and tenant are read.
-const LONGEST_NAME: usize = 2000;
+/// The maximum number of characters read from a row's type, aggregate and tenant.
+const MAX_NAME_CHARS: usize = 2000;
 
 /// A session that searches outbox tables. Closed when dropped.
 #[derive(Debug)]
 pub struct RowSearch {
     options: ConnectOptions,
-    connection: Reopening,
+    connection: LazyConnection,
     limit: Duration,
 }
 
 /// An outbox table, with those of its optional columns that exist.
 #[derive(Debug)]
 pub struct SearchedTable {
-    /// Its name.
+    /// The table's name.
     pub name: TableName,
     columns: Columns,
     /// The condition that a row's event is certainly stored, as SQL.
@@ -41,13 +41,13 @@ pub struct SearchedTable {
 /// A committed row.
 #[derive(Clone, Debug)]
 pub struct EventRow {
-    /// What its event is.
+    /// The id, type, aggregate and tenant of the row's event.
     pub names: RowNames,
     /// The time of the insert.
     pub created_at: Option<Timestamp>,
-    /// Whether its event is certainly stored.
+    /// Whether the row's event is certainly stored.
     pub stored: Option<bool>,
-    /// Its value in the column that grows with each insert.
+    /// The row's value in the column that increases with each insert.
     rank: Option<String>,
 }
 
@@ -67,8 +67,8 @@ pub struct RowNames {
 impl RowSearch {
     /// Connects. The server ends each search after `limit`.
     pub async fn connect(options: &ConnectOptions, limit: Duration) -> Result<Self, Fault> {
-        let connection = Reopening::common_for_reading(options);
-        connection.turn(Control::connect(options)).await?.keep();
+        let connection = LazyConnection::common_for_reading(options);
+        connection.acquire(ControlConnection::connect(options)).await?.keep_open();
         Ok(Self { options: options.clone(), connection, limit })
     }
 
@@ -115,7 +115,7 @@ impl RowSearch {
         let condition = has_aggregate([as_text(aggregate_type), key, as_text(event_type)], aggregate);
         let sql = format!("{} WHERE {condition} ORDER BY t.{} DESC LIMIT {limit}", table.select(), table.rank());
         match self.rows(table, &sql).await {
-            Err(fault) if ServerError::is_behind(&fault, QUERY_CANCELED) => Ok(None),
+            Err(fault) if ServerError::has_sqlstate(&fault, QUERY_CANCELED) => Ok(None),
             rows => Ok(Some(rows?.iter().rev().map(EventRow::read).collect())),
         }
     }
@@ -127,8 +127,8 @@ impl RowSearch {
         Ok(value.map(|is_before| is_before == "t"))
     }
 
-    /// Reads the first `most_bytes` of the payload of the row with this id.
-    pub async fn payload(&self, table: &SearchedTable, id: &str, most_bytes: usize) -> Result<Option<Vec<u8>>, Fault> {
+    /// Reads the first `max_bytes` of the payload of the row with this id.
+    pub async fn payload(&self, table: &SearchedTable, id: &str, max_bytes: usize) -> Result<Option<Vec<u8>>, Fault> {
         let column = &table.columns.payload;
         if let Some(value) = constant(column) {
             return Ok(Some(value.into()));
@@ -139,7 +139,7 @@ impl RowSearch {
              ELSE convert_to({0}::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END) END",
             quote_ident(column)
         );
-        let hex = self.value(table, id, &format!("encode(substr({bytes}, 1, {most_bytes}), 'hex')")).await?;
+        let hex = self.value(table, id, &format!("encode(substr({bytes}, 1, {max_bytes}), 'hex')")).await?;
         let byte = |digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
         Ok(hex.as_ref().and_then(|hex| hex.as_bytes().chunks(2).map(byte).collect()))
     }
@@ -160,7 +160,7 @@ impl RowSearch {
         // A search must not take several cores from the services.
         let one_core = "SET LOCAL max_parallel_workers_per_gather = 0; SET LOCAL jit = off";
         let sql = format!("{one_core}; SET LOCAL statement_timeout = {}; {query}", self.limit.as_millis());
-        self.connection.turn(Control::connect(&self.options)).await?.finish(context, &sql).await
+        self.connection.acquire(ControlConnection::connect(&self.options)).await?.finish(context, &sql).await
     }
 }
 
@@ -174,9 +174,9 @@ impl SearchedTable {
     /// Returns the query for [`EventRow`], without a condition.
     fn select(&self) -> String {
         let Columns { id, aggregate_type, event_type, tenant_id, created_at, .. } = &self.columns;
-        let name = |column: &str| format!("left({}, {LONGEST_NAME})", as_text(column));
+        let name = |column: &str| format!("left({}, {MAX_NAME_CHARS})", as_text(column));
         format!(
-            "SELECT {} AS id, {} AS aggregate_type, left({}, {LONGEST_NAME}) AS aggregate_id, {} AS event_type, \
+            "SELECT {} AS id, {} AS aggregate_type, left({}, {MAX_NAME_CHARS}) AS aggregate_id, {} AS event_type, \
              {} AS tenant_id, {} AS created, {} AS stored, {}::text AS rank FROM {} t",
             as_text(id),
             name(aggregate_type),
@@ -206,7 +206,8 @@ impl SearchedTable {
         format!("{} = {}", quote_ident(&self.columns.id), quote_literal(id))
     }
 
-    /// Returns the column that shows the order of the inserts best. The place of a row does so until rows are deleted.
+    /// Returns the column that best shows the insert order. The physical position (`ctid`) shows it until rows are
+    /// deleted.
     fn rank(&self) -> String {
         quote_ident(self.columns.sequence.as_deref().or(self.columns.created_at.as_deref()).unwrap_or("ctid"))
     }
@@ -243,7 +244,7 @@ pub(crate) fn is_aggregate(columns: [&str; 3], aggregate: &str) -> String {
     has_aggregate(columns.map(as_text), aggregate)
 }
 
-/// The same for expressions.
+/// Like [`is_aggregate`], for SQL expressions instead of columns.
 fn has_aggregate([aggregate_type, aggregate_id, event_type]: [String; 3], aggregate: &str) -> String {
     // The same as `pasted::words`.
     let words = format!(

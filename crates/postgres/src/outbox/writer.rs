@@ -1,4 +1,4 @@
-//! Finds the rows that are certainly stored, by the transactions that wrote them.
+//! SQL conditions that decide, from MVCC transaction ids, whether a row's event is certainly stored in the stream.
 //!
 //! Two columns name the transaction of a row, and neither is sufficient alone:
 //!
@@ -20,9 +20,9 @@ use waljet_pipeline::Visible;
 use crate::sql::{quote_ident, quote_literal};
 
 /// A snapshot, as SQL.
-pub(crate) struct Snapshot(String);
+pub(crate) struct SqlSnapshot(String);
 
-impl Snapshot {
+impl SqlSnapshot {
     pub(crate) fn new(text: &str) -> Self {
         Self(format!("{}::pg_snapshot", quote_literal(text)))
     }
@@ -70,14 +70,14 @@ impl Snapshot {
 /// Returns the condition for rows that are certainly stored: because of their `xid8` column, or because they are old
 /// enough.
 pub(crate) fn is_stored(xid: &str, stored: &Visible) -> String {
-    let snapshot = Snapshot::new(&stored.snapshot);
+    let snapshot = SqlSnapshot::new(&stored.snapshot);
     format!("({} OR NOT {})", snapshot.shows(&quote_ident(xid)), snapshot.written_since())
 }
 
 /// Returns the condition for rows that are stored according to their `xid8` column, but were written later: they were
 /// updated, or copied from another cluster.
 pub(crate) fn written_again(xid: &str, stored: &Visible) -> String {
-    let (snapshot, xid) = (Snapshot::new(&stored.snapshot), quote_ident(xid));
+    let (snapshot, xid) = (SqlSnapshot::new(&stored.snapshot), quote_ident(xid));
     format!(
         "{} AND {xid}::xid <> xmin AND {} \
          AND ({} OR xmin = ANY (ARRAY(SELECT open::xid FROM pg_snapshot_xip({}) AS open)))",
@@ -88,10 +88,10 @@ pub(crate) fn written_again(xid: &str, stored: &Visible) -> String {
     )
 }
 
-/// Returns the condition that a snapshot shows a transaction that has not ended yet. Then it was taken in another
-/// history.
+/// Returns the condition that a snapshot treats as finished a transaction that has not ended yet. In that case, the
+/// snapshot was taken before a restore or on another cluster.
 pub(crate) fn shows_unfinished(stored: &Visible) -> String {
-    let snapshot = Snapshot::new(&stored.snapshot);
+    let snapshot = SqlSnapshot::new(&stored.snapshot);
     format!(
         "pg_snapshot_xmax(pg_current_snapshot()) < pg_snapshot_xmax({}) \
          OR EXISTS (SELECT FROM pg_snapshot_xip(pg_current_snapshot()) AS open WHERE {})",

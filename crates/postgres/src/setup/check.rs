@@ -1,4 +1,4 @@
-//! Checks everything that the relay needs in the database, with a fix for each problem.
+//! Preflight checks for everything that the relay needs in the database, with a fix for each problem.
 //!
 //! A problem does not stop the other checks. The role only needs `LOGIN` and `REPLICATION`.
 
@@ -11,8 +11,8 @@ use waljet_fault::{Action, Check, Fault, Finding, hint};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use crate::connect::commands::identify_system;
-use crate::connect::control::Control;
-use crate::connect::shared_control::SharedControl;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wire::Wire;
 use crate::error::{POOLER, PRIVILEGE, SLOTS_EXHAUSTED, WAL_LEVEL};
 use crate::options::SourceOptions;
@@ -21,11 +21,11 @@ use crate::setup::{install, polling};
 
 pub(crate) mod access;
 pub(crate) mod before_init;
-mod besides;
 mod durability;
 mod ids;
 pub(crate) mod pooler;
 mod publication;
+mod published_operations;
 mod security;
 mod server;
 mod slot;
@@ -40,28 +40,28 @@ const SERVER: &str = "server";
 /// The check of the replication connection.
 const REPLICATION: &str = "replication connection";
 
-/// The way for those who cannot get a slot.
+/// The hint for users who cannot get a replication slot.
 const POLL_INSTEAD: &str = "if you cannot fix that, set postgres.source = \"poll\" in waljet.toml, or export \
     WALJET_POSTGRES__SOURCE=poll; see docs/advanced/polling.md";
 
 /// Runs all checks of the database. If they find no fault, their connection is left in `shared` for the relay.
-pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControl) -> BoxFuture<'a, Vec<Check>> {
+pub fn check<'a>(options: &'a SourceOptions, shared: &'a SharedControlConnection) -> BoxFuture<'a, Vec<Check>> {
     Box::pin(check_with(options, shared, |_| async { Vec::new() }))
 }
 
-/// Like [`check`], and then runs the checks of `stores` on the same connection, if there is one. These come last, since a
-/// locked table of theirs would hold up all requests behind it.
+/// Like [`check`], and then runs the checks of `stores` on the same connection, if there is one. The store checks come
+/// last, since a locked store table would block all requests behind it.
 pub async fn check_with<F: Future<Output = Vec<Check>>>(
     options: &SourceOptions,
-    shared: &SharedControl,
-    stores: impl FnOnce(SharedControl) -> F,
+    shared: &SharedControlConnection,
+    stores: impl FnOnce(SharedControlConnection) -> F,
 ) -> Vec<Check> {
-    let control = match Control::connect(&options.connect).await {
+    let control = match ControlConnection::connect(&options.connect).await {
         Ok(control) => Arc::new(control),
         Err(fault) => return with_suggestion(options, vec![Check::fault(CONNECTION, fault)]),
     };
     let checks = check_source(&control, options).boxed().await;
-    let of_stores = SharedControl::default();
+    let of_stores = SharedControlConnection::default();
     of_stores.put(Arc::clone(&control));
     let stores = stores(of_stores).await;
     if !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_)))
@@ -83,7 +83,7 @@ fn with_suggestion(options: &SourceOptions, mut checks: Vec<Check>) -> Vec<Check
     checks
 }
 
-/// Returns the fault that has kept the checks from completing a replication command.
+/// Returns the fault that prevented the checks from completing a replication command.
 pub(crate) fn why_untried(checks: Vec<Check>) -> Option<Fault> {
     checks.into_iter().filter(|check| [CONNECTION, SERVER, REPLICATION].contains(&&*check.name)).find_map(fault_of)
 }
@@ -92,7 +92,7 @@ pub(crate) fn why_untried(checks: Vec<Check>) -> Option<Fault> {
 pub(crate) fn why_no_slot(check: &Check) -> Option<&str> {
     let Finding::Fault(fault) = &check.finding else { return None };
     if fault.code == POOLER {
-        return Some("a pooler answers");
+        return Some("the address leads to a connection pooler");
     }
     let is_reason = [WAL_LEVEL, SLOTS_EXHAUSTED].contains(&fault.code)
         || [server::ROLE, "max_wal_senders"].contains(&&*check.name)
@@ -100,33 +100,33 @@ pub(crate) fn why_no_slot(check: &Check) -> Option<&str> {
     is_reason.then_some(&fault.message)
 }
 
-/// Each start of a relay waits for the checks, so those that do not depend on each other share their round trips.
-async fn check_source(control: &Control, options: &SourceOptions) -> Vec<Check> {
+/// Runs the checks of the source. Each relay start waits for them, so independent checks are pipelined.
+async fn check_source(control: &ControlConnection, options: &SourceOptions) -> Vec<Check> {
     let source = match options.polled {
         Some(_) => check_polling(control, options).boxed(),
         None => check_slot(control, options).boxed(),
     };
     let (schema, commits, source) = tokio::join!(install::check(control), durability::check(control), source);
     let mut checks = vec![Check::good(CONNECTION, options.connect.describe())];
-    run("schema", schema, &mut checks);
-    run("commits", commits, &mut checks);
+    add_results("schema", schema, &mut checks);
+    add_results("commits", commits, &mut checks);
     checks.extend(source);
     checks
 }
 
-async fn check_polling(control: &Control, options: &SourceOptions) -> Vec<Check> {
+async fn check_polling(control: &ControlConnection, options: &SourceOptions) -> Vec<Check> {
     let primary = result("primary", control.standby.then(polling::on_standby), "the server is a primary");
     let mut checks = vec![server::version(control), primary];
     let conditions = polling::conditions::check_all(control, options.polled_tables(), None);
     let (table, conditions, own) =
         tokio::join!(Box::pin(table::check(control, options)), conditions, polling::check_own(control, options));
-    run("table", table, &mut checks);
-    run("polling", conditions, &mut checks);
-    run("source", own, &mut checks);
+    add_results("table", table, &mut checks);
+    add_results("polling", conditions, &mut checks);
+    add_results("source", own, &mut checks);
     checks
 }
 
-async fn check_slot(control: &Control, options: &SourceOptions) -> Vec<Check> {
+async fn check_slot(control: &ControlConnection, options: &SourceOptions) -> Vec<Check> {
     let mut checks = Vec::new();
     let settings = match server::check(control, options, &mut checks).await {
         Ok(settings) => settings,
@@ -143,21 +143,21 @@ async fn check_slot(control: &Control, options: &SourceOptions) -> Vec<Check> {
         slot::check(control, options, &settings),
         wal::check(control, options),
     );
-    // If the role lacks this, its own check has already reported it.
+    // A missing REPLICATION attribute was already reported by the role check.
     let denied = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == PRIVILEGE);
     if !denied(&connection) || !checks.iter().any(denied) {
         checks.push(connection);
     }
-    run("table", table, &mut checks);
-    run("publication", publication, &mut checks);
-    run("row-level security", security, &mut checks);
-    run("slot", slot, &mut checks);
-    run("WAL", wal, &mut checks);
+    add_results("table", table, &mut checks);
+    add_results("publication", publication, &mut checks);
+    add_results("row-level security", security, &mut checks);
+    add_results("slot", slot, &mut checks);
+    add_results("WAL", wal, &mut checks);
     checks
 }
 
 /// Adds the results of one part, or the fault that prevented its checks.
-fn run(name: &str, lines: Result<Vec<Check>, Fault>, checks: &mut Vec<Check>) {
+fn add_results(name: &str, lines: Result<Vec<Check>, Fault>, checks: &mut Vec<Check>) {
     match lines {
         Ok(lines) => checks.extend(lines),
         Err(fault) => checks.push(Check::fault(name, fault)),
@@ -165,7 +165,7 @@ fn run(name: &str, lines: Result<Vec<Check>, Fault>, checks: &mut Vec<Check>) {
 }
 
 /// Opens a replication connection. Poolers and `pg_hba.conf` treat it differently from one for SQL.
-async fn replication_connection(control: &Control, options: &SourceOptions) -> Check {
+async fn replication_connection(control: &ControlConnection, options: &SourceOptions) -> Check {
     let attempt = async {
         let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
         identify_system(&mut wire).await

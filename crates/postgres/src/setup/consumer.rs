@@ -1,23 +1,24 @@
-//! The table and the functions with which an event takes effect once in the database of a consumer.
+//! Installs and checks the inbox table and the functions that make a consumer idempotent, so that each event takes
+//! effect once in the consumer's database.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Code, Fault, hint, shell_option};
 use waljet_schema::{CONSUMERS, INBOX};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::error::{POOLER, PRIVILEGE};
 use crate::setup::check::before_init::Grantee;
 use crate::setup::check::pooler::shares_sessions;
 use crate::setup::grant::holders::{Duty, Holders};
 use crate::setup::grant::{dispatcher_grants, long_job_grant, signal_grant, wait_log_grant};
-use crate::setup::install::{Done, Outcome};
+use crate::setup::install::{StepOutcome, StepResult};
 use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
 /// The name of the dispatcher's check.
 const CHECK: &str = "dispatcher";
 
-/// What they create.
+/// The objects of the two schema parts, for messages.
 const WHAT: &str = "table waljet.inbox, functions waljet.first_time, waljet.first_time_exact and waljet.forget";
 const FOR_WORKERS: &str = "the tables of consumers, functions waljet.add_consumer and waljet.claim";
 
@@ -32,7 +33,7 @@ const OTHER_WORKERS: &str = "SELECT rolname FROM pg_roles r, pg_proc p
 /// # Errors
 ///
 /// Any fault of the connection, or the role may not create them or grant the privileges.
-pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<Done>, Fault> {
+pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -> Result<Vec<StepResult>, Fault> {
     let flags = if grantees.is_empty() { "--print" } else { "--print --grant-to ROLE" };
     let hint = hint!("as {INSTALLER}, run what {} prints", command(format!("init --consumer {flags}")));
     let inbox = Box::pin(init_part(connect, INBOX, WHAT, grantees)).await.map_err(|fault| hint_refusal(fault, hint))?;
@@ -40,23 +41,27 @@ pub async fn init_consumer(connect: &ConnectOptions, grantees: &[Grantee<'_>]) -
         // The inbox alone is enough for consumers without workers.
         Err(fault) if fault.code == PRIVILEGE => {
             let hint = hint!("without functions for workers: let its owner run {}", command("init --consumer"));
-            Done { what: "schema waljet".to_owned(), outcome: Outcome::Outdated(hint), table: None }
+            StepResult { what: "schema waljet".to_owned(), outcome: StepOutcome::Outdated(hint), table: None }
         }
         done => done?,
     };
     Ok(vec![inbox, others])
 }
 
-/// Checks who can dispatch. `no_tables` is the code for a database without the functions for workers.
+/// Checks which role can run the dispatcher. `no_tables` is the code for a database without the functions for workers.
 ///
-/// `None` if the role may have nothing to do with it, and no worker has ever declared a consumer here.
+/// Returns `None` if the connected role may not be the dispatcher's, and no worker has ever declared a consumer here.
 pub async fn check_dispatcher(connect: &ConnectOptions, duty: Duty, no_tables: Code) -> Result<Option<Check>, Fault> {
-    let (control, role, database) = (Box::pin(Control::connect(connect)).await?, connect.user(), connect.dbname());
+    let (control, role, database) =
+        (Box::pin(ControlConnection::connect(connect)).await?, connect.user(), connect.dbname());
     if duty == Duty::Unknown && !control.has_had_rows("consumer_declaration").await? {
         return Ok(None);
     }
     if Box::pin(shares_sessions(&control, connect)).await? {
-        return Err(Fault::new(POOLER, "several clients share one server process"));
+        return Err(Fault::new(
+            POOLER,
+            "the address leads to a pooler in transaction mode: several clients share one server process",
+        ));
     }
     let init = command(format!("init --consumer {}", shell_option("--dispatcher", role)));
     let (holders, work) =

@@ -1,4 +1,4 @@
-//! The tables of `waljet deliver`.
+//! Installs the tables that `waljet deliver` uses to send webhooks.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
@@ -7,13 +7,13 @@ use waljet_schema::WEBHOOKS;
 
 use crate::connect::options::ConnectOptions;
 use crate::setup::check::before_init::Grantee;
-use crate::setup::install::Done;
+use crate::setup::install::StepResult;
 use crate::setup::part::{INSTALLER, hint_refusal, init_part};
 
 /// The statements, for reading or for another tool. They are one transaction.
 pub const DELIVER_SQL: &str = WEBHOOKS.sql;
 
-/// What they create.
+/// The objects that the statements create, for messages.
 const WHAT: &str = "table waljet.target and the tables of the deliverer";
 
 /// Creates or upgrades the tables. First checks that the roles can then get their privileges.
@@ -24,7 +24,7 @@ const WHAT: &str = "table waljet.target and the tables of the deliverer";
 pub fn init_deliver<'a>(
     connect: &'a ConnectOptions,
     grantees: &'a [Grantee<'a>],
-) -> BoxFuture<'a, Result<Done, Fault>> {
+) -> BoxFuture<'a, Result<StepResult, Fault>> {
     Box::pin(async move {
         let hint = match grantees {
             [] => hint!(

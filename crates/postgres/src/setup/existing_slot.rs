@@ -1,13 +1,13 @@
 //! Finds the publication with which an existing slot can send its unread events.
 //!
-//! The server uses a publication as it was when a row was written. So one that is created now is of no use for the WAL
-//! that a slot has already, and the stream fails at the first change of any table there.
+//! The server uses a publication as it was when a row was written. So a publication that is created now is useless for
+//! the WAL that a slot already retains, and the stream fails at the first change to any table in that WAL.
 
 use futures_util::future::BoxFuture;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, parsed, text};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::publication::Published;
@@ -17,9 +17,9 @@ use crate::sql::quote_literal;
 /// A usable slot, and the publications of its database.
 #[derive(Debug)]
 pub struct ExistingSlot {
-    /// The session that reads it.
+    /// The pid of the session that reads the slot.
     pub reader: Option<i32>,
-    /// What it can do with the configured publication.
+    /// Whether the configured publication works with the slot.
     pub configured: Configured,
     /// The other publications that send the outbox. The narrowest and oldest comes first.
     pub others: Vec<OtherPublication>,
@@ -32,32 +32,32 @@ pub struct ExistingSlot {
 /// The state of the configured publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Configured {
-    /// It does not exist.
+    /// The publication does not exist.
     Missing,
-    /// It does not send the outbox.
+    /// The publication does not send the outbox.
     Unfit,
-    /// It may have been created, or have got its tables, after the slot's position.
+    /// The publication may have been created, or its tables added, after the slot's position.
     MaybeNewer,
-    /// It sends all that the slot has.
+    /// The publication covers all the WAL that the slot retains.
     Fits,
 }
 
 /// A publication that sends the outbox.
 #[derive(Debug)]
 pub struct OtherPublication {
-    /// Its name.
+    /// The publication's name.
     pub name: String,
-    /// What the checkpoint of a relay has, if that relay has read it.
+    /// The fingerprint that a relay's checkpoint has if the relay has read this publication.
     pub fingerprint: String,
 }
 
-/// Reads the catalogue. `None` if there is no slot that a relay could read.
+/// Reads the catalog. `None` if there is no slot that a relay could read.
 pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSlot>, Fault>> {
     Box::pin(async move {
-        let control = source.connect.turn().await?;
+        let control = source.connect.acquire().await?;
         let state = slot::read(&control, &source.slot).await?;
         let Some(state) = state.filter(|state| state.unusable(source.connect.dbname()).is_none()) else {
-            control.keep();
+            control.keep_open();
             return Ok(None);
         };
         let sql = format!(
@@ -70,32 +70,32 @@ pub fn inspect(source: &SourceOptions) -> BoxFuture<'_, Result<Option<ExistingSl
         );
         let (mut configured, mut others, mut unrelated) = (Configured::Missing, Vec::new(), Vec::new());
         for row in control.rows("read the publications", &sql).await? {
-            let its = SourceOptions { publication: text(&row, "pubname").to_owned(), ..source.clone() };
-            let published = Published::read(&control, &its).await?;
-            match (its.publication == source.publication, published.fault(&its)) {
+            let candidate = SourceOptions { publication: text(&row, "pubname").to_owned(), ..source.clone() };
+            let published = Published::read(&control, &candidate).await?;
+            match (candidate.publication == source.publication, published.fault(&candidate)) {
                 (true, Some(_)) => configured = Configured::Unfit,
                 (true, None) if flag(&row, "is_newer") => configured = Configured::MaybeNewer,
                 (true, None) => configured = Configured::Fits,
-                (false, None) if published.columns_fault(&its).is_none() => {
-                    others.push(OtherPublication { name: its.publication, fingerprint: published.fingerprint() });
+                (false, None) if published.columns_fault(&candidate).is_none() => {
+                    others.push(OtherPublication { name: candidate.publication, fingerprint: published.fingerprint() });
                 }
-                (false, _) => unrelated.push(its.publication),
+                (false, _) => unrelated.push(candidate.publication),
             }
         }
         let has_had_rows = has_had_rows(&control, source).await?;
-        control.keep();
+        control.keep_open();
         Ok(Some(ExistingSlot { reader: state.active_pid, configured, others, unrelated, has_had_rows }))
     })
 }
 
-/// Returns those of some tables that the slot sends through its publication, if no configured table exists.
+/// If no configured table exists, returns the tables among `others` that the slot sends through its publication.
 pub fn sent_in_place_of_outbox<'a>(
     source: &'a SourceOptions,
     others: &'a [TableName],
 ) -> BoxFuture<'a, Result<Vec<TableName>, Fault>> {
     Box::pin(async move {
         let [slot, publication] = [source.slot.as_str(), source.publication.as_str()].map(quote_literal);
-        let (control, outbox, mut sent) = (source.connect.turn().await?, tables(source), Vec::new());
+        let (control, outbox, mut sent) = (source.connect.acquire().await?, tables(source), Vec::new());
         for table in others {
             // A publication may list the partitions in place of their table.
             let sql = format!(
@@ -109,7 +109,7 @@ pub fn sent_in_place_of_outbox<'a>(
                 sent.push(table.clone());
             }
         }
-        control.keep();
+        control.keep_open();
         Ok(sent)
     })
 }
@@ -117,7 +117,7 @@ pub fn sent_in_place_of_outbox<'a>(
 /// Moves the slot past the WAL from before its publication, unless the outbox has had a row. Returns whether it moved.
 pub fn skip_wal_without_events(source: &SourceOptions) -> BoxFuture<'_, Result<bool, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(&source.connect).await?;
+        let control = ControlConnection::connect(&source.connect).await?;
         // The position comes first: each row before it has made its table grow, even if it is not committed yet.
         let end: Lsn =
             parsed(&control.row("find the end of the WAL", "SELECT pg_current_wal_flush_lsn() AS lsn").await?, "lsn")?;
@@ -128,8 +128,9 @@ pub fn skip_wal_without_events(source: &SourceOptions) -> BoxFuture<'_, Result<b
     })
 }
 
-/// A vacuum can shrink a table to nothing, so the statistics are asked, too. Neither needs a privilege.
-async fn has_had_rows(control: &Control, source: &SourceOptions) -> Result<bool, Fault> {
+/// Returns whether the outbox has ever had a row. A vacuum can shrink a table to nothing, so this checks the statistics
+/// as well as the size. Neither needs a privilege.
+async fn has_had_rows(control: &ControlConnection, source: &SourceOptions) -> Result<bool, Fault> {
     let sql = format!(
         "SELECT bool_or(pg_relation_size(part) > 0 OR pg_stat_get_tuples_inserted(part) > 0) AS is_used
         FROM unnest({}) root, LATERAL (SELECT root UNION SELECT relid::oid FROM pg_partition_tree(root)) parts (part)",

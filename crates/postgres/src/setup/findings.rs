@@ -1,4 +1,4 @@
-//! From faults to checks, and back.
+//! Converts between faults and check results.
 
 use waljet_fault::{Check, Fault, Finding};
 

@@ -11,7 +11,7 @@ use waljet_fault::{Check, Fault};
 use waljet_schema::dollar_quoted;
 
 use self::sequences::Sequences;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, ROLE_MISSING};
@@ -20,7 +20,7 @@ use crate::options::TableName;
 use crate::setup::init_lock::wait_for_others;
 use crate::setup::polling::objects::ROUND_TABLE;
 use crate::setup::provision::ProvisionOptions;
-use crate::setup::slot::DEFAULT_CREATE_WAIT;
+use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 use crate::sql::{quote_ident, quote_literal};
 use crate::store::checkpoint::CHECKPOINT_TABLE;
 use crate::store::dead_letter::DEAD_LETTER_TABLE;
@@ -35,13 +35,13 @@ const OWN_SCHEMA: &str = "waljet";
 /// Privileges on one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
-    object: Object,
+    object: GrantObject,
     privileges: Vec<&'static str>,
 }
 
 /// What privileges are granted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Object {
+enum GrantObject {
     /// The database that is connected to.
     Database,
     Schema(String),
@@ -49,7 +49,7 @@ enum Object {
     /// One column of a table.
     Column(TableName, String),
     Sequence(TableName),
-    /// Only the database knows their names: see [`resolved`].
+    /// Sequences whose names must be looked up in the database: see [`resolved`].
     Sequences(Sequences),
     /// A function in waljet's schema, with the types of its arguments.
     Function(&'static str, &'static str),
@@ -57,14 +57,14 @@ enum Object {
     Role(&'static str),
 }
 
-/// What a relay does with rows that are stored in the stream.
+/// How a relay cleans up outbox rows whose events are stored in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleansUp {
-    /// Nothing.
+    /// The relay does not clean up.
     Not,
-    /// It deletes them.
+    /// The relay deletes the rows.
     Rows,
-    /// It creates and drops partitions, which only the owner of a table may do.
+    /// The relay creates and drops partitions, which only the owner of a table may do.
     Partitions,
 }
 
@@ -84,7 +84,7 @@ pub enum RoleKind {
 pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Grant> {
     let own = |name: &str| TableName::new(OWN_SCHEMA, name.trim_start_matches("waljet."));
     let mut all = Grants::default();
-    all.add(Object::Database, &["CONNECT"]);
+    all.add(GrantObject::Database, &["CONNECT"]);
     if options.checkpoint {
         all.table(own(CHECKPOINT_TABLE), &["SELECT", "INSERT", "UPDATE"]);
         // The last two are for `waljet serve`.
@@ -110,7 +110,7 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
         all.table(table.name.clone(), if delete { &["SELECT", "DELETE"] } else { &["SELECT"] });
     }
     for table in options.polled.iter().flatten() {
-        all.add(Object::Sequences(Sequences::OfColumn(table.name.clone(), table.sequence.clone())), &["SELECT"]);
+        all.add(GrantObject::Sequences(Sequences::OfColumn(table.name.clone(), table.sequence.clone())), &["SELECT"]);
     }
     all.0
 }
@@ -120,14 +120,14 @@ pub fn relay_grants(options: &ProvisionOptions, cleans_up: CleansUp) -> Vec<Gran
 #[must_use]
 pub fn producer_grants(options: &ProvisionOptions, ids: &[(TableName, String)]) -> Vec<Grant> {
     let mut all = Grants::default();
-    all.add(Object::Database, &["CONNECT"]);
+    all.add(GrantObject::Database, &["CONNECT"]);
     if options.message_prefix.is_some() {
-        all.add(Object::Schema(OWN_SCHEMA.to_owned()), &["USAGE"]);
+        all.add(GrantObject::Schema(OWN_SCHEMA.to_owned()), &["USAGE"]);
     }
     for (table, id) in ids {
         all.table(table.clone(), &["INSERT"]);
-        all.add(Object::Column(table.clone(), id.clone()), &["SELECT"]);
-        all.add(Object::Sequences(Sequences::InDefaults(table.clone())), &["USAGE"]);
+        all.add(GrantObject::Column(table.clone(), id.clone()), &["SELECT"]);
+        all.add(GrantObject::Sequences(Sequences::InDefaults(table.clone())), &["USAGE"]);
     }
     all.0
 }
@@ -146,7 +146,7 @@ pub fn mover_grants(outbox: &TableName) -> Vec<Grant> {
     let mut all = Grants::default();
     all.table(crate::timers::table(), &["SELECT", "UPDATE", "DELETE"]);
     all.table(outbox.clone(), &["INSERT"]);
-    all.add(Object::Sequences(Sequences::InDefaults(outbox.clone())), &["USAGE"]);
+    all.add(GrantObject::Sequences(Sequences::InDefaults(outbox.clone())), &["USAGE"]);
     all.0
 }
 
@@ -154,17 +154,17 @@ pub fn mover_grants(outbox: &TableName) -> Vec<Grant> {
 #[must_use]
 pub fn consumer_grants() -> Vec<Grant> {
     let mut all = Grants::default();
-    all.add(Object::Schema(OWN_SCHEMA.to_owned()), &["USAGE"]);
-    all.add(Object::Function("first_time", "text, text, text"), &["EXECUTE"]);
-    all.add(Object::Function("first_time", "text, uuid, text"), &["EXECUTE"]);
-    all.add(Object::Function("first_time_exact", "text, text"), &["EXECUTE"]);
-    all.add(Object::Function("first_time_exact", "text, uuid"), &["EXECUTE"]);
-    all.add(Object::Function("check_marked", "text, text"), &["EXECUTE"]);
-    all.add(Object::Function("check_start", "text"), &["EXECUTE"]);
-    all.add(Object::Function("forget", "text, interval, integer"), &["EXECUTE"]);
-    all.add(Object::Function("add_consumer", "text, text[], text, integer"), &["EXECUTE"]);
-    all.add(Object::Function("add_consumer", "text, text[], text, integer, text"), &["EXECUTE"]);
-    all.add(Object::Function("claim", "text, boolean"), &["EXECUTE"]);
+    all.add(GrantObject::Schema(OWN_SCHEMA.to_owned()), &["USAGE"]);
+    all.add(GrantObject::Function("first_time", "text, text, text"), &["EXECUTE"]);
+    all.add(GrantObject::Function("first_time", "text, uuid, text"), &["EXECUTE"]);
+    all.add(GrantObject::Function("first_time_exact", "text, text"), &["EXECUTE"]);
+    all.add(GrantObject::Function("first_time_exact", "text, uuid"), &["EXECUTE"]);
+    all.add(GrantObject::Function("check_marked", "text, text"), &["EXECUTE"]);
+    all.add(GrantObject::Function("check_start", "text"), &["EXECUTE"]);
+    all.add(GrantObject::Function("forget", "text, interval, integer"), &["EXECUTE"]);
+    all.add(GrantObject::Function("add_consumer", "text, text[], text, integer"), &["EXECUTE"]);
+    all.add(GrantObject::Function("add_consumer", "text, text[], text, integer, text"), &["EXECUTE"]);
+    all.add(GrantObject::Function("claim", "text, boolean"), &["EXECUTE"]);
     all.0
 }
 
@@ -178,18 +178,20 @@ pub fn dispatcher_grants() -> Vec<Grant> {
     all.0
 }
 
-/// Returns what a dispatcher needs to hand long jobs over. It works without that, as it does with older tables.
+/// Returns the grant that a dispatcher needs to hand over long jobs. The dispatcher also works without it, as it does
+/// with older tables.
 #[must_use]
 pub fn long_job_grant() -> Grant {
     let table = TableName::new(OWN_SCHEMA, "consumer_job");
-    Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
+    Grant { object: GrantObject::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
 }
 
-/// Returns what a dispatcher needs to store the quota of one tenant alone. Without that, it writes those of all.
+/// Returns the grant that a dispatcher needs to store the quota of a single tenant. Without it, the dispatcher writes
+/// the quotas of all tenants.
 #[must_use]
 pub fn wait_log_grant() -> Grant {
     let table = TableName::new(OWN_SCHEMA, "consumer_wait");
-    Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "DELETE"] }
+    Grant { object: GrantObject::Table(table), privileges: vec!["SELECT", "INSERT", "DELETE"] }
 }
 
 /// Returns what a role needs to show the state of consumers. It cannot read their events.
@@ -203,7 +205,7 @@ pub fn watcher_grants() -> Vec<Grant> {
     let of_events = ["consumer", "dead", "attempts", "stored_at", "published_at", "is_postponed", "event_type"];
     let of_declarations = ["name", "declared_at", "accepted_gaps", "paused_types", "resumes", "stream", "bound_role"];
     for (table, columns) in [("_event", &of_events[..]), ("_declaration", &of_declarations)] {
-        columns.iter().for_each(|name| all.add(Object::Column(own(table), (*name).to_owned()), &["SELECT"]));
+        columns.iter().for_each(|name| all.add(GrantObject::Column(own(table), (*name).to_owned()), &["SELECT"]));
     }
     all.0
 }
@@ -211,10 +213,10 @@ pub fn watcher_grants() -> Vec<Grant> {
 /// Returns what each role needs in a database to which `PUBLIC` may not connect.
 #[must_use]
 pub fn connect_grant() -> Grant {
-    Grant { object: Object::Database, privileges: vec!["CONNECT"] }
+    Grant { object: GrantObject::Database, privileges: vec!["CONNECT"] }
 }
 
-/// Writes the same as a statement that works in a database of any name.
+/// Returns [`connect_grant`] as a statement that works in a database of any name.
 #[must_use]
 pub fn connect_grant_sql(role: &str) -> String {
     let grant = format!("format('GRANT CONNECT ON DATABASE %I TO %I', current_database(), {})", quote_literal(role));
@@ -224,7 +226,7 @@ pub fn connect_grant_sql(role: &str) -> String {
 /// Returns what a dispatcher needs to end the transactions of workers that have another role.
 #[must_use]
 pub fn signal_grant() -> Grant {
-    Grant { object: Object::Role("pg_signal_backend"), privileges: vec!["USAGE"] }
+    Grant { object: GrantObject::Role("pg_signal_backend"), privileges: vec!["USAGE"] }
 }
 
 /// Returns what the role of `waljet deliver` and `waljet targets` needs. It cannot change where events are sent.
@@ -232,11 +234,11 @@ pub fn signal_grant() -> Grant {
 pub fn deliverer_grants() -> Vec<Grant> {
     let own = |name| TableName::new(OWN_SCHEMA, name);
     let mut all = Grants::default();
-    all.add(Object::Database, &["CONNECT"]);
+    all.add(GrantObject::Database, &["CONNECT"]);
     all.table(own("target"), &["SELECT", "DELETE"]);
     let columns = [("INSERT", &["name", "configured"][..]), ("UPDATE", &["paused", "secret_version", "credentials"])];
     for (privilege, names) in columns {
-        names.iter().for_each(|name| all.add(Object::Column(own("target"), (*name).to_owned()), &[privilege]));
+        names.iter().for_each(|name| all.add(GrantObject::Column(own("target"), (*name).to_owned()), &[privilege]));
     }
     for table in ["delivery", "target_state", "target_event", "target_recent", "target_change"] {
         all.table(own(table), &["SELECT", "INSERT", "UPDATE", "DELETE"]);
@@ -245,11 +247,12 @@ pub fn deliverer_grants() -> Vec<Grant> {
     all.0
 }
 
-/// Returns what a deliverer needs to keep attempts in the database. It works without that, as it does with older tables.
+/// Returns the grant that a deliverer needs to record attempts in the database. The deliverer also works without it, as
+/// it does with older tables.
 #[must_use]
 pub fn attempt_grant() -> Grant {
     let table = TableName::new(OWN_SCHEMA, "target_attempt");
-    Grant { object: Object::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
+    Grant { object: GrantObject::Table(table), privileges: vec!["SELECT", "INSERT", "UPDATE", "DELETE"] }
 }
 
 /// Returns what the role of a service needs to manage targets, and to show their deliveries.
@@ -267,7 +270,7 @@ pub fn target_grants() -> Vec<Grant> {
 struct Grants(Vec<Grant>);
 
 impl Grants {
-    fn add(&mut self, object: Object, privileges: &[&'static str]) {
+    fn add(&mut self, object: GrantObject, privileges: &[&'static str]) {
         if !self.0.iter().any(|grant| grant.object == object) {
             self.0.push(Grant { object, privileges: privileges.to_vec() });
         }
@@ -275,36 +278,36 @@ impl Grants {
 
     /// Adds a table, and the schema that it is in.
     fn table(&mut self, table: TableName, privileges: &[&'static str]) {
-        self.add(Object::Schema(table.schema.clone()), &["USAGE"]);
-        self.add(Object::Table(table), privileges);
+        self.add(GrantObject::Schema(table.schema.clone()), &["USAGE"]);
+        self.add(GrantObject::Table(table), privileges);
     }
 }
 
 impl Grant {
-    /// Makes the expression that checks whether a role has a privilege; `role` is SQL, too. It is NULL if the object is
-    /// not known.
+    /// Returns the expression that checks whether a role has a privilege; `role` is SQL, too. It is NULL if the object
+    /// is not known.
     fn has(&self, role: &str, privilege: &str) -> String {
         match &self.object {
-            Object::Database => format!("has_database_privilege({role}, current_database(), '{privilege}')"),
-            Object::Schema(schema) => {
+            GrantObject::Database => format!("has_database_privilege({role}, current_database(), '{privilege}')"),
+            GrantObject::Schema(schema) => {
                 let schema = quote_literal(schema);
                 format!(
                     "has_schema_privilege({role}, (SELECT oid FROM pg_namespace WHERE nspname = {schema}), \
                      '{privilege}')"
                 )
             }
-            Object::Table(table) => format!("has_table_privilege({role}, {}, '{privilege}')", table.oid()),
-            Object::Column(table, column) => {
+            GrantObject::Table(table) => format!("has_table_privilege({role}, {}, '{privilege}')", table.oid()),
+            GrantObject::Column(table, column) => {
                 // By its number: a column that an upgrade will add is not known yet.
                 let (table, name) = (table.oid(), quote_literal(column));
                 let number = format!("(SELECT attnum FROM pg_attribute WHERE attrelid = {table} AND attname = {name})");
                 format!("has_column_privilege({role}, {table}, {number}, '{privilege}')")
             }
-            Object::Sequence(name) => format!("has_sequence_privilege({role}, {}, '{privilege}')", name.oid()),
-            Object::Sequences(_) => "NULL::boolean".to_owned(),
-            Object::Role(name) => format!("pg_has_role({role}, '{name}', '{privilege}')"),
+            GrantObject::Sequence(name) => format!("has_sequence_privilege({role}, {}, '{privilege}')", name.oid()),
+            GrantObject::Sequences(_) => "NULL::boolean".to_owned(),
+            GrantObject::Role(name) => format!("pg_has_role({role}, '{name}', '{privilege}')"),
             // A cast to regprocedure would need a privilege on the schema.
-            Object::Function(name, types) => format!(
+            GrantObject::Function(name, types) => format!(
                 "has_function_privilege({role}, (SELECT p.oid FROM pg_proc p \
                  JOIN pg_namespace n ON n.oid = p.pronamespace \
                  WHERE nspname = '{OWN_SCHEMA}' AND proname = '{name}' AND oidvectortypes(proargtypes) = '{types}'), \
@@ -313,20 +316,20 @@ impl Grant {
         }
     }
 
-    /// Returns the statement that grants it to a role in a database.
+    /// Returns the statement that grants the privileges to a role in a database.
     #[must_use]
     pub fn statement(&self, database: &str, role: &str) -> String {
         let on = match &self.object {
-            Object::Database => format!("DATABASE {}", quote_ident(database)),
-            Object::Schema(schema) => format!("SCHEMA {}", quote_ident(schema)),
-            Object::Table(table) | Object::Column(table, _) => table.quoted(),
-            Object::Sequence(name) => format!("SEQUENCE {}", name.quoted()),
-            Object::Sequences(used) => return used.grant_statement(&self.privileges.join(", "), role),
-            Object::Role(name) => return format!("GRANT {name} TO {};", quote_ident(role)),
-            Object::Function(name, types) => format!("FUNCTION {OWN_SCHEMA}.{name}({types})"),
+            GrantObject::Database => format!("DATABASE {}", quote_ident(database)),
+            GrantObject::Schema(schema) => format!("SCHEMA {}", quote_ident(schema)),
+            GrantObject::Table(table) | GrantObject::Column(table, _) => table.quoted(),
+            GrantObject::Sequence(name) => format!("SEQUENCE {}", name.quoted()),
+            GrantObject::Sequences(used) => return used.grant_statement(&self.privileges.join(", "), role),
+            GrantObject::Role(name) => return format!("GRANT {name} TO {};", quote_ident(role)),
+            GrantObject::Function(name, types) => format!("FUNCTION {OWN_SCHEMA}.{name}({types})"),
         };
         let (privileges, role) = (self.privileges.join(", "), quote_ident(role));
-        let column = if let Object::Column(_, column) = &self.object {
+        let column = if let GrantObject::Column(_, column) = &self.object {
             format!(" ({})", quote_ident(column))
         } else {
             String::new()
@@ -334,16 +337,16 @@ impl Grant {
         format!("GRANT {privileges}{column} ON {on} TO {role};")
     }
 
-    /// Returns the part of it that a role lacks. `role` is SQL.
-    pub(super) async fn lacking(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
+    /// Returns the privileges of this grant that a role lacks. `role` is SQL.
+    pub(super) async fn lacking(&self, control: &ControlConnection, role: &str) -> Result<Option<Self>, Fault> {
         // An older version of the schema lacks some functions. The migration that adds one passes the privileges on.
-        let if_missing = matches!(self.object, Object::Function(..));
+        let if_missing = matches!(self.object, GrantObject::Function(..));
         self.without(control, |privilege| format!("coalesce({}, {if_missing})", self.has(role, privilege))).await
     }
 
-    /// Returns the part of it that a role lacks and the connected role may not grant. `role` is SQL. The connected role
-    /// will own the objects that do not exist yet.
-    async fn not_grantable(&self, control: &Control, role: &str) -> Result<Option<Self>, Fault> {
+    /// Returns the privileges of this grant that a role lacks and the connected role may not grant. `role` is SQL. The
+    /// connected role will own the objects that do not exist yet.
+    async fn not_grantable(&self, control: &ControlConnection, role: &str) -> Result<Option<Self>, Fault> {
         let may_grant = |privilege: &str| self.has("current_user", &format!("{privilege} WITH GRANT OPTION"));
         self.without(control, |privilege| {
             format!("coalesce({} OR {}, true)", self.has(role, privilege), may_grant(privilege))
@@ -352,7 +355,11 @@ impl Grant {
     }
 
     /// Returns what is left without the privileges for which an SQL condition is true.
-    async fn without(&self, control: &Control, condition: impl Fn(&str) -> String) -> Result<Option<Self>, Fault> {
+    async fn without(
+        &self,
+        control: &ControlConnection,
+        condition: impl Fn(&str) -> String,
+    ) -> Result<Option<Self>, Fault> {
         let each: Vec<String> =
             self.privileges.iter().map(|privilege| format!("{} AS \"{privilege}\"", condition(privilege))).collect();
         let row =
@@ -367,25 +374,25 @@ impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let privileges = self.privileges.join(", ");
         match &self.object {
-            Object::Database => write!(f, "{privileges} on the database"),
-            Object::Schema(schema) => write!(f, "{privileges} on schema {schema}"),
-            Object::Table(table) => write!(f, "{privileges} on table {table}"),
-            Object::Column(table, column) => write!(f, "{privileges} on column {column} of table {table}"),
-            Object::Role(name) => write!(f, "role {name}"),
-            Object::Sequence(name) => write!(f, "{privileges} on sequence {name}"),
-            Object::Sequences(used) => write!(f, "{privileges} on the sequences of table {}", used.table()),
-            Object::Function(name, types) => write!(f, "{privileges} on function {OWN_SCHEMA}.{name}({types})"),
+            GrantObject::Database => write!(f, "{privileges} on the database"),
+            GrantObject::Schema(schema) => write!(f, "{privileges} on schema {schema}"),
+            GrantObject::Table(table) => write!(f, "{privileges} on table {table}"),
+            GrantObject::Column(table, column) => write!(f, "{privileges} on column {column} of table {table}"),
+            GrantObject::Role(name) => write!(f, "role {name}"),
+            GrantObject::Sequence(name) => write!(f, "{privileges} on sequence {name}"),
+            GrantObject::Sequences(used) => write!(f, "{privileges} on the sequences of table {}", used.table()),
+            GrantObject::Function(name, types) => write!(f, "{privileges} on function {OWN_SCHEMA}.{name}({types})"),
         }
     }
 }
 
 /// Returns the grants, with one for each sequence that the tables use now.
-async fn resolved(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
+async fn resolved(control: &ControlConnection, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
     let mut all = Grants::default();
     for Grant { object, privileges } in grants {
-        if let Object::Sequences(used) = object {
+        if let GrantObject::Sequences(used) = object {
             for name in used.to_grant(control).await? {
-                all.add(Object::Sequence(name), privileges);
+                all.add(GrantObject::Sequence(name), privileges);
             }
         } else {
             all.add(object.clone(), privileges);
@@ -395,7 +402,7 @@ async fn resolved(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fau
 }
 
 /// Returns the parts of the grants that the connected role lacks.
-pub(crate) async fn lacking(control: &Control, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
+pub(crate) async fn lacking(control: &ControlConnection, grants: &[Grant]) -> Result<Vec<Grant>, Fault> {
     let mut missing = Vec::new();
     for grant in resolved(control, grants).await? {
         missing.extend(grant.lacking(control, "current_user").await?);
@@ -405,7 +412,7 @@ pub(crate) async fn lacking(control: &Control, grants: &[Grant]) -> Result<Vec<G
 
 /// Checks that the connected role may grant what an existing role lacks. Changes nothing.
 pub(crate) async fn may_grant(
-    control: &Control,
+    control: &ControlConnection,
     connect: &ConnectOptions,
     role: &str,
     grants: &[Grant],
@@ -422,10 +429,10 @@ fn may_not_grant(connect: &ConnectOptions, role: &str, denied: &[Grant]) -> Faul
     let names: Vec<String> = denied.iter().map(ToString::to_string).collect();
     let statements: Vec<String> = denied.iter().map(|grant| grant.statement(connect.dbname(), role)).collect();
     let what = format!("role {:?} may not grant {} to {role:?}", connect.user(), names.join(" and "));
-    Fault::new(PRIVILEGE, what).hint(format!("let the owner, or a superuser, run: {}", statements.join(" ")))
+    Fault::new(PRIVILEGE, what).hint(format!("have the owner or a superuser run: {}", statements.join(" ")))
 }
 
-/// Grants a role what it lacks, and returns that.
+/// Grants a role the privileges that it lacks, and returns them.
 ///
 /// # Errors
 ///
@@ -436,33 +443,33 @@ pub fn grant<'a>(
     grants: &'a [Grant],
 ) -> BoxFuture<'a, Result<Vec<Grant>, Fault>> {
     Box::pin(async move {
-        let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-        let control = connect.turn().await?;
+        let _lock = wait_for_others(connect, DEFAULT_CREATE_TIMEOUT).await?;
+        let control = connect.acquire().await?;
         let name = format!("{}::name", quote_literal(role));
         let mut granted = Vec::new();
         for grant in resolved(&control, grants).await? {
             let Some(missing) = grant.lacking(&control, &name).await? else { continue };
             let statement = missing.statement(connect.dbname(), role);
-            let refused = || may_not_grant(connect, role, std::slice::from_ref(&missing));
+            let denied_fault = || may_not_grant(connect, role, std::slice::from_ref(&missing));
             match control.rows(&format!("grant {missing} to {role:?}"), &statement).await {
                 Ok(_) => {}
-                Err(fault) if fault.code == PRIVILEGE => return Err(refused().cause(fault)),
+                Err(fault) if fault.code == PRIVILEGE => return Err(denied_fault().cause(fault)),
                 Err(fault) => return Err(fault),
             }
             // If a role has a privilege but may not grant it, PostgreSQL only warns.
             if missing.lacking(&control, &name).await?.is_some() {
-                return Err(refused());
+                return Err(denied_fault());
             }
             granted.push(missing);
         }
-        control.keep();
+        control.keep_open();
         Ok(granted)
     })
 }
 
 /// Fails if a relay cannot use a role: it does not exist, cannot log in, or may not read the WAL. `REPLICATION` is
 /// granted if that is possible; returns whether it was missing.
-pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) -> Result<bool, Fault> {
+pub(crate) async fn attributes(control: &ControlConnection, role: &str, kind: RoleKind) -> Result<bool, Fault> {
     let managed =
         "EXISTS (SELECT FROM pg_roles m WHERE m.rolname = 'rds_replication' AND pg_has_role(r.oid, m.oid, 'MEMBER'))";
     let sql = format!(
@@ -500,14 +507,14 @@ pub(crate) async fn attributes(control: &Control, role: &str, kind: RoleKind) ->
 /// There is no such role, or only a superuser could change it.
 pub fn let_replicate<'a>(connect: &'a ConnectOptions, role: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
-        let _lock = wait_for_others(connect, DEFAULT_CREATE_WAIT).await?;
-        let control = connect.turn().await?;
+        let _lock = wait_for_others(connect, DEFAULT_CREATE_TIMEOUT).await?;
+        let control = connect.acquire().await?;
         let lacks = attributes(&control, role, RoleKind::WalRelay).await?;
         if lacks {
             let statement = format!("ALTER ROLE {} REPLICATION", quote_ident(role));
             control.rows(&format!("let role {role:?} read the WAL"), &statement).await?;
         }
-        control.keep();
+        control.keep_open();
         Ok(lacks)
     })
 }
@@ -537,7 +544,7 @@ async fn may_clean_up(
     tables: &[TableName],
     cleans_up: CleansUp,
 ) -> Result<(), Fault> {
-    let (control, name) = (connect.turn().await?, format!("{}::name", quote_literal(role)));
+    let (control, name) = (connect.acquire().await?, format!("{}::name", quote_literal(role)));
     for table in tables {
         // A table that does not exist is a fault of its own.
         let sql = format!(
@@ -559,13 +566,13 @@ async fn may_clean_up(
             }
             continue;
         }
-        let needed = Grant { object: Object::Table(table.clone()), privileges: vec!["SELECT", "DELETE"] };
+        let needed = Grant { object: GrantObject::Table(table.clone()), privileges: vec!["SELECT", "DELETE"] };
         if let Some(missing) = needed.lacking(&control, &name).await? {
             let what = format!("retention.mode is \"delete\", and role {role:?} lacks {missing}");
             return Err(Fault::new(PRIVILEGE, what).hint(missing.statement(connect.dbname(), role)));
         }
     }
-    control.keep();
+    control.keep_open();
     Ok(())
 }
 

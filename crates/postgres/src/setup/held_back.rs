@@ -1,4 +1,4 @@
-//! Finds old transactions, and slots that nobody reads. Both keep WAL on the server, even if the relay reads its slot.
+//! Finds what retains WAL on the server even though the relay keeps up: old transactions and inactive slots.
 //!
 //! A slot keeps WAL from the start of the oldest open transaction. So a forgotten prepared transaction keeps all WAL
 //! since then.
@@ -10,16 +10,16 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{optional, text};
 use crate::sql::quote_literal;
 
 /// After this time, a prepared transaction counts as forgotten. Normally it is committed at once.
-const PREPARED: Duration = Duration::from_secs(5);
+const PREPARED_AGE_THRESHOLD: Duration = Duration::from_secs(5);
 /// After this time, an open transaction of a session is reported.
-const OPEN: Duration = Duration::from_secs(60);
+const OPEN_AGE_THRESHOLD: Duration = Duration::from_secs(60);
 /// The largest number of reported transactions.
-const MOST: usize = 10;
+const MAX_REPORTED: usize = 10;
 
 /// Something that keeps WAL on the server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -43,11 +43,11 @@ impl WalHolder {
 
 /// Reads what keeps WAL, besides the reader of `slot`: first the oldest transactions, then slots that keep more WAL
 /// than this one.
-pub(crate) async fn read(control: &Control, slot: &str) -> Result<Vec<WalHolder>, Fault> {
-    let old = old_transactions(control, PREPARED, OPEN).await?;
-    let mut all: Vec<WalHolder> = old.iter().take(MOST).map(OldTransaction::holder).collect();
-    all.extend((old.len() > MOST).then(|| WalHolder {
-        what: format!("{} more transactions", old.len() - MOST),
+pub(crate) async fn read(control: &ControlConnection, slot: &str) -> Result<Vec<WalHolder>, Fault> {
+    let old = old_transactions(control, PREPARED_AGE_THRESHOLD, OPEN_AGE_THRESHOLD).await?;
+    let mut all: Vec<WalHolder> = old.iter().take(MAX_REPORTED).map(OldTransaction::holder).collect();
+    all.extend((old.len() > MAX_REPORTED).then(|| WalHolder {
+        what: format!("{} more transactions", old.len() - MAX_REPORTED),
         remedy: "the views pg_stat_activity and pg_prepared_xacts list them".to_owned(),
     }));
     let sql = format!(
@@ -73,7 +73,7 @@ pub(crate) async fn read(control: &Control, slot: &str) -> Result<Vec<WalHolder>
 }
 
 /// Returns the oldest open transaction.
-pub(crate) async fn oldest_transaction(control: &Control) -> Option<WalHolder> {
+pub(crate) async fn oldest_transaction(control: &ControlConnection) -> Option<WalHolder> {
     old_transactions(control, Duration::ZERO, Duration::ZERO).await.ok()?.first().map(OldTransaction::holder)
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct OldTransaction {
     pub(crate) gid: Option<String>,
     pub(crate) pid: String,
     /// The database of a prepared transaction; otherwise the session's `application_name`.
-    pub(crate) place: String,
+    pub(crate) origin: String,
     since: String,
     /// How long it has been open.
     pub(crate) age: String,
@@ -91,7 +91,7 @@ pub(crate) struct OldTransaction {
 
 /// Finds transactions that have been prepared, or open in another session, for at least this time. The oldest is first.
 pub(crate) async fn old_transactions(
-    control: &Control,
+    control: &ControlConnection,
     prepared: Duration,
     open: Duration,
 ) -> Result<Vec<OldTransaction>, Fault> {
@@ -111,15 +111,15 @@ pub(crate) async fn old_transactions(
 impl OldTransaction {
     fn from_row(row: &SimpleQueryRow) -> Self {
         let own = |column| text(row, column).to_owned();
-        Self { gid: optional(row, "gid"), pid: own("pid"), place: own("place"), since: own("since"), age: own("age") }
+        Self { gid: optional(row, "gid"), pid: own("pid"), origin: own("place"), since: own("since"), age: own("age") }
     }
 
     fn holder(&self) -> WalHolder {
-        let Self { gid, pid, place, since, .. } = self;
+        let Self { gid, pid, origin, since, .. } = self;
         let what = match gid {
-            Some(gid) => format!("the prepared transaction {gid:?} in database {place:?}, open since {since}"),
-            None if place.is_empty() => format!("a transaction of pid {pid}, open since {since}"),
-            None => format!("a transaction of pid {pid} ({place}), open since {since}"),
+            Some(gid) => format!("the prepared transaction {gid:?} in database {origin:?}, open since {since}"),
+            None if origin.is_empty() => format!("a transaction of pid {pid}, open since {since}"),
+            None => format!("a transaction of pid {pid} ({origin}), open since {since}"),
         };
         WalHolder::transaction(what, gid.as_deref(), pid)
     }

@@ -1,38 +1,41 @@
-//! Lets only one `waljet init` or setup of `waljet serve` at a time change a database.
+//! Advisory locks that let only one `waljet init`, or one setup of `waljet serve`, change a database at a time.
 
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::UNAVAILABLE;
-use crate::setup::slot::waits::{NOTICEABLE, Wait, end_of_lock, holder_query};
-use crate::setup::slot::{LONG_CREATE_WAIT, read_created};
+use crate::setup::slot::waits::{WAIT_REPORT_INTERVAL, Wait, end_of_lock, holder_query};
+use crate::setup::slot::{LONG_CREATE_TIMEOUT, read_created};
 
 /// How often to check whether the other process has ended, at first and during a long wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the other process may take, without the wait for old transactions.
-const INIT_LIMIT: Duration = Duration::from_secs(30);
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until no other `waljet init` runs in the database. Several instances of a service may start with it at the
 /// same time. An object that one of them is creating is not visible to the others, and they cannot create it either.
 /// Two grants on one object conflict, too.
 ///
-/// Each step only adds what is missing. So a holder that has lost this lock can at worst let a step fail.
-pub(super) async fn wait_for_others(connect: &ConnectOptions, create_wait: Duration) -> Result<Control, Fault> {
-    // It takes the common connection away, so that a waiting command has only one.
-    let control = connect.turn().await?.into_control();
+/// Each step is idempotent, so a holder that has lost this lock can at worst make a step fail.
+pub(super) async fn wait_for_others(
+    connect: &ConnectOptions,
+    create_wait: Duration,
+) -> Result<ControlConnection, Fault> {
+    // Take ownership of the common connection, so that a waiting command has only one connection.
+    let control = connect.acquire().await?.into_connection();
     begin_alone(&control, create_wait).await?;
     Ok(control)
 }
 
 /// Begins a transaction that has the lock of [`wait_for_others`]. Work that fits into it needs no second session.
-pub(super) async fn begin_alone(control: &Control, create_wait: Duration) -> Result<(), Fault> {
-    take(control, "waljet init", create_wait).await?;
+pub(super) async fn begin_alone(control: &ControlConnection, create_wait: Duration) -> Result<(), Fault> {
+    acquire_lock(control, "waljet init", create_wait).await?;
     let no_limits = "SELECT set_config(name, '0', true) FROM pg_settings \
                      WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')";
     control.rows("keep the lock of waljet init", no_limits).await.map(drop)
@@ -42,29 +45,31 @@ pub(super) async fn begin_alone(control: &Control, create_wait: Duration) -> Res
 ///
 /// # Errors
 ///
-/// That of the setup, or the lock is lost. The setup is cancelled then, since its choices may be outdated.
+/// The setup failed, or the lock was lost. In the second case the setup is cancelled, since its choices may be
+/// outdated.
 pub async fn set_up_alone<T, E: From<Fault>>(
     connect: &ConnectOptions,
     slot: &str,
     set_up: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    // The server takes the lock from a frozen process.
+    // This timeout makes the server release the lock of a frozen process.
     const RENEW: &str = "SET LOCAL idle_in_transaction_session_timeout = '10min'";
-    let control = Control::connect(connect).await?;
-    take(&control, "set-up of waljet serve", LONG_CREATE_WAIT).await?;
+    let control = ControlConnection::connect(connect).await?;
+    acquire_lock(&control, "set-up of waljet serve", LONG_CREATE_TIMEOUT).await?;
     let lost = async {
         loop {
             match control.rows("keep the lock for setting up", RENEW).await {
-                Ok(_) => sleep(NOTICEABLE).await,
+                Ok(_) => sleep(WAIT_REPORT_INTERVAL).await,
                 Err(fault) => return fault,
             }
         }
     };
     let set_up = async {
-        // The slot of a cancelled setup would look like an installation. The setup reports a fault of this question.
-        let session = connect.turn().await?;
-        if read_created(&session, slot, LONG_CREATE_WAIT).await.is_ok() {
-            session.keep();
+        // Wait for a slot that a cancelled setup is still creating, since it would look like an installation. If this
+        // query fails, the setup itself reports the fault.
+        let session = connect.acquire().await?;
+        if read_created(&session, slot, LONG_CREATE_TIMEOUT).await.is_ok() {
+            session.keep_open();
         } else {
             drop(session);
         }
@@ -77,9 +82,9 @@ pub async fn set_up_alone<T, E: From<Fault>>(
     }
 }
 
-/// Waits for the lock with this name. A transaction holds it, because a pooler may run each one in another session. It
-/// has no id until it writes, so a new slot does not wait for it.
-async fn take(control: &Control, name: &str, create_wait: Duration) -> Result<(), Fault> {
+/// Waits for the lock with this name. The lock is transaction-level, because a pooler may run each transaction in a
+/// different session. The transaction has no xid until it writes, so creating a slot does not wait for it.
+async fn acquire_lock(control: &ControlConnection, name: &str, create_wait: Duration) -> Result<(), Fault> {
     let (context, key) = (&format!("wait for another {name}"), format!("hashtextextended('{name}', 0)"));
     let (began, mut wait) = (Instant::now(), Wait::default());
     loop {
@@ -89,11 +94,11 @@ async fn take(control: &Control, name: &str, create_wait: Duration) -> Result<()
         }
         // The holder may need this session of a pooler.
         control.commit(context).await?;
-        let is_long = began.elapsed() >= NOTICEABLE;
+        let is_long = began.elapsed() >= WAIT_REPORT_INTERVAL;
         if is_long && let Some(holder) = control.rows(context, &holder_query(&key)).await?.first() {
             let what = format!("another {name} is running in this database: {}", text(holder, "name"));
             let fault = Fault::new(UNAVAILABLE, what).hint(end_of_lock(text(holder, "pid")));
-            if began.elapsed() >= create_wait + INIT_LIMIT {
+            if began.elapsed() >= create_wait + INIT_TIMEOUT {
                 return Err(fault);
             }
             wait.report(fault);

@@ -1,4 +1,4 @@
-//! Installs and upgrades the parts of schema `waljet`, also while older programs use them.
+//! Online schema migrations: installs and upgrades the parts of schema `waljet`, even while older binaries use them.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, DEADLOCK_DETECTED, Fault, Hint, LOCK_NOT_AVAILABLE, hint};
 use waljet_schema::{LOCK, PARTS, Part, RELAY, State};
 
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::text;
 use crate::connect::server_error::ServerError;
@@ -19,46 +19,47 @@ use crate::sql::{quote_ident, quote_literal};
 
 const READ_VERSION: &str = "read the version of schema waljet";
 
-/// While a migration waits for a lock, all later statements on that table wait behind it. So it gives up soon, and
-/// before the server looks for a deadlock, which could end a transaction of the service.
-const SHORT_WAIT: &str = "SET LOCAL lock_timeout = '300ms';";
+/// While a migration waits for a lock, all later statements on the table queue behind it. So the migration times out
+/// quickly, and before the server's deadlock detection, which could abort one of the service's transactions.
+const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '300ms';";
 /// The pause before a retry, and the number of retries. Each one takes a second together with its short wait.
-const PAUSE: Duration = Duration::from_millis(700);
+const RETRY_DELAY: Duration = Duration::from_millis(700);
 const RETRIES: u32 = 20;
 /// The SQLSTATEs of a lock that was not granted in time, and of a deadlock.
 const LOCKED: [&str; 2] = [LOCK_NOT_AVAILABLE, DEADLOCK_DETECTED];
 
 /// The result of one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Done {
+pub struct StepResult {
     /// The object.
     pub what: String,
     /// What was done.
-    pub outcome: Outcome,
+    pub outcome: StepOutcome,
     /// The outbox table, if that is the object.
     pub table: Option<TableName>,
 }
 
 /// What a step has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum StepOutcome {
     /// The object was missing and was created.
     Created,
     /// The object existed and was not changed.
     Existed,
-    /// It was there in an older form, which this role may not replace. The hint says what is old, and who may.
+    /// The object exists in an older version, which this role may not replace. The hint says what is outdated and who
+    /// can upgrade it.
     Outdated(Hint),
     /// An older form of the object was replaced.
     Replaced,
 }
 
-/// Reads what the database has of a part.
-pub(crate) async fn state(control: &Control, part: Part) -> Result<State, Fault> {
+/// Reads the installed version of a schema part.
+pub(crate) async fn state(control: &ControlConnection, part: Part) -> Result<State, Fault> {
     read_state(part, &control.rows(READ_VERSION, &state_query(part)).await?)
 }
 
-/// Like [`state`], for a caller that keeps asking.
-pub(crate) async fn cached_state(control: &Control, part: Part) -> Result<State, Fault> {
+/// Like [`state`], but cached, for a caller that polls.
+pub(crate) async fn cached_state(control: &ControlConnection, part: Part) -> Result<State, Fault> {
     read_state(part, &control.cached(READ_VERSION, "", &state_query(part)).await?)
 }
 
@@ -71,14 +72,14 @@ fn read_state(part: Part, rows: &[SimpleQueryRow]) -> Result<State, Fault> {
     state.ok_or_else(|| protocol("it sent no version of schema waljet"))
 }
 
-/// Like [`state`], and fails if the part needs a newer program.
-pub(crate) async fn usable(control: &Control, part: Part) -> Result<State, Fault> {
+/// Like [`state`], and fails if the part needs a newer binary.
+pub(crate) async fn usable(control: &ControlConnection, part: Part) -> Result<State, Fault> {
     let state = state(control, part).await?;
     state.refusal().map_or(Ok(state), Err)
 }
 
 /// Upgrades those of the parts that are installed in an older version.
-pub(crate) async fn upgrade(control: &Control, parts: &[Part]) -> Result<Vec<Done>, Fault> {
+pub(crate) async fn upgrade(control: &ControlConnection, parts: &[Part]) -> Result<Vec<StepResult>, Fault> {
     let mut done = Vec::new();
     for part in parts {
         if state(control, *part).await?.is_older() {
@@ -94,11 +95,11 @@ pub(crate) async fn upgrade(control: &Control, parts: &[Part]) -> Result<Vec<Don
 ///
 /// `begin` opens the transaction of each attempt.
 pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
-    control: &Control,
+    control: &ControlConnection,
     part: Part,
     what: &str,
     begin: impl Fn() -> F,
-) -> Result<Done, Fault> {
+) -> Result<StepResult, Fault> {
     let mut retries = 0;
     loop {
         begin().await?;
@@ -106,15 +107,15 @@ pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
         // After an error, this rolls back.
         let ended = control.commit(&format!("create {what}")).await;
         match done {
-            Err(fault) if LOCKED.iter().any(|state| ServerError::is_behind(&fault, state)) => {
+            Err(fault) if LOCKED.iter().any(|state| ServerError::has_sqlstate(&fault, state)) => {
                 if retries == RETRIES {
                     return Err(fault.hint(format!(
-                        "an open transaction uses part {} of schema waljet, which was not changed; repeat the command \
-                         when it has ended",
+                        "an open transaction uses part {} of schema waljet, so the part was not \
+                         changed; run the command again when the transaction has ended",
                         part.name
                     )));
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 retries += 1;
             }
             done => return done.and_then(|done| ended.map(|()| done)),
@@ -123,30 +124,30 @@ pub(super) async fn install<F: Future<Output = Result<(), Fault>>>(
 }
 
 /// Applies the missing migrations in the open transaction.
-async fn migrate(control: &Control, part: Part, what: &str) -> Result<Done, Fault> {
+async fn migrate(control: &ControlConnection, part: Part, what: &str) -> Result<StepResult, Fault> {
     // A consumer changes the schema, too, when it starts.
-    let lock = format!("{SHORT_WAIT} SELECT pg_advisory_xact_lock({LOCK}, 0)");
+    let lock = format!("{SHORT_LOCK_TIMEOUT} SELECT pg_advisory_xact_lock({LOCK}, 0)");
     control.rows("wait for other changes of schema waljet", &lock).await?;
     let state = usable(control, part).await?;
     if state.version >= part.latest() {
-        return Ok(Done { what: what.to_owned(), outcome: Outcome::Existed, table: None });
+        return Ok(StepResult { what: what.to_owned(), outcome: StepOutcome::Existed, table: None });
     }
     let (owner, is_new) = (state.owner().unwrap_or_default(), state.version == 0);
     let applied = apply(control, &state, what).await;
     let (what, outcome) = match applied {
-        Ok(()) if is_new => (what.to_owned(), Outcome::Created),
-        Ok(()) => (format!("{what}: version {} by version {}", state.version, part.latest()), Outcome::Replaced),
+        Ok(()) if is_new => (what.to_owned(), StepOutcome::Created),
+        Ok(()) => (format!("{what}: version {} by version {}", state.version, part.latest()), StepOutcome::Replaced),
         Err(fault) if fault.code == PRIVILEGE && !is_new => {
-            let remedy = hint!("let the owner, role {owner}, run {}; it needs CREATE on schema waljet", Init);
-            (what.to_owned(), Outcome::Outdated(hint!("in an older form: {}", remedy)))
+            let remedy = hint!("have the owner, role {owner}, run {}; it needs CREATE on schema waljet", Init);
+            (what.to_owned(), StepOutcome::Outdated(hint!("in an older form: {}", remedy)))
         }
         Err(fault) => return Err(fault),
     };
-    Ok(Done { what, outcome, table: None })
+    Ok(StepResult { what, outcome, table: None })
 }
 
 /// Applies each migration after `from`, as the owner that the part has at that time.
-async fn apply(control: &Control, from: &State, what: &str) -> Result<(), Fault> {
+async fn apply(control: &ControlConnection, from: &State, what: &str) -> Result<(), Fault> {
     let context = format!("{} {what}", if from.version == 0 { "create" } else { "upgrade" });
     if let Some(script) = from.before_migrations() {
         control.rows(&context, &format!("{script}\n;SET LOCAL role TO DEFAULT")).await?;
@@ -165,17 +166,18 @@ fn not_the_owner(what: &str, owner: &str) -> Fault {
 }
 
 /// Creates or replaces objects of the relay's version 1, and brings them to the version of the others.
-pub(super) async fn create_for_relay(control: &Control, what: &str, sql: &str) -> Result<(), Fault> {
+pub(super) async fn create_for_relay(control: &ControlConnection, what: &str, sql: &str) -> Result<(), Fault> {
     let state = usable(control, RELAY).await?;
-    // An older program must not replace a newer version by its own.
+    // An older binary must not replace a newer version with its own.
     let later = if state.version == 0 || state.version == RELAY.latest() { RELAY.since(1) } else { String::new() };
     let script = state.script(&format!("{sql}\n{later}"));
     let script = script.ok_or_else(|| not_the_owner(what, state.owner().unwrap_or_default()))?;
     control.rows(&format!("create {what}"), &script).await.map(drop)
 }
 
-/// Returns a check for each part that is older than this program, or needs a newer one. Only its own stops a relay.
-pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
+/// Returns a check for each schema part that is older than this binary, or needs a newer one. Only the relay's own part
+/// can stop a relay.
+pub(crate) async fn check(control: &ControlConnection) -> Result<Vec<Check>, Fault> {
     let mut checks = Vec::new();
     let queries: Vec<String> = PARTS.iter().map(|part| format!("({}) AS {}", part.query(), part.name)).collect();
     let row = control.row("read the versions of schema waljet", &format!("SELECT {}", queries.join(", "))).await?;
@@ -196,8 +198,8 @@ pub(crate) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
     Ok(checks)
 }
 
-/// Returns the owner of schema `waljet`, or of one of the relay's tables, if the connected role is a superuser and that
-/// owner is none. A relay would run code of that owner with all privileges.
+/// Returns the owner of schema `waljet`, or of one of the relay's tables, if the connected role is a superuser and the
+/// owner is not. A relay would run the owner's code with superuser privileges.
 pub fn owner_below_superuser(connect: &ConnectOptions) -> BoxFuture<'_, Result<Option<String>, Fault>> {
     Box::pin(async move {
         let sql = "SELECT quote_ident(rolname) AS owner FROM pg_roles r, pg_namespace n \

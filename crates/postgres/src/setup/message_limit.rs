@@ -1,5 +1,6 @@
-//! Tells the libraries how large a message may be, so that `publish` can warn. A producer has only the database, and
-//! perhaps no privilege in schema `waljet`. But every role can read that schema's comment.
+//! Publishes the maximum message size to the client libraries, so that `publish` can warn. A producer only has the
+//! database, and may have no privilege in schema `waljet`. So the limit is stored in the schema's comment, which every
+//! role can read.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -8,7 +9,7 @@ use super::presence::{COMMENT, add_mark};
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
 
-/// Notes the limit of this relay's stream. A role that does not own the schema changes nothing.
+/// Records the message size limit of this relay's stream. Does nothing if the role does not own the schema.
 pub fn note_message_limit(source: &SourceOptions, bytes: usize) -> BoxFuture<'_, Result<(), Fault>> {
     // **Stored data**, which must never be reworded. The name of a slot has only letters, digits and underscores.
     let key = format!("waljet.max_message {}", source.slot);

@@ -1,4 +1,4 @@
-//! What `waljet init` does for a part that it installs by itself: the inbox, or the webhooks.
+//! Installs a schema part that `waljet init` can set up on its own: the inbox, the timers or the webhooks.
 
 use waljet_fault::{Fault, Hint};
 use waljet_schema::Part;
@@ -8,8 +8,8 @@ use crate::error::PRIVILEGE;
 use crate::setup::check::before_init::Grantee;
 use crate::setup::grant::{attributes, may_grant};
 use crate::setup::init_lock::begin_alone;
-use crate::setup::install::{Done, Outcome, install, usable};
-use crate::setup::slot::DEFAULT_CREATE_WAIT;
+use crate::setup::install::{StepOutcome, StepResult, install, usable};
+use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 
 /// Who may install a part. If a superuser has created the schema, the owner of the database may not.
 pub(super) const INSTALLER: &str = "the owner of waljet's schema (or of the database, if it has no such schema)";
@@ -20,17 +20,17 @@ pub(super) async fn init_part(
     part: Part,
     what: &str,
     grantees: &[Grantee<'_>],
-) -> Result<Done, Fault> {
-    let control = connect.turn().await?;
+) -> Result<StepResult, Fault> {
+    let control = connect.acquire().await?;
     // A part that is up to date does not need the lock.
     if grantees.is_empty() && usable(&control, part).await?.version >= part.latest() {
-        control.keep();
-        return Ok(Done { what: what.to_owned(), outcome: Outcome::Existed, table: None });
+        control.keep_open();
+        return Ok(StepResult { what: what.to_owned(), outcome: StepOutcome::Existed, table: None });
     }
-    // Other requests must not wait behind the lock or the migration, so this takes the common connection away.
-    let control = control.into_control();
+    // Take ownership of the common connection, so that other requests do not wait behind the lock or the migration.
+    let control = control.into_connection();
     let begin = || async {
-        begin_alone(&control, DEFAULT_CREATE_WAIT).await?;
+        begin_alone(&control, DEFAULT_CREATE_TIMEOUT).await?;
         for Grantee { role, kind, grants } in grantees {
             attributes(&control, role, *kind).await?;
             may_grant(&control, connect, role, grants).await?;
@@ -40,8 +40,8 @@ pub(super) async fn init_part(
     install(&control, part, what, begin).await
 }
 
-/// Adds a hint to a fault of [`init_part`], if the server has refused to install the part.
+/// Adds a hint to a fault of [`init_part`], if the server denied permission to install the part.
 pub(super) fn hint_refusal(fault: Fault, hint: Hint) -> Fault {
-    // Only the server's refusal has a cause. The others have their own hints.
+    // Only an error from the server has a cause. The other faults have their own hints.
     if fault.code == PRIVILEGE && std::error::Error::source(&fault).is_some() { fault.hint(hint) } else { fault }
 }

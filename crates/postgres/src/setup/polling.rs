@@ -11,16 +11,16 @@ use waljet_fault::{Action, Check, Fault, hint};
 use waljet_pipeline::error::{CHECKPOINT_MISSING, DROP_SLOT_WARNING};
 use waljet_pipeline::poll::{compare_checkpoint, never_started};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::identify;
 use crate::connect::row::{flag, text};
 use crate::connect::server_error::ServerError;
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{PRIVILEGE, STANDBY};
 use crate::options::{SourceOptions, TableName};
 use crate::setup::findings::fault_of;
 use crate::setup::init_lock::wait_for_others;
-use crate::setup::slot::DEFAULT_CREATE_WAIT;
+use crate::setup::slot::DEFAULT_CREATE_TIMEOUT;
 use crate::sql::{quote_ident, quote_literal};
 use crate::store::checkpoint::CheckpointTable;
 
@@ -30,13 +30,13 @@ pub(crate) fn on_standby() -> Fault {
     Fault::new(STANDBY, what).hint("connect to the primary")
 }
 
-/// Makes an error of the server about the relay's own tables more precise.
+/// Creates an error of the server about the relay's own tables more precise.
 pub(crate) fn explain_own_tables(fault: Fault, role: &str) -> Fault {
-    if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::is_behind(&fault, state)) {
+    if ["42P01", "3F000", "42703"].iter().any(|state| ServerError::has_sqlstate(&fault, state)) {
         let what = "the tables waljet.checkpoint and waljet.round are not set up for polling";
         return Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(Init).cause(fault);
     }
-    // A command that only reads has its grant already.
+    // A read-only command's fault already has the right hint.
     if fault.code == PRIVILEGE && fault.remedy != Grant { fault.hint(own_grants(role)) } else { fault }
 }
 
@@ -49,7 +49,7 @@ fn own_grants(role: &str) -> String {
 }
 
 /// Checks the relay's own tables, and that no slot is left over.
-pub(crate) async fn check_own(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+pub(crate) async fn check_own(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let (name, role) = (&options.slot, options.connect.user());
     let sql = format!(
         "SELECT EXISTS (SELECT owner FROM waljet.checkpoint WHERE slot = {0}) AS started, \
@@ -80,13 +80,13 @@ pub(super) fn left_over(slot: &str) -> Check {
     Check::warning("slot", what, hint!("drop it ({DROP_SLOT_WARNING}): {}", command("slot drop --yes")))
 }
 
-/// Returns why a relay with this role would refuse to poll the tables.
+/// Returns the faults that would stop a relay with this role from polling the tables.
 pub fn polling_faults<'a>(
     options: &'a SourceOptions,
     role: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(&options.connect).await?;
+        let control = ControlConnection::connect(&options.connect).await?;
         let checks = conditions::check_all(&control, options.polled_tables(), role).await?;
         Ok(checks.into_iter().filter_map(fault_of).collect())
     })
@@ -96,14 +96,14 @@ pub fn polling_faults<'a>(
 /// since a superuser may ask.
 pub fn polling_gap(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
     Box::pin(async move {
-        let table = CheckpointTable::new(options.connect.clone(), &options.slot, SharedControl::default());
+        let table = CheckpointTable::new(options.connect.clone(), &options.slot, SharedControlConnection::default());
         let Some(stored) = table.load_as_owner().await? else { return Ok(None) };
         Ok(compare_checkpoint(&stored, identify(&options.connect).await?).err())
     })
 }
 
-/// Returns the statement that takes from a new partition the rights to delete that its table does not give. They come
-/// from owning it.
+/// Returns the statement that revokes `DELETE` and `TRUNCATE` on a new partition from the roles that lack them on the
+/// parent table. A role gets these privileges by owning the partition.
 pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -> String {
     let deleters = |name: &TableName| {
         format!(
@@ -125,12 +125,12 @@ pub(crate) fn restrict_partition_sql(table: &TableName, partition: &TableName) -
     format!("DO {}", quote_literal(&body))
 }
 
-/// Lets the connected role give up deleting from a table that it has just created for the relay of another role.
-/// Returns `false` for a superuser, who cannot.
+/// Revokes the connected role's own right to delete from a table that it has just created for another role's relay.
+/// Returns `false` for a superuser, whose rights cannot be revoked.
 pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
-        let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_WAIT).await?;
-        let (control, context) = (options.connect.turn().await?, format!("revoke DELETE on {table}"));
+        let _lock = wait_for_others(&options.connect, DEFAULT_CREATE_TIMEOUT).await?;
+        let (control, context) = (options.connect.acquire().await?, format!("revoke DELETE on {table}"));
         let sql = format!(
             "SELECT oid::regclass AS part FROM pg_class \
              WHERE (oid = {0} OR oid IN (SELECT relid FROM pg_partition_tree({0}))) \
@@ -143,7 +143,7 @@ pub fn give_up_deleting<'a>(options: &'a SourceOptions, table: &'a TableName) ->
                 .rows(&context, &format!("REVOKE DELETE, TRUNCATE ON {} FROM CURRENT_USER", text(part, "part")))
                 .await?;
         }
-        control.keep();
+        control.keep_open();
         Ok(!parts.is_empty())
     })
 }

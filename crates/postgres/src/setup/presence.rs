@@ -1,9 +1,10 @@
-//! Whether a database has an installation. Only the catalogue is read, so every role can ask, also through a pooler.
+//! Detects whether waljet is installed in a database. Only the catalog is read, so this works for every role, and
+//! through a pooler.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::options::TableName;
@@ -11,7 +12,7 @@ use crate::sql::quote_literal;
 
 pub(super) const COMMENT: &str = "coalesce(obj_description(to_regnamespace('waljet'), 'pg_namespace'), '')";
 
-/// A variable that release 0.4.0 would have ignored, but that has named a server of this installation.
+/// An environment variable that release 0.4.0 ignored, but that was used to locate a server of this installation.
 #[derive(Clone, Copy, Debug)]
 pub enum Variable {
     /// `DATABASE_URL` beside `PGHOST`.
@@ -34,24 +35,25 @@ impl Variable {
     }
 }
 
-/// What a database has of waljet.
+/// The traces of waljet in a database.
 #[derive(Clone, Debug)]
 pub struct Presence {
-    /// The same for each address of one database, until its server starts again.
+    /// Identifies the database across all of its addresses, until its server restarts.
     pub identity: String,
     /// Whether `init` has noted [`Variable::DatabaseUrl`].
     pub follows_database_url: bool,
     /// Whether the schema `waljet` has tables. A migration of the service may have created them.
     pub has_tables: bool,
-    /// Whether it has the configured slot, or has had a checkpoint.
+    /// Whether the database has the configured slot, or has had a checkpoint.
     pub has_relay: bool,
     /// Whether a consumer or a target has had a position.
     pub has_readers: bool,
-    /// Whether a command that reads `NATS_URL` has set it up: `waljet serve`, or an `init` that has noted this.
+    /// Whether the database was set up by a command that reads `NATS_URL`: `waljet serve`, or an `init` that recorded
+    /// it.
     pub follows_nats_url: bool,
 }
 
-/// Reads the catalogue.
+/// Reads the catalog.
 pub fn read<'a>(database: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Result<Presence, Fault>> {
     Box::pin(async move {
         let [checkpoint, consumer, target, served] = ["checkpoint", "consumer", "target_state", "installation"]
@@ -69,7 +71,7 @@ pub fn read<'a>(database: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Re
         );
         let mut database = database.clone();
         database.pooled = true;
-        let row = Control::connect(&database).await?.row("look for an installation", &sql).await?;
+        let row = ControlConnection::connect(&database).await?.row("look for an installation", &sql).await?;
         Ok(Presence {
             identity: text(&row, "identity").to_owned(),
             follows_database_url: flag(&row, "follows_database_url"),
@@ -81,23 +83,23 @@ pub fn read<'a>(database: &'a ConnectOptions, slot: &'a str) -> BoxFuture<'a, Re
     })
 }
 
-/// Notes that the installation follows a variable. A role that does not own the schema changes nothing.
+/// Records that the installation uses a variable. Does nothing if the role does not own the schema.
 pub fn note(database: &ConnectOptions, variable: Variable) -> BoxFuture<'_, Result<(), Fault>> {
     let mark = quote_literal(variable.mark());
     Box::pin(async move { add_mark(database, "note which variable names the server", COMMENT, &mark).await })
 }
 
-/// Unless the schema's comment has a mark, replaces it by what is `kept` of it, and that mark. Both are SQL.
+/// Unless the schema's comment already contains `mark`, sets the comment to `kept` followed by `mark`. Both are SQL.
 pub(super) async fn add_mark(database: &ConnectOptions, context: &str, kept: &str, mark: &str) -> Result<(), Fault> {
     let sql = format!(
         "SELECT format('COMMENT ON SCHEMA %I IS %L', nspname, ltrim({kept} || ' ' || {mark})) AS sql
         FROM pg_namespace WHERE nspname = 'waljet' AND pg_has_role(nspowner, 'USAGE') AND strpos({COMMENT}, {mark}) = 0
             AND NOT pg_is_in_recovery()"
     );
-    let control = database.turn().await?;
+    let control = database.acquire().await?;
     for row in control.rows(context, &sql).await? {
         control.rows(context, text(&row, "sql")).await?;
     }
-    control.keep();
+    control.keep_open();
     Ok(())
 }

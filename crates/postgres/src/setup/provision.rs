@@ -10,17 +10,17 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
 use waljet_schema::{MARK_OUTBOX, OWN_RELATIONS, PARTS, RELAY, private_statement, relations_of};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::{MESSAGE_PREFIX, PRIVILEGE, hint_for};
 use crate::options::{PolledTable, SourceOptions, SourceTable, TableName};
 pub use crate::setup::init_lock::set_up_alone;
 use crate::setup::init_lock::wait_for_others;
-use crate::setup::install::{Done, Outcome};
+use crate::setup::install::{StepOutcome, StepResult};
 use crate::setup::polling::objects::{self, ROUND_TABLE};
 use crate::setup::publication::Published;
-use crate::setup::slot::{DEFAULT_CREATE_WAIT, Failover};
+use crate::setup::slot::{DEFAULT_CREATE_TIMEOUT, Failover};
 use crate::setup::{install, publication, slot, slot_order};
 use crate::sql::{quote_ident, quote_literal, suffixed};
 use crate::store::checkpoint::{CHECKPOINT_TABLE, HAS_EVENT};
@@ -64,7 +64,7 @@ pub struct ProvisionOptions {
     pub dead_letters: bool,
     /// Whether to create the slot, or the first checkpoint of a polling relay. A backfill creates it itself.
     pub create_slot: bool,
-    /// The tables once more, if they are polled. Then there is neither a publication nor a slot.
+    /// The outbox tables, if they are polled. In that case, there is neither a publication nor a slot.
     pub polled: Option<Vec<PolledTable>>,
     /// Whether polled tables get their index. Small ones work without it.
     pub index: bool,
@@ -92,7 +92,7 @@ pub enum TableForm {
 }
 
 impl ProvisionOptions {
-    /// Makes options with the defaults.
+    /// Creates options with the defaults.
     #[must_use]
     pub fn new(
         connect: ConnectOptions,
@@ -107,7 +107,7 @@ impl ProvisionOptions {
             publication: publication.into(),
             slot: slot.into(),
             failover: Failover::Off,
-            create_wait: DEFAULT_CREATE_WAIT,
+            create_wait: DEFAULT_CREATE_TIMEOUT,
             checkpoint: true,
             dead_letters: true,
             create_slot: true,
@@ -117,7 +117,7 @@ impl ProvisionOptions {
         }
     }
 
-    /// Returns what a relay reads of it, as far as the publication decides about that.
+    /// Returns the source options of a relay that reads these tables, as far as they concern the publication.
     pub(crate) fn source(&self) -> SourceOptions {
         let table = |table: &ProvisionTable| SourceTable {
             name: table.name.clone(),
@@ -137,7 +137,7 @@ impl ProvisionOptions {
 /// One step of the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statement {
-    kind: Kind,
+    kind: StepKind,
     /// The object that it creates, for example `table public.outbox`.
     pub what: String,
     /// One or more statements, each ending with a semicolon.
@@ -146,7 +146,7 @@ pub struct Statement {
 
 /// The kind of object that a step creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum StepKind {
     /// The schema of the table with this index.
     Schema(usize),
     Table(usize),
@@ -173,47 +173,47 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
         let Some(form) = form else { continue };
         if schemas.insert(&name.schema) {
             let sql = format!("CREATE SCHEMA IF NOT EXISTS {};", quote_ident(&name.schema));
-            add(Kind::Schema(index), format!("schema {}", name.schema), sql);
+            add(StepKind::Schema(index), format!("schema {}", name.schema), sql);
         }
         // Services may publish before a later step creates the slot.
         let mark = if options.create_slot { "" } else { MARK_OUTBOX };
-        add(Kind::Table(index), format!("table {name}"), table_sql(name, *form) + mark);
+        add(StepKind::Table(index), format!("table {name}"), table_sql(name, *form) + mark);
     }
     if options.checkpoint {
         let sql = own_tables_sql(&format!("{CHECKPOINT}\n{CHECKPOINT_EVENT}"));
-        add(Kind::Checkpoint, format!("table {CHECKPOINT_TABLE}"), sql);
+        add(StepKind::Checkpoint, format!("table {CHECKPOINT_TABLE}"), sql);
     }
     if options.dead_letters {
-        add(Kind::DeadLetters, format!("table {DEAD_LETTER_TABLE}"), own_tables_sql(DEAD_LETTER));
+        add(StepKind::DeadLetters, format!("table {DEAD_LETTER_TABLE}"), own_tables_sql(DEAD_LETTER));
     }
     if let Some(prefix) = &options.message_prefix {
-        add(Kind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix));
+        add(StepKind::Emit, "functions waljet.emit and waljet.emit_bytes".to_owned(), emit_sql(prefix));
     }
     if options.polled.is_some() {
-        add(Kind::Rounds, format!("table {ROUND_TABLE}"), own_tables_sql(objects::MIGRATION));
+        add(StepKind::Rounds, format!("table {ROUND_TABLE}"), own_tables_sql(objects::MIGRATION));
     }
     if options.checkpoint || options.dead_letters || options.message_prefix.is_some() {
-        add(Kind::Upgrades, "version of the relay's tables".to_owned(), own_tables_sql(RELAY.sql));
+        add(StepKind::Upgrades, "version of the relay's tables".to_owned(), own_tables_sql(RELAY.sql));
     }
     if let Some(tables) = &options.polled {
         let made = if options.index { "index, trigger" } else { "trigger" };
         for (index, table) in tables.iter().enumerate() {
             let what = format!("{made} and sequence without cache of table {}", table.name);
-            add(Kind::Polled(index), what, objects::table_sql(table));
+            add(StepKind::Polled(index), what, objects::table_sql(table));
         }
         if options.create_slot {
             let name = &options.slot;
             let sql = objects::start_sql(name, tables, options.last_stored.is_some());
-            add(Kind::FirstCheckpoint, format!("checkpoint {name}"), sql);
+            add(StepKind::FirstCheckpoint, format!("checkpoint {name}"), sql);
         }
         return plan;
     }
     let names: Vec<&TableName> = options.tables.iter().map(|table| &table.name).collect();
     let sql = publication::create_statement(&options.publication, &names) + ";";
-    add(Kind::Publication, format!("publication {}", options.publication), sql);
+    add(StepKind::Publication, format!("publication {}", options.publication), sql);
     if options.create_slot {
         let sql = slot::create_statement(&options.slot, options.failover) + ";";
-        add(Kind::Slot, format!("slot {}", options.slot), sql);
+        add(StepKind::Slot, format!("slot {}", options.slot), sql);
     }
     plan
 }
@@ -226,15 +226,15 @@ pub fn plan(options: &ProvisionOptions) -> Vec<Statement> {
 /// A step failed, or an existing object cannot be used. The hint contains the fix. Earlier steps stay done.
 pub fn init<'a>(
     options: &'a ProvisionOptions,
-    each: &'a mut dyn FnMut(&Done),
+    each: &'a mut dyn FnMut(&StepResult),
 ) -> LocalBoxFuture<'a, Result<(), Fault>> {
     Box::pin(run_steps(options, each))
 }
 
-async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> Result<(), Fault> {
+async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&StepResult)) -> Result<(), Fault> {
     slot::validate_name(&options.slot)?;
     let _lock = wait_for_others(&options.connect, options.create_wait).await?;
-    let control = Control::connect(&options.connect).await?;
+    let control = ControlConnection::connect(&options.connect).await?;
     // PostgreSQL rejects a partitioned table if default_tablespace names the default tablespace of the database.
     let tablespace = "SELECT FROM pg_database d JOIN pg_tablespace t ON t.oid = d.dattablespace \
                       WHERE d.datname = current_database() AND t.spcname = current_setting('default_tablespace')";
@@ -242,35 +242,36 @@ async fn run_steps(options: &ProvisionOptions, mut each: impl FnMut(&Done)) -> R
         control.set(&[("default_tablespace", "")]).await?;
     }
     install::usable(&control, RELAY).await?;
-    let created_if = |created| if created { Outcome::Created } else { Outcome::Existed };
+    let created_if = |created| if created { StepOutcome::Created } else { StepOutcome::Existed };
     let mut upgraded = false;
     for step in plan(options) {
         // After the relay's own objects and before the slot, also if the relay has no such objects.
-        if matches!(step.kind, Kind::Upgrades | Kind::Publication) && !std::mem::replace(&mut upgraded, true) {
+        if matches!(step.kind, StepKind::Upgrades | StepKind::Publication) && !std::mem::replace(&mut upgraded, true) {
             Box::pin(install::upgrade(&control, &PARTS)).await?.iter().for_each(&mut each);
         }
         let outcome = match step.kind {
-            Kind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
-            Kind::Table(index) => create_table(&control, options, &options.tables[index].name, &step).await?,
-            Kind::Emit => create_emit(&control, options, &step).await?,
-            Kind::Checkpoint => create_checkpoint(&control, &step).await?,
-            Kind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
-            Kind::Upgrades => continue,
-            Kind::Publication => create_publication(&control, options, &step).await?,
-            Kind::Slot => create_slot(&control, options).await?,
-            Kind::Rounds if objects::is_migrated(&control).await? => Outcome::Existed,
-            Kind::Rounds => create(&control, &step).await?,
-            Kind::Polled(index) => {
+            StepKind::Schema(index) => create_schema(&control, &options.tables[index].name.schema, &step).await?,
+            StepKind::Table(index) => create_table(&control, options, &options.tables[index].name, &step).await?,
+            StepKind::Emit => create_emit(&control, options, &step).await?,
+            StepKind::Checkpoint => create_checkpoint(&control, &step).await?,
+            StepKind::DeadLetters => create_own(&control, DEAD_LETTER_TABLE, "dead_letter.store", &step).await?,
+            StepKind::Upgrades => continue,
+            StepKind::Publication => create_publication(&control, options, &step).await?,
+            StepKind::Slot => create_slot(&control, options).await?,
+            StepKind::Rounds if objects::is_migrated(&control).await? => StepOutcome::Existed,
+            StepKind::Rounds => create(&control, &step).await?,
+            StepKind::Polled(index) => {
                 let source = options.source();
                 created_if(objects::prepare_table(&control, &source.polled_tables()[index], options.index).await?)
             }
-            Kind::FirstCheckpoint => {
+            StepKind::FirstCheckpoint => {
                 let stored = control.value_as_owner("store the first checkpoint", &["checkpoint", "round"], &step.sql);
                 created_if(stored.await?.is_some())
             }
         };
-        let table = if let Kind::Table(index) = step.kind { Some(options.tables[index].name.clone()) } else { None };
-        each(&Done { what: step.what, outcome, table });
+        let table =
+            if let StepKind::Table(index) = step.kind { Some(options.tables[index].name.clone()) } else { None };
+        each(&StepResult { what: step.what, outcome, table });
     }
     Ok(())
 }
@@ -280,67 +281,74 @@ pub(crate) const OTHER_PROGRAM: &str = "let the program that writes to the table
     tables with the columns of preset \"waljet\"";
 
 /// Runs the statements of a step in one transaction.
-async fn create(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
-    let created = if matches!(step.kind, Kind::Emit | Kind::Checkpoint | Kind::DeadLetters | Kind::Rounds) {
-        install::create_for_relay(control, &step.what, &step.sql).await
-    } else {
-        control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
-    };
+async fn create(control: &ControlConnection, step: &Statement) -> Result<StepOutcome, Fault> {
+    let created =
+        if matches!(step.kind, StepKind::Emit | StepKind::Checkpoint | StepKind::DeadLetters | StepKind::Rounds) {
+            install::create_for_relay(control, &step.what, &step.sql).await
+        } else {
+            control.rows(&format!("create {}", step.what), &step.sql).await.map(drop)
+        };
     let hint =
-        hint!("let a role with this privilege run the output of {}, then run {} again", command("init --print"), Init);
-    created.map(|()| Outcome::Created).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
+        hint!("have a role with this privilege run the output of {}, then run {} again", command("init --print"), Init);
+    created.map(|()| StepOutcome::Created).map_err(|fault| hint_for(PRIVILEGE, fault, hint))
 }
 
-/// Returns the outcome of replacing an older form. It stays if the role lacks the privilege, and the step says so.
-fn replaced(result: Result<(), Fault>, whose: &str) -> Result<Outcome, Fault> {
+/// Returns the outcome of upgrading an object. If the role lacks the privilege, the old version stays, and the outcome
+/// says so.
+fn replaced(result: Result<(), Fault>, whose: &str) -> Result<StepOutcome, Fault> {
     match result {
         Err(fault) if fault.code == PRIVILEGE => {
-            Ok(Outcome::Outdated(hint!("in an older form: let {whose} owner run {}", Init)))
+            Ok(StepOutcome::Outdated(hint!("in an older form: have {whose} owner run {}", Init)))
         }
-        result => result.map(|()| Outcome::Replaced),
+        result => result.map(|()| StepOutcome::Replaced),
     }
 }
 
-async fn create_schema(control: &Control, schema: &str, step: &Statement) -> Result<Outcome, Fault> {
+async fn create_schema(control: &ControlConnection, schema: &str, step: &Statement) -> Result<StepOutcome, Fault> {
     // Check first, because IF NOT EXISTS needs the privilege even if the schema exists.
     let sql = format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {}) AS present", quote_literal(schema));
     if flag(&control.row(&format!("look for schema {schema}"), &sql).await?, "present") {
-        return Ok(Outcome::Existed);
+        return Ok(StepOutcome::Existed);
     }
     create(control, step).await
 }
 
 async fn create_table(
-    control: &Control,
+    control: &ControlConnection,
     options: &ProvisionOptions,
     table: &TableName,
     step: &Statement,
-) -> Result<Outcome, Fault> {
+) -> Result<StepOutcome, Fault> {
     let state = publication::inspect(control, &options.publication, table).await?;
     if state.kind.is_some() {
-        return state.table_fault(table).map_or(Ok(Outcome::Existed), Err);
+        return state.table_fault(table).map_or(Ok(StepOutcome::Existed), Err);
     }
     create(control, step).await
 }
 
 /// Creates a table that only the relay uses. `key` is the setting that selects another store.
-async fn create_own(control: &Control, table: &str, key: &str, step: &Statement) -> Result<Outcome, Fault> {
+async fn create_own(
+    control: &ControlConnection,
+    table: &str,
+    key: &str,
+    step: &Statement,
+) -> Result<StepOutcome, Fault> {
     let name: TableName = table.parse()?;
     // A cast to regclass would need a privilege on the schema.
     let sql = format!("SELECT {} IS NOT NULL AS present", name.oid());
     if flag(&control.row(&format!("look for {}", step.what), &sql).await?, "present") {
-        return disable_row_security(control).await.map(|()| Outcome::Existed);
+        return disable_row_security(control).await.map(|()| StepOutcome::Existed);
     }
     let hint =
-        hint!("let the owner of the database run the output of {}, or set {key} = \"nats\"", command("init --print"));
+        hint!("have the owner of the database run the output of {}, or set {key} = \"nats\"", command("init --print"));
     create(control, step).await.map_err(|fault| fault.hint(hint))
 }
 
 /// Creates the table for the checkpoint, or adds the column that a table of an older format lacks.
-async fn create_checkpoint(control: &Control, step: &Statement) -> Result<Outcome, Fault> {
+async fn create_checkpoint(control: &ControlConnection, step: &Statement) -> Result<StepOutcome, Fault> {
     let outcome = create_own(control, CHECKPOINT_TABLE, "checkpoint.store", step).await?;
     let sql = format!("SELECT {HAS_EVENT} AS present");
-    if outcome == Outcome::Created
+    if outcome == StepOutcome::Created
         || flag(&control.row("read the columns of the checkpoint table", &sql).await?, "present")
     {
         return Ok(outcome);
@@ -352,7 +360,7 @@ async fn create_checkpoint(control: &Control, step: &Statement) -> Result<Outcom
 
 /// Disables row-level security on the relay's tables if there is no policy. An event trigger may have enabled it.
 /// Without a policy, it hides all rows from everybody except the owner.
-async fn disable_row_security(control: &Control) -> Result<(), Fault> {
+async fn disable_row_security(control: &ControlConnection) -> Result<(), Fault> {
     let sql = "SELECT format('ALTER TABLE %s DISABLE ROW LEVEL SECURITY', c.oid::regclass) AS sql FROM pg_class c \
                JOIN pg_namespace n ON n.oid = c.relnamespace \
                WHERE n.nspname = 'waljet' AND c.relkind = 'r' AND c.relrowsecurity \
@@ -366,7 +374,11 @@ async fn disable_row_security(control: &Control) -> Result<(), Fault> {
 
 /// Creates the functions that write logical messages, or replaces older ones. Existing functions must use the
 /// configured prefix.
-async fn create_emit(control: &Control, options: &ProvisionOptions, step: &Statement) -> Result<Outcome, Fault> {
+async fn create_emit(
+    control: &ControlConnection,
+    options: &ProvisionOptions,
+    step: &Statement,
+) -> Result<StepOutcome, Fault> {
     let bodies = "SELECT p.proname AS name, p.prosrc AS body, pg_get_function_sqlbody(p.oid) AS expression \
                   FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace \
                   WHERE n.nspname = 'waljet' AND p.proname IN ('message_prefix', 'check_event', 'emit', 'emit_bytes')";
@@ -385,17 +397,21 @@ async fn create_emit(control: &Control, options: &ProvisionOptions, step: &State
         return Err(Fault::new(MESSAGE_PREFIX, what).hint(prefix_sql(wanted)));
     }
     if existing.iter().all(|function| EMIT.contains(text(function, "body"))) {
-        return Ok(Outcome::Existed);
+        return Ok(StepOutcome::Existed);
     }
     // The older functions still work.
     replaced(create(control, step).await.map(drop), "their")
 }
 
-async fn create_publication(control: &Control, options: &ProvisionOptions, step: &Statement) -> Result<Outcome, Fault> {
+async fn create_publication(
+    control: &ControlConnection,
+    options: &ProvisionOptions,
+    step: &Statement,
+) -> Result<StepOutcome, Fault> {
     let source = options.source();
     let published = Published::read(control, &source).await?;
     if published.exists() {
-        return published.fault(&source).map_or(Ok(Outcome::Existed), Err);
+        return published.fault(&source).map_or(Ok(StepOutcome::Existed), Err);
     }
     let mut step = step.clone();
     if slot::read(control, &options.slot).await?.is_none() {
@@ -404,12 +420,12 @@ async fn create_publication(control: &Control, options: &ProvisionOptions, step:
     create(control, &step).await
 }
 
-async fn create_slot(control: &Control, options: &ProvisionOptions) -> Result<Outcome, Fault> {
+async fn create_slot(control: &ControlConnection, options: &ProvisionOptions) -> Result<StepOutcome, Fault> {
     if let Some(state) = slot::read_created(control, &options.slot, options.create_wait).await? {
-        return state.unusable(options.connect.dbname()).map_or(Ok(Outcome::Existed), Err);
+        return state.unusable(options.connect.dbname()).map_or(Ok(StepOutcome::Existed), Err);
     }
     slot::create_with(control, &options.connect, &options.slot, options.failover, options.create_wait).await?;
-    Ok(Outcome::Created)
+    Ok(StepOutcome::Created)
 }
 
 fn table_sql(table: &TableName, form: TableForm) -> String {

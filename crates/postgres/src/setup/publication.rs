@@ -6,7 +6,7 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
 use waljet_pgoutput::Oid;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, optional, text};
 use crate::error::{
@@ -16,12 +16,12 @@ use crate::error::{
 use crate::options::{SourceOptions, SourceTable, TableName};
 use crate::sql::{NO_JIT, SEPARATOR, quote_ident, quote_literal};
 
-/// The state of one publication and one table in the catalogue.
+/// The state of one publication and one table in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Membership {
     /// Whether the publication exists.
     pub(crate) exists: bool,
-    /// Whether it publishes inserts.
+    /// Whether the publication publishes inserts.
     pub(crate) insert: bool,
     /// The other operations that it publishes.
     pub(crate) also: String,
@@ -33,11 +33,12 @@ pub(crate) struct Membership {
     pub(crate) persistence: char,
     /// The table name that rows are sent under; `None` if they are not sent.
     pub(crate) published_as: Option<String>,
-    /// If the clause `EXCEPT` leaves the table out: what `ALTER PUBLICATION … SET` needs to end that, and keep the rest.
+    /// If an `EXCEPT` clause excludes the table: the argument of `ALTER PUBLICATION … SET` that removes only this
+    /// exception.
     pub(crate) without_exception: Option<String>,
-    /// Whether that clause can be added and removed again. PostgreSQL keeps no trace of this.
+    /// Whether an `EXCEPT` clause can be added and removed again, of which PostgreSQL keeps no trace.
     pub(crate) allows_exceptions: bool,
-    /// Whether it has no other table.
+    /// Whether the publication has no other table.
     pub(crate) alone: bool,
     /// The row filters.
     pub(crate) filters: Option<String>,
@@ -48,7 +49,7 @@ pub(crate) struct Membership {
     pub(crate) omitted: Vec<String>,
     /// A text that changes if anything above changes. It starts with the table's OID.
     pub(crate) fingerprint: String,
-    /// Whether a change of it may be committed in the WAL but not visible yet.
+    /// Whether a change to the publication may be committed in the WAL but not visible yet.
     pub(crate) is_uncertain: bool,
 }
 
@@ -139,7 +140,7 @@ pub(crate) fn tables_of(fingerprint: &str) -> Vec<Oid> {
     fingerprint.split(' ').filter_map(table).collect()
 }
 
-/// The state of one publication and all outbox tables in the catalogue.
+/// The state of one publication and all outbox tables in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Published {
     /// One entry for each table. If there is no table, one entry for the publication.
@@ -147,20 +148,20 @@ pub(crate) struct Published {
 }
 
 impl Published {
-    /// Reads the catalogue.
-    pub(crate) async fn read(control: &Control, options: &SourceOptions) -> Result<Self, Fault> {
+    /// Reads the catalog.
+    pub(crate) async fn read(control: &ControlConnection, options: &SourceOptions) -> Result<Self, Fault> {
         let mut names: Vec<TableName> = options.tables.iter().map(|table| table.name.clone()).collect();
         if names.is_empty() {
             names.push(TableName::new("", ""));
         }
-        let numbered = |(place, table)| {
-            format!("SELECT {place} AS place, * FROM ({}) one", select(control.version, &options.publication, table))
+        let numbered = |(index, table)| {
+            format!("SELECT {index} AS place, * FROM ({}) one", select(control.version, &options.publication, table))
         };
         let queries: Vec<String> = names.iter().enumerate().map(numbered).collect();
         let context = format!("read publication {:?}", options.publication);
         let rows = control.cached(&context, NO_JIT, &(queries.join(" UNION ALL ") + " ORDER BY place")).await?;
         if rows.len() != names.len() {
-            return Err(crate::error::protocol("it sent too few rows of its catalogue"));
+            return Err(crate::error::protocol("it sent too few catalog rows"));
         }
         Ok(Self { all: rows.iter().zip(&names).map(|(row, table)| Membership::from_row(row, table)).collect() })
     }
@@ -195,7 +196,7 @@ impl Published {
         all.join(" ")
     }
 
-    /// Whether a change of it may be committed in the WAL but not visible yet.
+    /// Whether a change to the publication may be committed in the WAL but not visible yet.
     pub(crate) fn is_uncertain(&self) -> bool {
         self.all.iter().any(|membership| membership.is_uncertain)
     }
@@ -214,7 +215,7 @@ impl Published {
 /// The publication does not send the rows of all tables, or any fault of the connection.
 pub fn fingerprint(options: &SourceOptions) -> BoxFuture<'_, Result<Option<String>, Fault>> {
     Box::pin(async move {
-        let published = Published::read(&Control::connect(&options.connect).await?, options).await?;
+        let published = Published::read(&ControlConnection::connect(&options.connect).await?, options).await?;
         match published.fault(options) {
             Some(fault) => Err(fault),
             None => Ok((!published.is_uncertain()).then(|| published.fingerprint())),
@@ -234,8 +235,12 @@ pub fn columns<'a>(connect: &'a ConnectOptions, table: &'a TableName) -> BoxFutu
     })
 }
 
-/// Reads the catalogue for one table.
-pub(crate) async fn inspect(control: &Control, publication: &str, table: &TableName) -> Result<Membership, Fault> {
+/// Reads the catalog for one table.
+pub(crate) async fn inspect(
+    control: &ControlConnection,
+    publication: &str,
+    table: &TableName,
+) -> Result<Membership, Fault> {
     let context = format!("read publication {publication:?}");
     let row = control.row(&context, &select(control.version, publication, table)).await?;
     Ok(Membership::from_row(&row, table))
@@ -360,8 +365,8 @@ impl Membership {
         Some(Fault::new(COLUMN_UNPUBLISHED, message).hint(hint))
     }
 
-    /// Makes the statements that let the publication send all rows and columns of the table, and leave its other tables
-    /// as they are.
+    /// Returns the statements that let the publication send all rows and columns of the table, and leave its other
+    /// tables as they are.
     pub(crate) fn without_limits(&self, publication: &str, table: &TableName) -> String {
         let (publication, table) = (quote_ident(publication), table.quoted());
         if self.alone {

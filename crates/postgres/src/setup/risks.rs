@@ -1,4 +1,4 @@
-//! Finds what does not keep a relay from reading its slot, but loses events or fills a disk.
+//! Finds problems that do not stop a relay from reading its slot, but can lose events or fill a disk.
 
 pub(crate) mod child_tables;
 mod other_hosts;
@@ -14,18 +14,18 @@ use crate::setup::{polling, slot};
 /// What `init`, `check` and `status` report.
 #[derive(Debug, Default)]
 pub struct Risks {
-    /// What does harm now.
+    /// Findings that cause harm now.
     pub problems: Vec<Check>,
-    /// What may do harm later, and what is in order.
+    /// Findings that may cause harm later, and checks that passed.
     pub remarks: Vec<Check>,
-    /// The slot that remains after a change to polling. The checks of a start report it, too.
+    /// The slot that remains after a switch to polling. The startup checks report it, too.
     pub left_over: Option<Check>,
 }
 
-/// Asks each host of the URL. The role needs no privilege.
+/// Checks each host in the URL. The role needs no privilege.
 pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
     Box::pin(async move {
-        let (control, mut risks) = (options.connect.turn().await?, Risks::default());
+        let (control, mut risks) = (options.connect.acquire().await?, Risks::default());
         let slot = slot::read(&control, &options.slot).await?;
         let mut slot = slot.filter(|slot| slot.database.as_deref() == Some(options.connect.dbname()));
         let polls = options.polled.is_some();
@@ -41,7 +41,7 @@ pub fn read(options: &SourceOptions) -> BoxFuture<'_, Result<Risks, Fault>> {
                 list.extend(children.check());
             }
         }
-        control.keep();
+        control.keep_open();
         Ok(risks)
     })
 }

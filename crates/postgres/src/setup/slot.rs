@@ -13,13 +13,15 @@ use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::{Action, Fault, hint};
 
 use self::creation::Creation;
-pub use self::creation::{DEFAULT_CREATE_WAIT, LONG_CREATE_WAIT};
+pub use self::creation::{DEFAULT_CREATE_TIMEOUT, LONG_CREATE_TIMEOUT};
 pub use self::state::SlotState;
 pub(crate) use self::state::{named, packed, select};
-use crate::connect::control::Control;
+#[doc(hidden)]
+pub use crate::compat::slot::*;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::keepalives::CANCEL_WITHOUT_CLIENT;
+use crate::connect::lazy_connection::LazyConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::Reopening;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::error;
 use crate::error::{SLOT_ACTIVE, SLOT_ADVANCE, SLOT_MISSING, SLOT_NAME, UNSUPPORTED};
@@ -27,8 +29,9 @@ use crate::setup::held_back;
 use crate::setup::held_back::WalHolder;
 use crate::sql::{quote_ident, quote_literal};
 
-/// A slot on a standby needs up to two reports of the primary's open transactions. A busy primary writes one every 15 s.
-const STANDBY_CREATE_WAIT: Duration = Duration::from_secs(35);
+/// A slot on a standby needs up to two reports of the primary's open transactions. A busy primary writes one every 15
+/// s.
+const STANDBY_CREATE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The result of moving a slot forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +59,9 @@ pub fn validate_name(name: &str) -> Result<(), Fault> {
 /// Reads one slot.
 pub fn show<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Option<SlotState>, Fault>> {
     Box::pin(async move {
-        let connection = Reopening::common_for_reading(options);
-        let control = connection.turn(Control::connect(options)).await?;
-        read(&control, name).await.inspect(|_| control.keep())
+        let connection = LazyConnection::common_for_reading(options);
+        let control = connection.acquire(ControlConnection::connect(options)).await?;
+        read(&control, name).await.inspect(|_| control.keep_open())
     })
 }
 
@@ -68,30 +71,34 @@ pub fn was_read<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a,
         let name = quote_literal(name);
         let sql =
             format!("SELECT total_txns FROM pg_stat_replication_slots WHERE slot_name = {name} AND total_txns > 0");
-        Ok(!Control::connect(options).await?.rows("read the statistics of the slot", &sql).await?.is_empty())
+        Ok(!ControlConnection::connect(options).await?.rows("read the statistics of the slot", &sql).await?.is_empty())
     })
 }
 
 /// Reads all slots of the server.
 pub fn list(options: &ConnectOptions) -> BoxFuture<'_, Result<Vec<SlotState>, Fault>> {
     Box::pin(async move {
-        let rows = Control::connect(options).await?.rows("read the slots", &select("true")).await?;
+        let rows = ControlConnection::connect(options).await?.rows("read the slots", &select("true")).await?;
         Ok(rows.iter().map(SlotState::from_row).collect())
     })
 }
 
 /// Reads what keeps WAL on the server, besides the reader of a slot: old transactions, and slots that nobody reads.
 pub fn held_back<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<Vec<WalHolder>, Fault>> {
-    Box::pin(async move { held_back::read(&Control::connect(options).await?, name).await })
+    Box::pin(async move { held_back::read(&ControlConnection::connect(options).await?, name).await })
 }
 
-pub(crate) async fn read(control: &Control, name: &str) -> Result<Option<SlotState>, Fault> {
+pub(crate) async fn read(control: &ControlConnection, name: &str) -> Result<Option<SlotState>, Fault> {
     let rows = control.rows(&format!("read slot {name:?}"), &select(&named(name))).await?;
     Ok(rows.first().map(SlotState::from_row))
 }
 
 /// Like [`read`], but waits while another session creates the slot: it disappears again if that attempt is cancelled.
-pub(crate) async fn read_created(control: &Control, name: &str, limit: Duration) -> Result<Option<SlotState>, Fault> {
+pub(crate) async fn read_created(
+    control: &ControlConnection,
+    name: &str,
+    limit: Duration,
+) -> Result<Option<SlotState>, Fault> {
     let (began, mut wait) = (Instant::now(), waits::Wait::default());
     loop {
         let state = read(control, name).await?;
@@ -100,12 +107,12 @@ pub(crate) async fn read_created(control: &Control, name: &str, limit: Duration)
             return Err(fault);
         }
         wait.report(fault);
-        sleep(TAKE_OVER).await;
+        sleep(TAKEOVER_INTERVAL).await;
     }
 }
 
-/// Says for whom a slot waits, if a session is creating it.
-pub(crate) async fn unfinished(control: &Control, state: Option<&SlotState>) -> Option<Fault> {
+/// If a session is still creating the slot, returns a fault that names the transaction it waits for.
+pub(crate) async fn unfinished(control: &ControlConnection, state: Option<&SlotState>) -> Option<Fault> {
     let state = state.filter(|state| state.plugin.is_some() && state.confirmed_flush.is_none())?;
     let pid = state.active_pid?;
     let what = format!("pid {pid} is creating slot {:?}", state.name);
@@ -126,7 +133,7 @@ pub fn create<'a>(
 ) -> BoxFuture<'a, Result<SlotState, Fault>> {
     Box::pin(async move {
         validate_name(name)?;
-        let control = Control::connect(options).await?;
+        let control = ControlConnection::connect(options).await?;
         create_with(&control, options, name, failover, wait).await
     })
 }
@@ -139,14 +146,14 @@ pub(crate) fn catch_up_key(name: &str) -> String {
 /// Whether a slot is copied to standbys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failover {
-    /// It is not copied.
+    /// The slot is not copied.
     Off,
     /// Standbys copy it (PostgreSQL 17 and later).
     On,
 }
 
 pub(crate) async fn create_with(
-    control: &Control,
+    control: &ControlConnection,
     options: &ConnectOptions,
     name: &str,
     failover: Failover,
@@ -158,9 +165,9 @@ pub(crate) async fn create_with(
     }
     let context = format!("create slot {name:?}");
     let pid = parsed(&control.row("read the session's pid", "SELECT pg_backend_pid() AS pid").await?, "pid")?;
-    let wait = if control.standby { STANDBY_CREATE_WAIT } else { wait };
+    let wait = if control.standby { STANDBY_CREATE_TIMEOUT } else { wait };
     let millis = wait.as_millis().max(1).to_string();
-    // The setting would stay in the session of a pooler. A server on Windows refuses it.
+    // The setting would stay in a pooler's session. A server on Windows rejects it.
     if control.has_keepalives {
         control.rows(&context, CANCEL_WITHOUT_CLIENT).await.ok();
     }
@@ -219,10 +226,10 @@ pub(crate) fn create_statement(name: &str, failover: Failover) -> String {
 ///
 /// The slot does not exist, or a session reads it. The fault names this session.
 pub fn drop<'a>(options: &'a ConnectOptions, name: &'a str) -> BoxFuture<'a, Result<(), Fault>> {
-    Box::pin(async move { drop_with(&Control::connect(options).await?, name).await })
+    Box::pin(async move { drop_with(&ControlConnection::connect(options).await?, name).await })
 }
 
-pub(crate) async fn drop_with(control: &Control, name: &str) -> Result<(), Fault> {
+pub(crate) async fn drop_with(control: &ControlConnection, name: &str) -> Result<(), Fault> {
     let state = read(control, name).await?.ok_or_else(|| missing(name))?;
     if let Some(pid) = state.active_pid {
         return Err(active(control, name, pid, Action::Halt).await);
@@ -237,10 +244,10 @@ pub(crate) async fn drop_with(control: &Control, name: &str) -> Result<(), Fault
 ///
 /// The slot does not exist, a session reads it, or its position is already after `to`.
 pub fn advance<'a>(options: &'a ConnectOptions, name: &'a str, to: Lsn) -> BoxFuture<'a, Result<Advanced, Fault>> {
-    Box::pin(async move { advance_with(&Control::connect(options).await?, name, to).await })
+    Box::pin(async move { advance_with(&ControlConnection::connect(options).await?, name, to).await })
 }
 
-pub(crate) async fn advance_with(control: &Control, name: &str, to: Lsn) -> Result<Advanced, Fault> {
+pub(crate) async fn advance_with(control: &ControlConnection, name: &str, to: Lsn) -> Result<Advanced, Fault> {
     let state = read(control, name).await?.ok_or_else(|| missing(name))?;
     let from = state.confirmed_flush.unwrap_or(Lsn::ZERO);
     if let Some(pid) = state.active_pid {
@@ -264,15 +271,15 @@ pub(crate) async fn advance_with(control: &Control, name: &str, to: Lsn) -> Resu
 const ADVANCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How often a relay that waits for the slot tries again. Short, so that it takes over soon.
-const TAKE_OVER: Duration = Duration::from_millis(500);
+const TAKEOVER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the fault for a slot that another session reads.
-pub(crate) async fn active(control: &Control, name: &str, pid: i32, action: Action) -> Fault {
+pub(crate) async fn active(control: &ControlConnection, name: &str, pid: i32, action: Action) -> Fault {
     read_by(control, name, pid, action).await.0
 }
 
 /// Like [`active`], and also returns whether that session has the name of a relay.
-pub(crate) async fn read_by(control: &Control, name: &str, pid: i32, action: Action) -> (Fault, bool) {
+pub(crate) async fn read_by(control: &ControlConnection, name: &str, pid: i32, action: Action) -> (Fault, bool) {
     let sql = format!(
         "SELECT {} AS name, application_name = current_setting('application_name') AS is_relay \
          FROM pg_stat_replication reader WHERE pid = {pid}",
@@ -282,13 +289,13 @@ pub(crate) async fn read_by(control: &Control, name: &str, pid: i32, action: Act
     let who = row.as_ref().and_then(|row| optional(row, "name")).unwrap_or_else(|| format!("pid {pid}"));
     let is_relay = row.is_some_and(|row| flag(&row, "is_relay"));
     let hint = if action == Action::Retry && is_relay {
-        "nothing has to be done: this relay stands by, and takes over when the other one ends".to_owned()
+        "no action is needed: this relay waits as a standby, and takes over when the other one ends".to_owned()
     } else {
         // A walsender whose socket is full survives the first call, and then ignores `wal_sender_timeout`.
         format!("stop that reader, or repeat this until the slot is free: SELECT pg_terminate_backend({pid});")
     };
     let fault = Fault::acting(SLOT_ACTIVE, action, format!("slot {name:?} is read by {who}"));
-    (fault.hint(hint).retry_within(TAKE_OVER), is_relay)
+    (fault.hint(hint).retry_within(TAKEOVER_INTERVAL), is_relay)
 }
 
 /// Returns the fault for a slot that does not exist.
@@ -302,7 +309,7 @@ pub(crate) fn missing(name: &str) -> Fault {
 }
 
 /// Waits until nobody reads the slot, at most until `deadline`.
-pub(crate) async fn released(control: &Control, name: &str, deadline: Instant) -> Result<SlotState, Fault> {
+pub(crate) async fn released(control: &ControlConnection, name: &str, deadline: Instant) -> Result<SlotState, Fault> {
     loop {
         let state = read(control, name).await?.ok_or_else(|| missing(name))?;
         if state.active_pid.is_none() || Instant::now() >= deadline {

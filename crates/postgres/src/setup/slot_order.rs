@@ -1,8 +1,8 @@
 //! Finds out whether a publication is older than a slot.
 //!
 //! PostgreSQL records the creation time of neither. A slot's `catalog_xmin` is only a lower bound, because any
-//! transaction or other slot that exists when the slot is created holds it back. So `waljet init` records the order in a
-//! comment on the publication.
+//! transaction or other slot that exists when the slot is created holds it back. So `waljet init` records the order in
+//! a comment on the publication.
 
 use crate::sql::{quote_ident, quote_literal};
 

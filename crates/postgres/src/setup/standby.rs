@@ -5,7 +5,7 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::server_error::ServerError;
 use crate::error::STANDBY;
 use crate::setup::polling;
@@ -13,15 +13,15 @@ use crate::setup::provision::ProvisionOptions;
 use crate::setup::publication::Published;
 
 /// Checks that the relay is meant to read a standby, and that the primary has the tables and the publication.
-pub(super) async fn check(control: &Control, options: &ProvisionOptions) -> Result<(), Fault> {
+pub(super) async fn check(control: &ControlConnection, options: &ProvisionOptions) -> Result<(), Fault> {
     if options.polled.is_some() {
         return Err(polling::on_standby());
     }
     if options.checkpoint || options.dead_letters {
         let what = "the server is a standby, where the relay cannot store its checkpoint and its dead letters";
         return Err(Fault::new(STANDBY, what).hint(
-            "to read this standby, set checkpoint.store = \"nats\" and dead_letter.store = \"nats\"; otherwise let both \
-             this command and the relay connect to the primary",
+            "to read this standby, set checkpoint.store = \"nats\" and dead_letter.store = \"nats\"; \
+             otherwise connect both this command and the relay to the primary",
         ));
     }
     let source = options.source();
@@ -32,9 +32,9 @@ pub(super) async fn check(control: &Control, options: &ProvisionOptions) -> Resu
     Err(Fault::new(STANDBY, format!("{}, and the server is a standby", fault.message)).hint(hint))
 }
 
-/// Corrects the hint if a standby has refused a step of `waljet init` that writes.
+/// Replaces the hint if a standby has rejected a write by `waljet init`.
 pub fn explain_refusal(fault: &mut Fault) {
-    if fault.code == STANDBY && ServerError::is_behind(fault, "25006") {
+    if fault.code == STANDBY && ServerError::has_sqlstate(fault, "25006") {
         fault.set_advice(Some(on_primary()));
     }
 }

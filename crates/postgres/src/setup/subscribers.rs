@@ -1,7 +1,7 @@
-//! Finds publications of others that take in each new table, and so also ours.
+//! Finds other publications that automatically include every new table, and so also waljet's tables.
 //!
-//! A subscriber of PostgreSQL stops at the first change of a table that it lacks. The publisher cannot see which tables
-//! it has, so this is only ever a warning.
+//! A logical replication subscriber stops at the first change to a table that it lacks. The publisher cannot see which
+//! tables a subscriber has, so this is only ever a warning.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, shell_option};
@@ -11,7 +11,7 @@ use crate::connect::row::{flag, text};
 use crate::options::{SourceOptions, TableName};
 use crate::sql::quote_literal;
 
-/// The same warning for printed SQL, which cannot know its database.
+/// The warning as SQL, for the output of `waljet init --print`, which does not connect to a database.
 pub const WARNING_SQL: &str =
     "-- A subscriber of a publication FOR ALL TABLES stops if it lacks these tables: waljet check names the repair.
 DO $$ DECLARE found_name name; BEGIN
@@ -28,9 +28,9 @@ pub fn check<'a>(
     relay: Option<&'a SourceOptions>,
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
-        let control = database.turn().await?;
+        let control = database.acquire().await?;
         let outbox: Vec<&TableName> = relay.iter().flat_map(|relay| &relay.tables).map(|table| &table.name).collect();
-        let takes = |schema: &str| {
+        let includes = |schema: &str| {
             if control.version < 150_000 {
                 return "p.puballtables".to_owned();
             }
@@ -40,9 +40,9 @@ pub fn check<'a>(
                 quote_literal(schema)
             )
         };
-        let own = takes("waljet");
+        let own = includes("waljet");
         let new_outbox: String =
-            outbox.iter().map(|table| format!(" OR {} AND {} IS NULL", takes(&table.schema), table.oid())).collect();
+            outbox.iter().map(|table| format!(" OR {} AND {} IS NULL", includes(&table.schema), table.oid())).collect();
         // Without another slot, nobody else reads the relay's publication.
         let (publication, slot) =
             relay.filter(|relay| relay.polled.is_none()).map_or(("", ""), |relay| (&*relay.publication, &*relay.slot));
@@ -55,7 +55,7 @@ pub fn check<'a>(
             quote_literal(slot)
         );
         let rows = control.rows("look for publications of all tables", &sql).await?;
-        control.keep();
+        control.keep_open();
         Ok(rows
             .iter()
             .map(|row| warning(text(row, "pubname"), &outbox, flag(row, "has_own").then_some("waljet")))
@@ -71,8 +71,8 @@ fn warning(publication: &str, outbox: &[&TableName], schema: Option<&str>) -> Ch
     Check::warning(
         "subscribers",
         format!(
-            "publication {publication:?} takes in each new table, so also {}: a subscriber that lacks one of them \
-             stops at its first change",
+            "publication {publication:?} includes every new table, and so also {}: a subscriber that \
+             lacks one of these tables stops at the first change to it",
             names.join(" and ")
         ),
         format!(

@@ -1,18 +1,18 @@
-//! What `waljet init` does for timers.
+//! Installs the timers' table and functions for `waljet init`, and checks who may set timers.
 
 use waljet_fault::{Check, Fault};
 use waljet_schema::TIMERS;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::text;
 use crate::options::TableName;
-use crate::setup::install::Done;
+use crate::setup::install::StepResult;
 use crate::setup::part::init_part;
 use crate::sql::quote_literal;
 use crate::timers;
 
-/// What the part consists of.
+/// The objects of the schema part, for messages.
 const WHAT: &str = "table waljet.timer, functions waljet.schedule and waljet.cancel";
 
 /// Creates or upgrades the table and the functions.
@@ -20,7 +20,7 @@ const WHAT: &str = "table waljet.timer, functions waljet.schedule and waljet.can
 /// # Errors
 ///
 /// Any fault of the connection, or the role may not create them.
-pub async fn init_timers(connect: &ConnectOptions) -> Result<Done, Fault> {
+pub async fn init_timers(connect: &ConnectOptions) -> Result<StepResult, Fault> {
     Box::pin(init_part(connect, TIMERS, WHAT, &[])).await
 }
 
@@ -54,7 +54,7 @@ pub async fn has_insert_policy(connect: &ConnectOptions, outbox: &TableName, rol
 
 /// Warns of the roles that can set timers, although a policy limits what they insert into the outbox. `waljet init`
 /// gives them no such privilege, but the policy may be younger than the grant.
-pub(crate) async fn check_policies(control: &Control, outbox: &TableName) -> Result<Option<Check>, Fault> {
+pub(crate) async fn check_policies(control: &ControlConnection, outbox: &TableName) -> Result<Option<Check>, Fault> {
     let sql = format!(
         "SELECT DISTINCT quote_ident(rolname) AS role FROM pg_class t, aclexplode(t.relacl) a \
          JOIN pg_roles r ON r.oid = a.grantee \

@@ -1,4 +1,5 @@
-//! The lock of a catch-up: only one relay at a time replaces a lost slot.
+//! The advisory lock for a catch-up, which replaces a lost slot and publishes the missed events from the outbox table.
+//! Only one relay at a time may run a catch-up.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::Identity;
 
 use crate::connect::commands;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::connect::wire::Wire;
 use crate::error::{CATCH_UP, SLOT_ACTIVE};
@@ -19,17 +20,18 @@ use crate::setup::publication::Published;
 use crate::setup::slot::waits::{Wait, end_of_lock, holder_query};
 use crate::setup::slot::{self, catch_up_key};
 use crate::source::polling::check_not_polled;
-use crate::source::replication::watch::LOOK_AGAIN;
+use crate::source::replication::publication_watch::RECHECK_INTERVAL;
 use crate::store::checkpoint::CheckpointTable;
 
-/// While this exists, no other relay of this slot starts a catch-up. It is an advisory lock of a session.
+/// A session-level advisory lock. While it is held, no other relay of this slot starts a catch-up.
 ///
-/// The server ends that session if the machine is cut off, and the relay may return after its successor has begun. So it
-/// stores the checkpoint, and drops or moves the slot, only in this session.
+/// The server ends the session if the relay's machine is cut off, and the relay may come back after its successor has
+/// started. To fence off a stale relay, the checkpoint is stored, and the slot is dropped or advanced, only in the
+/// session that holds the lock.
 #[derive(Debug)]
 pub struct CatchUpLock {
-    control: Arc<Control>,
-    /// A check must not time out behind a long request.
+    control: Arc<ControlConnection>,
+    /// Held during a long request, so that [`Self::check`] waits for the request instead of timing out behind it.
     long_request: Mutex<()>,
     server: Identity,
     filters: Vec<Option<String>>,
@@ -49,7 +51,7 @@ impl CatchUpLock {
     pub fn take(options: &SourceOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let SourceOptions { connect, slot, .. } = options;
-            let control = Control::connect(connect).await?;
+            let control = ControlConnection::connect(connect).await?;
             control.rows("keep the lock for the whole catch-up", "SET idle_session_timeout = 0").await?;
             if !control.try_lock("lock the catch-up", &catch_up_key(slot)).await? {
                 let ended = || Fault::new(SLOT_ACTIVE, format!("another relay has just locked slot {slot:?}"));
@@ -69,30 +71,31 @@ impl CatchUpLock {
         })
     }
 
-    /// Waits until nobody has the lock, and [says](slot::waits) who has it meanwhile.
+    /// Waits until the lock is free, and meanwhile [logs](slot::waits) which session holds it.
     pub fn released(options: &SourceOptions) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
-            let (control, mut wait) = (Control::log_in(&options.connect).await?, Wait::default());
+            let (control, mut wait) = (ControlConnection::log_in(&options.connect).await?, Wait::default());
             while let Some(fault) = holder(&control, &options.slot).await? {
                 wait.report(fault);
-                sleep(LOOK_AGAIN).await;
+                sleep(RECHECK_INTERVAL).await;
             }
             Ok(())
         })
     }
 
-    /// Says for whom all relays wait, if the slot is being created or somebody has the lock. It needs no privilege.
-    pub fn obstacle(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
+    /// Returns a fault that names the session that blocks all relays, if the slot is being created or the lock is held.
+    /// Needs no privilege.
+    pub fn block_reason(options: &SourceOptions) -> BoxFuture<'_, Result<Option<Fault>, Fault>> {
         Box::pin(async move {
-            let control = options.connect.turn().await?;
+            let control = options.connect.acquire().await?;
             let state = slot::read(&control, &options.slot).await?;
             let found = slot::unfinished(&control, state.as_ref()).await.or(holder(&control, &options.slot).await?);
-            control.keep();
+            control.keep_open();
             Ok(found)
         })
     }
 
-    /// Returns the store in the database. It fails when the lock is lost.
+    /// Returns a checkpoint store that uses the lock's session, and therefore fails once the lock is lost.
     #[must_use]
     pub fn checkpoints(&self, options: &SourceOptions) -> CheckpointTable {
         CheckpointTable::in_session(options.connect.clone(), &options.slot, Arc::clone(&self.control))
@@ -129,14 +132,19 @@ impl CatchUpLock {
     pub async fn check(&self) -> Result<(), Fault> {
         drop(self.long_request.lock().await);
         self.control.rows("check the lock of the catch-up", "SELECT 1 AS one").await.map(drop).map_err(|cause| {
-            Fault::new(CATCH_UP, "the lock of the catch-up was lost; another relay may have started one").cause(cause)
+            Fault::new(
+                CATCH_UP,
+                "lost the advisory lock during the catch-up from the outbox table; \
+             another relay may have started its own catch-up",
+            )
+            .cause(cause)
         })
     }
 
     /// Waits until the lock is lost, and returns the fault of [`check`](Self::check).
     pub async fn lost(&self) -> Fault {
         loop {
-            sleep(LOOK_AGAIN).await;
+            sleep(RECHECK_INTERVAL).await;
             if let Err(fault) = self.check().await {
                 return fault;
             }
@@ -156,8 +164,8 @@ impl CatchUpLock {
     }
 }
 
-/// Names the session that has the lock.
-async fn holder(control: &Control, slot: &str) -> Result<Option<Fault>, Fault> {
+/// Returns a fault that names the session that holds the lock, if there is one.
+async fn holder(control: &ControlConnection, slot: &str) -> Result<Option<Fault>, Fault> {
     let rows = control.rows("look for a catch-up", &holder_query(&catch_up_key(slot))).await?;
     Ok(rows.first().map(|row| {
         let what = format!("another relay runs a catch-up or a refill for slot {slot:?}: {}", text(row, "name"));

@@ -1,4 +1,6 @@
-//! The database of a polling relay: the statements for the rules in [`waljet_pipeline::poll`].
+//! The database side of a polling relay: the SQL statements behind the algorithm in [`waljet_pipeline::poll`].
+//!
+//! Polling works in rounds. A round is the set of rows whose transactions ended between two snapshots.
 //!
 //! Each request is one transaction and leaves nothing in the session, so all of it works through a pooler in
 //! transaction mode.

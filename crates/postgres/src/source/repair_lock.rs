@@ -1,13 +1,14 @@
-//! The lock with which `waljet repair` keeps other relays out, and the names of those who are in each other's way.
+//! The advisory lock with which `waljet repair` keeps relays out, and queries that name the processes blocking each
+//! other.
 //!
-//! A refill and a catch-up have a lock of their own. The other steps only [check](RepairLock::check) this one.
+//! A refill and a catch-up have a lock of their own. The other repair steps only [check](RepairLock::check) this one.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Action, Fault, process_name};
 
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::connect::row::{flag, text};
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::options::SourceOptions;
 use crate::source::polling::is_owned;
 use crate::sql::quote_literal;
@@ -15,10 +16,10 @@ use crate::sql::quote_literal;
 /// The first half of the lock's key. WREP in ASCII.
 const CLASS: i32 = 0x5752_4550;
 
-/// While this exists, a relay of this slot that starts, or finds a gap, stands by.
+/// While this lock is held, a relay of this slot that starts, or finds a gap, waits as a standby.
 #[derive(Debug)]
 pub struct RepairLock {
-    transaction: Control,
+    transaction: ControlConnection,
 }
 
 /// Each method fails with any fault of the connection.
@@ -26,8 +27,10 @@ impl RepairLock {
     /// Takes the lock, unless another repair has it.
     pub async fn take(options: &SourceOptions) -> Result<Option<Self>, Fault> {
         const CONTEXT: &str = "take the lock of the repair";
-        let control = Control::connect(&options.connect.named(&format!("waljet repair {}", process_name()))).await?;
-        // A pooler keeps a session only for a transaction. This one has no id, so a new slot does not wait for it.
+        let control =
+            ControlConnection::connect(&options.connect.named(&format!("waljet repair {}", process_name()))).await?;
+        // A pooler pins a session only for a transaction. This transaction has no xid, so creating a slot does not wait
+        // for it.
         control.begin(CONTEXT, READ_COMMITTED).await?;
         let slot = quote_literal(&options.slot);
         let sql = format!("SELECT pg_try_advisory_xact_lock({CLASS}, hashtext({slot})) AS is_taken");
@@ -37,13 +40,13 @@ impl RepairLock {
     /// Fails if the lock is lost. Relays or another repair may have worked since, so the plan is outdated.
     pub async fn check(&self) -> Result<(), Fault> {
         self.transaction.rows("check the lock of the repair", "SELECT").await.map(drop).map_err(|cause| {
-            let what = "the repair has lost its lock, so it leaves out the remaining steps";
+            let what = "the repair lost its advisory lock in PostgreSQL, so it skips the remaining steps";
             Fault::acting(cause.code, Action::Gap, what).hint("repeat the command").cause(cause)
         })
     }
 
-    /// Names the process that has the lock. It asks over the `shared` connection, if that is open.
-    pub async fn holder(options: &SourceOptions, shared: &SharedControl) -> Result<Option<String>, Fault> {
+    /// Returns the name of the process that holds the lock. Uses the `shared` connection if it is open.
+    pub async fn holder(options: &SourceOptions, shared: &SharedControlConnection) -> Result<Option<String>, Fault> {
         let holders = format!(
             "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND classid = {CLASS} AND objid = hashtext({})::oid \
              AND objsubid = 2 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
@@ -60,12 +63,16 @@ impl RepairLock {
         } else {
             format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = {slot} AND active")
         };
-        name_session(options, &SharedControl::default(), &readers).await
+        name_session(options, &SharedControlConnection::default(), &readers).await
     }
 }
 
 /// Names the first session whose pid a query returns. Behind a pooler, a lease has no pid.
-async fn name_session(options: &SourceOptions, shared: &SharedControl, pids: &str) -> Result<Option<String>, Fault> {
+async fn name_session(
+    options: &SourceOptions,
+    shared: &SharedControlConnection,
+    pids: &str,
+) -> Result<Option<String>, Fault> {
     const CONTEXT: &str = "look for other processes of waljet";
     let sql = format!(
         "SELECT concat(coalesce(nullif(application_name, ''), 'a process'), ' at ' || host(client_addr), \
@@ -78,7 +85,7 @@ async fn name_session(options: &SourceOptions, shared: &SharedControl, pids: &st
 /// Runs a query over the `shared` connection, if that is open.
 pub(crate) async fn ask(
     options: &SourceOptions,
-    shared: &SharedControl,
+    shared: &SharedControlConnection,
     context: &str,
     sql: &str,
 ) -> Result<Vec<SimpleQueryRow>, Fault> {

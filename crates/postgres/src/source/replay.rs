@@ -20,8 +20,8 @@ use waljet_pipeline::{Confirmed, Frame, Identity, Resume, Source, SourceChange};
 
 use crate::connect::commands;
 use crate::connect::commands::Values;
-use crate::connect::control::{ANSWER_TIMEOUT, Control};
-use crate::connect::dial::Stream;
+use crate::connect::control_connection::{ControlConnection, RESPONSE_TIMEOUT};
+use crate::connect::dial::ServerSocket;
 use crate::connect::options::ConnectOptions;
 use crate::connect::queries::SqlSession;
 use crate::connect::row::{parsed, text};
@@ -30,9 +30,9 @@ use crate::error;
 use crate::error::{REPLAY_WINDOW, SLOTS_EXHAUSTED};
 use crate::options::{Messages, SourceOptions};
 use crate::setup::{publication, slot};
+use crate::source::replication::publication_watch::{VerificationStatus, release_at_shutdown};
 use crate::source::replication::relations::Relations;
-use crate::source::replication::session::{Limits, Session, SessionStart};
-use crate::source::replication::watch::{Proof, release_at_shutdown};
+use crate::source::replication::session::{ReplicationSession, SessionStart, SessionTimeouts};
 use crate::sql::quote_literal;
 
 /// A [`Source`] that reads a part of the WAL again.
@@ -45,13 +45,13 @@ pub struct ReplaySource {
     skipped_tables: Vec<Oid>,
     /// The copy of the slot, while the source is connected.
     copy: Option<String>,
-    session: Option<Session>,
+    session: Option<ReplicationSession>,
     done: watch::Sender<bool>,
 }
 
 impl ReplaySource {
-    /// Makes an unconnected source of the transactions from `from`, or from the slot's position. It is done when `to`
-    /// is reported. `options` are those of the relay.
+    /// Creates an unconnected source of the transactions from `from`, or from the slot's position. The source is done
+    /// when `to` is reported as stored. `options` are the relay's options.
     #[must_use]
     pub fn new(options: SourceOptions, from: Option<Lsn>, to: Lsn) -> Self {
         let done = watch::Sender::new(false);
@@ -79,8 +79,8 @@ impl ReplaySource {
 
     async fn open(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         let options = Arc::clone(&self.options);
-        let control = Control::connect(&options.connect).await?;
-        let limits = Limits::read(&control, &options).await?;
+        let control = ControlConnection::connect(&options.connect).await?;
+        let timeouts = SessionTimeouts::read(&control, &options).await?;
         let relations = Relations::read(&control, &options).await?;
         let mut wire = match Wire::connect(&options.connect, &control.endpoint).await {
             Err(fault) if fault.code == error::PRIVILEGE && options.connect.only_reads => {
@@ -101,10 +101,13 @@ impl ReplaySource {
         let from = self.from.unwrap_or(start).max(reached).max(start);
         let values = Values { messages: options.messages != Messages::Off, ..Values::default() };
         commands::start(&mut wire, &name, &options.publication, values, from).await?;
-        let start_options = SessionStart { start: from, reported: Lsn::ZERO, read_budget: options.read_budget, limits };
-        let (proof, proven) = watch::channel(Proof { proven: Lsn(u64::MAX), stopping: false, is_decoding: false });
-        let watcher = release_at_shutdown(Arc::clone(&self.options), control, proof);
-        self.session = Some(Session::start(wire, start_options, relations, proven).with(watcher));
+        let start_options =
+            SessionStart { start: from, reported: Lsn::ZERO, read_budget: options.read_budget, timeouts };
+        let (verification, verification_receiver) =
+            watch::channel(VerificationStatus { verified_lsn: Lsn(u64::MAX), stopping: false, is_decoding: false });
+        let watcher = release_at_shutdown(Arc::clone(&self.options), control, verification);
+        self.session =
+            Some(ReplicationSession::start(wire, start_options, relations, verification_receiver).with_task(watcher));
         self.copy = Some(name);
         Ok(Identity { slot_confirmed: from, ..system })
     }
@@ -118,11 +121,11 @@ impl Source for ReplaySource {
 
     async fn next(&mut self) -> Result<Frame, Fault> {
         let Some(session) = &mut self.session else { return Err(crate::source::replication::session::unconnected()) };
-        let mut frame = session.next().await;
+        let mut frame = session.next_frame().await;
         while let Ok(Frame::Change { change: SourceChange::Insert { table, .. }, .. }) = &frame
             && self.skipped_tables.contains(table)
         {
-            frame = session.next().await;
+            frame = session.next_frame().await;
         }
         if frame.is_err() {
             (self.session, self.copy) = (None, None);
@@ -149,13 +152,13 @@ impl Source for ReplaySource {
 ///
 /// May be cancelled.
 pub fn end_of_wal(connect: &ConnectOptions) -> BoxFuture<'_, Result<Lsn, Fault>> {
-    Box::pin(async move { read_end_of_wal(&Control::connect(connect).await?).await })
+    Box::pin(async move { read_end_of_wal(&ControlConnection::connect(connect).await?).await })
 }
 
-async fn read_end_of_wal(control: &Control) -> Result<Lsn, Fault> {
+async fn read_end_of_wal(control: &ControlConnection) -> Result<Lsn, Fault> {
     // A transaction with an id writes a commit record, even if it is read-only. That record ends after this position,
-    // and the WAL writer flushes it within three times `wal_writer_delay`. A logical message would be flushed sooner, but
-    // the readers of other slots would receive it.
+    // and the WAL writer flushes it within three times `wal_writer_delay`. A logical message would be flushed sooner,
+    // but the readers of other slots would receive it.
     let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
                WHEN pg_current_xact_id() IS NOT NULL THEN pg_current_wal_insert_lsn() END AS lsn";
     parsed(&control.row("find the end of the WAL", sql).await?, "lsn")
@@ -164,15 +167,15 @@ async fn read_end_of_wal(control: &Control) -> Result<Lsn, Fault> {
 /// Like [`end_of_wal`], for a position that the relay's checkpoint soon reaches.
 pub fn checkpoint_target(session: &SqlSession) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move {
-        let control = session.turn().await?;
-        advance_wal(&control).await.inspect(|_| control.keep())
+        let control = session.acquire().await?;
+        advance_wal(&control).await.inspect(|_| control.keep_open())
     })
 }
 
-/// Like [`checkpoint_target`], but zero if a running relay has already confirmed the whole WAL.
+/// Like [`checkpoint_target`], but returns zero if a running relay has already confirmed the whole WAL.
 pub fn provoke_checkpoint(options: &SourceOptions) -> BoxFuture<'_, Result<Lsn, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(&options.connect).await?;
+        let control = ControlConnection::connect(&options.connect).await?;
         let sql = format!(
             "SELECT FROM pg_replication_slots WHERE slot_name = {} AND active \
              AND confirmed_flush_lsn >= pg_current_wal_insert_lsn()",
@@ -184,15 +187,15 @@ pub fn provoke_checkpoint(options: &SourceOptions) -> BoxFuture<'_, Result<Lsn, 
 
 /// Returns the end of the WAL, and then moves it by 64 KiB.
 ///
-/// An idle relay may take minutes to store its position, but does so at once when that has moved so far. Commit records
+/// An idle relay may take minutes to store its position, but stores it at once after 64 KiB of new WAL. Commit records
 /// are the only WAL that every role can write without changing anything, and that no reader of a slot receives. An idle
 /// server needs about 1,400 of them. They are committed asynchronously, so this takes milliseconds.
-async fn advance_wal(control: &Control) -> Result<Lsn, Fault> {
+async fn advance_wal(control: &ControlConnection) -> Result<Lsn, Fault> {
     const SQL: &str = "DO $$ DECLARE target pg_lsn; BEGIN \
         IF pg_is_in_recovery() THEN RETURN; END IF; target := pg_current_wal_insert_lsn() + 65536; \
         WHILE pg_current_wal_insert_lsn() < target LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
     let end = read_end_of_wal(control).await?;
-    control.alone("make the relay store its position", SQL, ANSWER_TIMEOUT).await?;
+    control.run_standalone("make the relay store its position", SQL, RESPONSE_TIMEOUT).await?;
     Ok(end)
 }
 
@@ -202,7 +205,7 @@ pub fn publication_of<'a>(
     fingerprint: &'a str,
 ) -> BoxFuture<'a, Result<Option<String>, Fault>> {
     Box::pin(async move {
-        let control = Control::connect(&options.connect).await?;
+        let control = ControlConnection::connect(&options.connect).await?;
         for row in control.rows("list the publications", "SELECT pubname FROM pg_publication").await? {
             let named = SourceOptions { publication: parsed(&row, "pubname")?, ..options.clone() };
             if publication::Published::read(&control, &named).await?.fingerprint() == fingerprint {
@@ -219,18 +222,18 @@ pub fn publication_of<'a>(
 ///
 /// May be cancelled.
 pub fn server_time(connect: &ConnectOptions) -> BoxFuture<'_, Result<Timestamp, Fault>> {
-    Box::pin(async move { read_clock(&Control::connect(connect).await?).await })
+    Box::pin(async move { read_clock(&ControlConnection::connect(connect).await?).await })
 }
 
 /// Reads the server's clock in a session.
-pub(super) async fn read_clock(control: &Control) -> Result<Timestamp, Fault> {
+pub(super) async fn read_clock(control: &ControlConnection) -> Result<Timestamp, Fault> {
     let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now";
     let row = control.row("read the server's clock", sql).await?;
     text(&row, "now").parse().map(Timestamp::from_unix_micros).map_err(error::protocol)
 }
 
-/// Makes a temporary copy of a slot, and returns its position.
-async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Lsn, Fault> {
+/// Creates a temporary copy of a slot, and returns its position.
+async fn copy_slot(wire: &mut Wire<ServerSocket>, slot: &str, copy: &str) -> Result<Lsn, Fault> {
     let context = format!("copy slot {slot:?}");
     let sql = format!(
         "SELECT slot_name, lsn FROM pg_copy_logical_replication_slot({}, {}, true)",
@@ -241,7 +244,7 @@ async fn copy_slot(wire: &mut Wire<Stream>, slot: &str, copy: &str) -> Result<Ls
                 max_replication_slots = 20; then restart the server";
     let rows = wire.query(&context, &sql).await.map_err(|fault| error::hint_for(SLOTS_EXHAUSTED, fault, hint))?;
     let lsn = rows.first().and_then(|row| row.get(1)).and_then(|lsn| lsn.as_deref()?.parse().ok());
-    lsn.ok_or_else(|| error::protocol("its answer to the copy of a slot is not valid"))
+    lsn.ok_or_else(|| error::protocol("its response to pg_copy_logical_replication_slot is not valid"))
 }
 
 fn too_early(slot: &str, from: Lsn, start: Lsn) -> Fault {

@@ -1,9 +1,9 @@
-//! The two advisory locks with which a replay and a running relay agree to share a stream.
+//! A handshake over two advisory locks, by which a replay and a running relay agree to publish to the same stream.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
 
-use crate::connect::control::{Control, READ_COMMITTED};
+use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
 use crate::error;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
@@ -11,19 +11,19 @@ use crate::store::journal::SharedConnection;
 
 const CONTEXT: &str = "read the locks of replays";
 
-/// What the holder of a lock says about the relay of a slot. The value is the first half of the lock's key.
+/// The two locks of the handshake. The value is the first half of the lock's key.
 #[derive(Clone, Copy, Debug)]
 pub enum ReplayLock {
-    /// A replay publishes to that relay's stream, or is about to. WRPR in ASCII.
+    /// Held by a replay that publishes to the relay's stream, or is about to. WRPR in ASCII.
     Request = 0x5752_5052,
-    /// The relay keeps its order beside such a replay. WRPC in ASCII.
+    /// Held by the relay once it can keep its event order while a replay also publishes. WRPC in ASCII.
     Consent = 0x5752_5043,
 }
 
 /// Holds a lock until it is dropped.
 #[derive(Debug)]
 pub struct HeldReplayLock {
-    control: Control,
+    control: ControlConnection,
     slot: String,
 }
 
@@ -31,7 +31,7 @@ impl ReplayLock {
     /// Takes the lock, over a new connection. Any number of processes can hold it.
     pub fn take(self, options: &SourceOptions) -> BoxFuture<'_, Result<HeldReplayLock, Fault>> {
         Box::pin(async move {
-            let (control, context) = (Control::connect(&options.connect).await?, "take the lock of a replay");
+            let (control, context) = (ControlConnection::connect(&options.connect).await?, "take the lock of a replay");
             // A pooler keeps a session only for a transaction. This one has no snapshot, so it does not delay VACUUM.
             control.begin(context, READ_COMMITTED).await?;
             let sql = format!("SELECT pg_advisory_xact_lock_shared({}, {})", self as i32, key(&options.slot));
@@ -70,7 +70,7 @@ impl HeldReplayLock {
     ///
     /// # Errors
     ///
-    /// The connection is lost, and the own lock with it.
+    /// The connection was lost, which has also released this lock.
     pub async fn sees(&self, lock: ReplayLock) -> Result<bool, Fault> {
         Ok(!self.control.rows(CONTEXT, &lock.holders(&self.slot)).await?.is_empty())
     }

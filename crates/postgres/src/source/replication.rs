@@ -1,22 +1,25 @@
-//! The source for a replication slot. One replication connection reads the slot, and one control connection watches it.
+//! Change data capture from a logical replication slot.
+//!
+//! One replication connection streams the slot's changes. One control connection (an ordinary SQL session) monitors the
+//! slot, the publication and the server.
 
 mod batch;
-mod child_monitor;
+mod child_table_tracker;
 mod decode;
 mod in_progress;
 mod pacing;
+pub(crate) mod publication_watch;
 mod reader;
 mod receive_buffer;
 pub(crate) mod relations;
 mod savepoints;
 mod server_position;
 pub(crate) mod session;
-mod slot_monitor;
+mod slot_tracker;
 pub(crate) mod standby_names;
 pub(crate) mod state;
 pub(crate) mod visibility;
 mod walsender;
-pub(crate) mod watch;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,23 +32,26 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Confirmed, FailureLog, Frame, Identity, Resume, Source, binary};
 
 use crate::connect::commands::{self, Values};
-use crate::connect::control::Control;
-use crate::connect::dial::Stream;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::dial::ServerSocket;
 use crate::connect::row::flag;
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wire::Wire;
 use crate::error::{self, ROW_TOO_LONG, SLOT_MISSING, UNCONFIRMED};
 use crate::options::{Messages, SourceOptions};
 use crate::setup::slot::{self, SlotState};
 use crate::source::replication::in_progress::Fallback;
+use crate::source::replication::publication_watch::{
+    CatalogSample, PublicationVerifier, PublicationWatcher, RECHECK_INTERVAL, SampleComparison, VerificationStatus,
+    warn_of_change,
+};
 use crate::source::replication::relations::Relations;
 use crate::source::replication::server_position::ServerPosition;
-use crate::source::replication::session::{Limits, Session, SessionStart, WatcherReports};
-use crate::source::replication::slot_monitor::SlotMonitor;
+use crate::source::replication::session::{ReplicationSession, SessionStart, SessionTimeouts, WatcherReports};
+use crate::source::replication::slot_tracker::SlotTracker;
 use crate::source::replication::state::SourceState;
-use crate::source::replication::visibility::{VisibilityGate, VisibilityProbe};
+use crate::source::replication::visibility::{VisibilityBarrier, VisibilityProbe};
 use crate::source::replication::walsender::Walsender;
-use crate::source::replication::watch::{Comparison, Evidence, LOOK_AGAIN, Proof, Reading, Watcher, warn_of_change};
 use crate::sql::quote_literal;
 
 /// How long to wait for a slot that another session reads, before the connection attempt fails.
@@ -57,20 +63,20 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(3000);
 #[derive(Debug)]
 pub struct ReplicationSource {
     options: Arc<SourceOptions>,
-    control: SharedControl,
-    session: Option<Session>,
+    control: SharedControlConnection,
+    session: Option<ReplicationSession>,
     reported: Lsn,
-    evidence: channel::Sender<Evidence>,
+    verifier: channel::Sender<PublicationVerifier>,
     state: channel::Sender<SourceState>,
     wal_ends: channel::Sender<Lsn>,
-    /// The history of the last connection.
+    /// The system identifier and timeline of the last connection's server.
     history: Option<History>,
     /// When the server of the last connection was started.
     server_started: String,
     /// The outbox tables at the time of the last connection.
     relations: Relations,
-    /// Whether the current connection reported that rows may have been skipped. Once the caller reads on, it has
-    /// handled this.
+    /// Whether the current connection reported that rows may have been skipped. The caller acknowledges the report by
+    /// reading the next frame.
     has_reported_skips: bool,
     /// Whether another session read the slot since the last connection.
     other_reader: bool,
@@ -81,15 +87,15 @@ pub struct ReplicationSource {
 }
 
 impl ReplicationSource {
-    /// Makes an unconnected source.
+    /// Creates an unconnected source.
     #[must_use]
     pub fn new(options: SourceOptions) -> Self {
         Self {
             options: Arc::new(options),
-            control: SharedControl::default(),
+            control: SharedControlConnection::default(),
             session: None,
             reported: Lsn::ZERO,
-            evidence: channel::Sender::default(),
+            verifier: channel::Sender::default(),
             state: channel::Sender::default(),
             wal_ends: channel::Sender::new(Lsn::ZERO),
             history: None,
@@ -104,7 +110,7 @@ impl ReplicationSource {
 
     /// Returns the control connection, for a [`CheckpointTable`](crate::CheckpointTable).
     #[must_use]
-    pub fn control(&self) -> SharedControl {
+    pub fn control_connection(&self) -> SharedControlConnection {
         self.control.clone()
     }
 
@@ -114,7 +120,7 @@ impl ReplicationSource {
         self.state.subscribe()
     }
 
-    async fn open(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
+    async fn open_session(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         let options = self.options.clone();
         slot::validate_name(&options.slot)?;
         let control = match self.control.take_unused() {
@@ -123,20 +129,20 @@ impl ReplicationSource {
         };
         self.control.put(Arc::clone(&control));
         let slot = self.verify_slot(&control, resume.map(|resume| resume.confirmed.lsn));
-        let (limits, slot) = tokio::try_join!(Limits::read(&control, &options), slot)?;
+        let (timeouts, slot) = tokio::try_join!(SessionTimeouts::read(&control, &options), slot)?;
         let position = ServerPosition::read(&control, &options, &self.state).await?;
-        let (reading, published) = Reading::take(&control, &options, position.wal_end, &self.state, None).await?;
-        let mut comparison = Comparison::Waiting;
-        self.evidence.send_modify(|evidence| comparison = evidence.compare(&reading));
+        let (sample, published) = CatalogSample::read(&control, &options, position.wal_end, &self.state, None).await?;
+        let mut comparison = SampleComparison::Waiting;
+        self.verifier.send_modify(|verifier| comparison = verifier.compare(&sample));
         let relations = Relations::read(&control, &options).await?;
         if let Some(fault) = published.fault(&options).or_else(|| published.columns_fault(&options)) {
             let renamed = relations.renamed_since(&self.relations, &control).await?;
             let fault = renamed.unwrap_or(fault);
             // A running relay retries until the publication is correct. At the start, the checks have already reported
             // this fault.
-            return Err(Fault { action: Action::Retry, ..fault }.retry_within(LOOK_AGAIN));
+            return Err(Fault { action: Action::Retry, ..fault }.retry_within(RECHECK_INTERVAL));
         }
-        if let Comparison::Changed(from, to) = comparison {
+        if let SampleComparison::Changed(from, to) = comparison {
             warn_of_change(&options, from, to);
         }
         let mut walsender = Walsender {
@@ -144,7 +150,7 @@ impl ReplicationSource {
             endpoint: control.endpoint.clone(),
             control: self.control.clone(),
             values: Values::default(),
-            timeout: limits.own_sender_timeout,
+            timeout: timeouts.own_sender_timeout,
             identity: channel::Sender::default(),
         };
         let mut wire = walsender.connect().await?;
@@ -153,24 +159,24 @@ impl ReplicationSource {
         let identity = Identity {
             slot_confirmed,
             handed_over: self.other_reader && resume.is_some_and(|resume| !resume.from_slot),
-            publication: (!reading.is_uncertain).then_some(reading.fingerprint),
-            skipped: self.evidence.borrow().skipped,
+            publication: (!sample.is_uncertain).then_some(sample.fingerprint),
+            skipped: self.verifier.borrow().skipped,
             ..system
         };
         self.has_reported_skips = identity.skipped;
         // Check this before the first status is sent, because a status moves the slot, even on a wrong server.
         verify_resume(&options.slot, resume, &identity, options.connect.fence.is_none())?;
         let binary = self.binary && has_binary_forms(&control, &options).await?;
-        // Its position means nothing in another history.
+        // The fallback's LSN is meaningless on another cluster or timeline.
         self.fallback.take_if(|_| self.history != Some(identity.history));
         let streaming = options.streaming && self.fallback.is_none();
         walsender.values = Values { messages: options.messages != Messages::Off, binary, streaming };
         let from = resume.map_or(Lsn::ZERO, |resume| resume.start());
         walsender.start(&mut wire, from).await?;
         tracing::debug!(server = %control.endpoint, from = %from.max(slot_confirmed), "streaming");
-        // Earlier readings came from another history and prove nothing here.
+        // Earlier catalog samples came from another cluster or timeline, and verify nothing on this one.
         if self.history.replace(identity.history).is_some_and(|history| history != identity.history) {
-            self.evidence.send_replace(Evidence::default());
+            self.verifier.send_replace(PublicationVerifier::default());
         }
         self.other_reader = false;
         self.server_started.clone_from(&control.started);
@@ -178,7 +184,7 @@ impl ReplicationSource {
         self.reported = Lsn::ZERO;
         self.wal_ends.send_replace(Lsn::ZERO);
         self.relations = relations.with_mapped_names_of(&self.relations, &options);
-        let session = self.spawn(control, wire, from.max(slot_confirmed), limits);
+        let session = self.start_session(control, wire, from.max(slot_confirmed), timeouts);
         self.session.insert(session).set_walsender(walsender, self.fallback);
         Ok(identity)
     }
@@ -190,7 +196,7 @@ impl ReplicationSource {
     }
 
     /// Reads the slot and checks that it can be used.
-    async fn verify_slot(&mut self, control: &Control, resume: Option<Lsn>) -> Result<SlotState, Fault> {
+    async fn verify_slot(&mut self, control: &ControlConnection, resume: Option<Lsn>) -> Result<SlotState, Fault> {
         let name = &self.options.slot;
         let missing = |fault: Fault| match resume {
             // The slot existed when this process confirmed the position. No slot contains the events since then.
@@ -218,14 +224,21 @@ impl ReplicationSource {
         }
     }
 
-    fn spawn(&self, control: Arc<Control>, wire: Wire<Stream>, start: Lsn, limits: Limits) -> Session {
-        let proven = self.evidence.borrow().proven();
-        let (proof, proof_receiver) = channel::channel(Proof { proven, stopping: false, is_decoding: false });
-        let (horizon_sender, horizon) = channel::channel(None);
+    fn start_session(
+        &self,
+        control: Arc<ControlConnection>,
+        wire: Wire<ServerSocket>,
+        start: Lsn,
+        timeouts: SessionTimeouts,
+    ) -> ReplicationSession {
+        let verified_lsn = self.verifier.borrow().verified_lsn();
+        let (verification, verification_receiver) =
+            channel::channel(VerificationStatus { verified_lsn, stopping: false, is_decoding: false });
+        let (snapshot_sender, snapshots) = channel::channel(None);
         let (end_sender, end) = mpsc::channel(1);
         let replaced = control.replaced();
-        let gate = self.options.wait_until_visible.then(|| {
-            VisibilityGate::new(VisibilityProbe {
+        let barrier = self.options.wait_until_visible.then(|| {
+            VisibilityBarrier::new(VisibilityProbe {
                 options: self.options.clone(),
                 control: self.control.clone(),
                 endpoint: control.endpoint.clone(),
@@ -234,21 +247,21 @@ impl ReplicationSource {
                 state: self.state.clone(),
             })
         });
-        let watcher = Watcher {
+        let watcher = PublicationWatcher {
             options: self.options.clone(),
             control: Some(control),
             shared: self.control.clone(),
             application_name: wire.application_name.clone(),
-            evidence: self.evidence.clone(),
-            proof,
+            verifier: self.verifier.clone(),
+            verification,
             state: self.state.clone(),
             wal_ends: self.wal_ends.clone(),
-            horizon: horizon_sender,
+            snapshots: snapshot_sender,
             end: end_sender.clone(),
             ends: VecDeque::new(),
             unchanged_at: None,
-            child_monitor: child_monitor::ChildMonitor::default(),
-            slot_monitor: SlotMonitor::new(self.options.heartbeat, Instant::now()),
+            child_table_tracker: child_table_tracker::ChildTableTracker::default(),
+            slot_tracker: SlotTracker::new(self.options.heartbeat, Instant::now()),
             logged: FailureLog::default(),
         };
         let watching = async move {
@@ -260,10 +273,10 @@ impl ReplicationSource {
             }
         };
         let start_options =
-            SessionStart { start, reported: self.reported, read_budget: self.options.read_budget, limits };
-        Session::start(wire, start_options, self.relations.clone(), proof_receiver)
-            .watched(watching, WatcherReports { horizon, end, state: self.watch() })
-            .gated(gate)
+            SessionStart { start, reported: self.reported, read_budget: self.options.read_budget, timeouts };
+        ReplicationSession::start(wire, start_options, self.relations.clone(), verification_receiver)
+            .with_watcher(watching, WatcherReports { snapshots, end, state: self.watch() })
+            .with_visibility_barrier(barrier)
     }
 }
 
@@ -271,15 +284,15 @@ impl Source for ReplicationSource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         self.disconnect();
         // This future is large and rarely used.
-        Box::pin(self.open(resume)).await
+        Box::pin(self.open_session(resume)).await
     }
 
     async fn next(&mut self) -> Result<Frame, Fault> {
         let Some(session) = &mut self.session else { return Err(session::unconnected()) };
         if std::mem::take(&mut self.has_reported_skips) {
-            self.evidence.send_modify(|evidence| evidence.skipped = false);
+            self.verifier.send_modify(|verifier| verifier.skipped = false);
         }
-        let frame = session.next().await;
+        let frame = session.next_frame().await;
         if let Err(fault) = &frame {
             self.binary |= fault.code == ROW_TOO_LONG;
             self.disconnect();
@@ -288,7 +301,7 @@ impl Source for ReplicationSource {
     }
 
     fn ready(&mut self) -> Option<Result<Frame, Fault>> {
-        self.session.as_mut()?.ready()
+        self.session.as_mut()?.next_buffered()
     }
 
     fn wal_ends(&self) -> Option<channel::Receiver<Lsn>> {
@@ -296,7 +309,7 @@ impl Source for ReplicationSource {
     }
 
     fn skips(&self) -> bool {
-        self.evidence.borrow().skips_without_trace()
+        self.verifier.borrow().skips_without_trace()
     }
 
     fn report(&mut self, flushed: Lsn) {
@@ -305,7 +318,7 @@ impl Source for ReplicationSource {
         }
         self.reported = flushed;
         if let Some(session) = &self.session {
-            session.report(flushed);
+            session.report_flushed(flushed);
         }
     }
 
@@ -315,15 +328,15 @@ impl Source for ReplicationSource {
         let lsn = lsn.max(self.reported);
         self.reported = lsn;
         let options = self.options.clone();
-        let confirmed = Box::pin(confirm(&options, session, lsn, &self.server_started));
+        let confirmed = Box::pin(confirm_final_position(&options, session, lsn, &self.server_started));
         timeout(CLOSE_TIMEOUT, confirmed)
             .await
             .map_err(|_| unconfirmed(&options.slot, lsn).cause(error::timed_out("close the stream", CLOSE_TIMEOUT)))?
     }
 }
 
-/// Returns whether waljet knows the binary form of all mapped columns.
-async fn has_binary_forms(control: &Control, options: &SourceOptions) -> Result<bool, Fault> {
+/// Returns whether waljet can decode the binary format of all mapped columns.
+async fn has_binary_forms(control: &ControlConnection, options: &SourceOptions) -> Result<bool, Fault> {
     let known: Vec<String> = binary::TYPES.iter().map(ToString::to_string).collect();
     for table in &options.tables {
         let columns: Vec<String> = table.mapped().map(|name| quote_literal(name)).collect();
@@ -343,10 +356,10 @@ async fn has_binary_forms(control: &Control, options: &SourceOptions) -> Result<
     Ok(true)
 }
 
-/// Sends the last position over the stream, then checks that the slot has it.
-async fn confirm(
+/// Sends the last position over the stream, then checks that the slot has advanced to it.
+async fn confirm_final_position(
     options: &SourceOptions,
-    session: Option<Session>,
+    session: Option<ReplicationSession>,
     lsn: Lsn,
     server_started: &str,
 ) -> Result<(), Fault> {
@@ -354,7 +367,7 @@ async fn confirm(
         session.close(lsn).await;
     }
     let failed = |fault: Fault| unconfirmed(&options.slot, lsn).cause(fault);
-    let control = Control::log_in(&options.connect).await.map_err(failed)?;
+    let control = ControlConnection::log_in(&options.connect).await.map_err(failed)?;
     let slot = slot::released(&control, &options.slot, Instant::now() + RELEASE_TIMEOUT).await.map_err(failed)?;
     if slot.confirmed_flush.is_some_and(|confirmed| confirmed >= lsn) {
         return Ok(());
@@ -375,7 +388,8 @@ fn unconfirmed(slot: &str, flushed: Lsn) -> Fault {
 
 /// Checks the start position. The server accepts any position, even a wrong one.
 ///
-/// `keeps_stream` is false for the built-in store of `waljet serve`, which has only what the promoted server knows.
+/// `keeps_stream` is false for the built-in store of `waljet serve`, which is rebuilt from the database and so has only
+/// the events that the promoted server knows.
 fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_stream: bool) -> Result<(), Fault> {
     let Some(Resume { confirmed: Confirmed { history, lsn }, own_wal, stored, .. }) = resume else { return Ok(()) };
     if history.system_id != server.history.system_id {
@@ -388,9 +402,8 @@ fn verify_resume(name: &str, resume: Option<Resume>, server: &Identity, keeps_st
     if slot.bytes_since(lsn) <= own_wal || (server.handed_over && !stored) {
         return Ok(());
     }
-    // A standby copies the slot independently of the WAL. So it may have been promoted before it received the last
-    // checkpoint. In this case, only this relay can have confirmed the slot's position, because that is before the
-    // promotion.
+    // A standby synchronizes the slot independently of the WAL, so it may have been promoted before it received the
+    // last checkpoint. The slot's position is before the promotion, so only this relay can have confirmed it.
     if stored
         && keeps_stream
         && server.includes(Confirmed { history, lsn: slot })
@@ -452,7 +465,7 @@ mod tests {
         assert_eq!(verify(Some((1, 1, 50)), true, server(1, 60, false)), moved);
         assert_eq!(verify(Some((1, 1, 50)), true, server(1, 60, true)), moved);
         assert_eq!(why(Some((1, 1, 50)), server(2, 60, false)), moved);
-        // A store that was filled anew lacks the events in between.
+        // A rebuilt store lacks the events between the checkpoint and the slot.
         let confirmed = Confirmed { history: server(1, 50, false).history, lsn: Lsn(50) };
         let resume = Resume { confirmed, last_commit: None, own_wal: 0, from_slot: false, stored: true };
         assert_eq!(verify_resume("w", Some(resume), &server(2, 60, false), false).unwrap_err().code, SLOT_MOVED);

@@ -1,13 +1,14 @@
-//! The outbox tables as a source: for rows that no slot sends any more, up to the position of a new slot.
+//! Reads the outbox tables as a source, for a replay or for a catch-up. A catch-up publishes the rows that no slot will
+//! send, up to the position of a new slot (an initial snapshot, in CDC terms).
 //!
 //! ```text
 //!  CREATE_REPLICATION_SLOT … (SNAPSHOT 'export')     shows everything committed before the slot's first transaction
 //!       └─► SET TRANSACTION SNAPSHOT ─► SELECT … ORDER BY sequence ─► one transaction, just before the slot's start
 //! ```
 //!
-//! The source returns all rows as one transaction, table after table, in the order of their sequence. The order of the
-//! commits is not known any more. But for one ordering key, the sequence has the same order if its transactions wait
-//! for each other. See `docs/contributing/decisions/0009`.
+//! The source returns all rows as one transaction, table after table, ordered by their sequence column. The commit
+//! order is no longer known. But within one ordering key, the sequence order equals the commit order if the key's
+//! transactions wait for each other. See `docs/contributing/decisions/0009`.
 
 mod preview;
 mod rewrite;
@@ -34,10 +35,10 @@ use waljet_pipeline::{
 use super::catch_up_lock::CatchUpLock;
 use super::replay::read_clock;
 use crate::connect::commands;
-use crate::connect::control::{Control, REPEATABLE_READ};
-use crate::connect::dial::Stream;
+use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
+use crate::connect::dial::ServerSocket;
 use crate::connect::identify::identify_with_end;
-use crate::connect::keepalives::Reading;
+use crate::connect::keepalives::ReadPattern;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{optional, text, value};
 use crate::connect::server_error::ServerError;
@@ -98,7 +99,7 @@ pub struct ReplayRows {
     pub until: Option<String>,
     /// Only these event ids; empty for all.
     pub ids: Vec<String>,
-    /// Only these aggregates, as somebody has [pasted](waljet_event::pasted) them; empty for all.
+    /// Only these aggregates, in the form in which a user has [pasted](waljet_event::pasted) them; empty for all.
     pub aggregates: Vec<String>,
     /// Only this many rows of each table, the last ones.
     pub last: Option<u32>,
@@ -170,7 +171,8 @@ impl ReplayRows {
                     quote_literal(kind),
                     is_id(&value_sql(aggregate_id), id)
                 );
-                // A number or a UUID after the slash leaves no doubt, and without the texts, an index can find it.
+                // A number or a UUID after the slash is unambiguous. Leaving out the text comparison allows an index
+                // scan.
                 let is_plain = id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
                     && id.bytes().any(|byte| byte.is_ascii_digit());
                 if is_plain && constant(aggregate_type) != Some("") { typed } else { format!("{typed} OR {as_texts}") }
@@ -188,12 +190,13 @@ impl ReplayRows {
     }
 }
 
-/// PostgreSQL names only the type of a column, and not the flag whose value does not fit it.
-fn explain_misfit(fault: Fault) -> Fault {
+/// Rewords the error for a value of the wrong type: PostgreSQL names only the column's type, and not the flag that had
+/// the value.
+fn explain_type_mismatch(fault: Fault) -> Fault {
     if !ServerError::is_no_such_value(&fault) {
         return fault;
     }
-    let message = "no row can have the id or the aggregate that is named: it does not fit its column".to_owned();
+    let message = "the specified id or aggregate is not a valid value for the type of its column".to_owned();
     Fault { message, ..fault }.hint("--id takes the id of an event, and --aggregate TYPE/ID that of an aggregate")
 }
 
@@ -205,18 +208,18 @@ fn value_sql(column: &str) -> String {
 /// A [`Source`] that reads rows from tables.
 pub struct TableSource {
     /// Why the tables are read.
-    purpose: Purpose,
+    purpose: ReadPurpose,
     identity: Identity,
     at: Lsn,
     /// Keeps the exported snapshot valid.
-    _snapshot: Option<Wire<Stream>>,
+    _snapshot: Option<Wire<ServerSocket>>,
     /// The session with the transaction that reads the tables.
-    control: Control,
+    control: ControlConnection,
     role: String,
     /// The tables that are not read yet.
-    remaining: VecDeque<Part>,
-    current: Option<Current>,
-    state: State,
+    remaining: VecDeque<PendingTable>,
+    current: Option<CurrentTable>,
+    state: TableReadState,
     done: watch::Sender<bool>,
 }
 
@@ -227,7 +230,7 @@ impl std::fmt::Debug for TableSource {
 }
 
 /// A table that is not read yet.
-struct Part {
+struct PendingTable {
     name: TableName,
     layout: TableLayout,
     /// The `FROM` clause for its rows.
@@ -237,7 +240,7 @@ struct Part {
 }
 
 /// The table that is being read.
-struct Current {
+struct CurrentTable {
     table: Oid,
     columns: Vec<String>,
     rows: Pin<Box<SimpleQueryStream>>,
@@ -245,7 +248,7 @@ struct Current {
 
 /// The reason for reading the tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Purpose {
+enum ReadPurpose {
     /// A catch-up.
     CatchUp,
     /// A replay.
@@ -254,7 +257,7 @@ enum Purpose {
 
 /// The progress of the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum TableReadState {
     Unconnected,
     Begin,
     Rows,
@@ -263,8 +266,14 @@ enum State {
 }
 
 impl TableSource {
-    /// Makes an unconnected source that ends with the WAL of `identity`. `control` has begun the transaction.
-    fn new(purpose: Purpose, identity: Identity, control: Control, role: String, remaining: VecDeque<Part>) -> Self {
+    /// Creates an unconnected source that ends with the WAL of `identity`. `control` has begun the transaction.
+    fn new(
+        purpose: ReadPurpose,
+        identity: Identity,
+        control: ControlConnection,
+        role: String,
+        remaining: VecDeque<PendingTable>,
+    ) -> Self {
         let (at, done) = (identity.wal_end, watch::Sender::new(false));
         Self {
             purpose,
@@ -275,7 +284,7 @@ impl TableSource {
             role,
             remaining,
             current: None,
-            state: State::Unconnected,
+            state: TableReadState::Unconnected,
             done,
         }
     }
@@ -291,7 +300,7 @@ impl TableSource {
             if let SlotLifetime::Kept(name, _) = &options.slot {
                 slot::validate_name(name)?;
             }
-            let control = Control::connect(&options.connect).await?;
+            let control = ControlConnection::connect(&options.connect).await?;
             let parts = parts(&control, &options.tables).await?;
             let mut wire = Wire::connect(&options.connect, &control.endpoint).await?;
             let system = commands::identity(&mut wire).await?;
@@ -299,7 +308,7 @@ impl TableSource {
             let (at, snapshot) = create_slot(&mut wire, &control, &options).await?;
             let identity = Identity { wal_end: at, slot_confirmed: stored_before(&options.tables, at), ..system };
             let role = options.connect.user().to_owned();
-            let started = start_reading(&control, &parts, &role, &snapshot).await;
+            let started = begin_snapshot_read(&control, &parts, &role, &snapshot).await;
             let (visible, rows) = match started {
                 Ok(started) => started,
                 Err(fault) => {
@@ -316,7 +325,7 @@ impl TableSource {
                 visible: Visible { snapshot: visible, after: at },
                 rows,
             };
-            let source = Self::new(Purpose::CatchUp, identity, control, role, parts);
+            let source = Self::new(ReadPurpose::CatchUp, identity, control, role, parts);
             Ok((Self { _snapshot: Some(wire), ..source }, about))
         })
     }
@@ -329,12 +338,13 @@ impl TableSource {
     /// A column is missing, a value does not fit its column, or the role may not read the table.
     pub fn replay(options: &ReplayRows) -> BoxFuture<'_, Result<(Self, u64), Fault>> {
         Box::pin(async move {
-            let control = Control::connect(&options.connect).await?;
+            let control = ControlConnection::connect(&options.connect).await?;
             let mut parts = VecDeque::new();
             for table in &options.tables {
                 let from = options.source(table)?;
                 parts.push_back(
-                    Part::read(&control, &table.table, table.needed(), &from, &quote_ident(&table.order)).await?,
+                    PendingTable::read(&control, &table.table, table.needed(), &from, &quote_ident(&table.order))
+                        .await?,
                 );
             }
             let (history, at) = identify_with_end(&options.connect, &control).await?;
@@ -342,8 +352,8 @@ impl TableSource {
             control.set(&[("statement_timeout", "0")]).await?;
             control.begin("start to read", REPEATABLE_READ).await?;
             let role = options.connect.user().to_owned();
-            let rows = count(&control, &parts, &role, REPLAY_TABLE).await.map_err(explain_misfit)?;
-            Ok((Self::new(Purpose::Replay, identity, control, role, parts), rows))
+            let rows = count(&control, &parts, &role, REPLAY_TABLE).await.map_err(explain_type_mismatch)?;
+            Ok((Self::new(ReadPurpose::Replay, identity, control, role, parts), rows))
         })
     }
 
@@ -371,11 +381,11 @@ impl TableSource {
 
     fn interrupted(&self, what: &str) -> Fault {
         match self.purpose {
-            Purpose::CatchUp => {
+            ReadPurpose::CatchUp => {
                 Fault::acting(CATCH_UP, Action::Gap, format!("the catch-up from the table stopped: {what}"))
                     .hint(hint!("start it again: {}; events that are already stored are not sent again", CatchUp))
             }
-            Purpose::Replay => Fault::new(REPLAY_TABLE, format!("the replay stopped: {what}")),
+            ReadPurpose::Replay => Fault::new(REPLAY_TABLE, format!("the replay stopped: {what}")),
         }
     }
 
@@ -386,10 +396,10 @@ impl TableSource {
             .control
             .stream("read the table", &part.sql())
             .await
-            .map_err(|fault| part.readable(fault, &self.role))?;
-        let Some(Part { layout, .. }) = self.remaining.pop_front() else { return Ok(None) };
+            .map_err(|fault| part.hint_missing_select(fault, &self.role))?;
+        let Some(PendingTable { layout, .. }) = self.remaining.pop_front() else { return Ok(None) };
         let columns = layout.columns.iter().map(|column| column.name.clone()).collect();
-        self.current = Some(Current { table: layout.table, columns, rows: Box::pin(rows) });
+        self.current = Some(CurrentTable { table: layout.table, columns, rows: Box::pin(rows) });
         Ok(Some(SourceChange::Layout(Box::new(layout))))
     }
 
@@ -419,40 +429,41 @@ impl TableSource {
 
 impl Source for TableSource {
     async fn connect(&mut self, _: Option<Resume>) -> Result<Identity, Fault> {
-        if self.state != State::Unconnected {
+        if self.state != TableReadState::Unconnected {
             return Err(self.interrupted("its connection was lost"));
         }
-        self.state = State::Begin;
+        self.state = TableReadState::Begin;
         Ok(self.identity.clone())
     }
 
     async fn next(&mut self) -> Result<Frame, Fault> {
         let commit_lsn = self.commit_lsn();
         match self.state {
-            State::Begin => {
-                // The real times are not known. Readers rely on no commit being later, by the database's clock.
+            TableReadState::Begin => {
+                // The real commit times are unknown. Use the database's clock, since readers rely on no commit being
+                // later.
                 let read = read_clock(&self.control).await;
                 let commit_time = read.map_err(|fault| self.interrupted("reading the table failed").cause(fault))?;
-                self.state = State::Rows;
+                self.state = TableReadState::Rows;
                 Ok(self.frame(SourceChange::Begin { commit_lsn, commit_time, xid: Xid(0) }))
             }
-            State::Rows => {
+            TableReadState::Rows => {
                 if let Some(row) = self.row().await? {
                     return Ok(self.frame(row));
                 }
                 if let Some(layout) = self.next_table().await? {
                     return Ok(self.frame(layout));
                 }
-                self.state = State::Committed;
+                self.state = TableReadState::Committed;
                 Ok(self.frame(SourceChange::Commit { commit_lsn, end_lsn: self.at }))
             }
-            State::Unconnected => Err(self.interrupted("it is not connected")),
+            TableReadState::Unconnected => Err(self.interrupted("it is not connected")),
             // If there was no row, only this keepalive reports the end.
-            State::Committed => {
-                self.state = State::Ended;
+            TableReadState::Committed => {
+                self.state = TableReadState::Ended;
                 Ok(Frame::Keepalive { wal_end: self.at })
             }
-            State::Ended => std::future::pending().await,
+            TableReadState::Ended => std::future::pending().await,
         }
     }
 
@@ -467,10 +478,10 @@ impl Source for TableSource {
     }
 }
 
-impl Part {
-    /// Reads the table's columns from the catalogue. `from` is the `FROM` clause for its rows.
+impl PendingTable {
+    /// Reads the table's columns from the catalog. `from` is the `FROM` clause for its rows.
     async fn read(
-        control: &Control,
+        control: &ControlConnection,
         table: &TableName,
         needed: impl IntoIterator<Item = &String>,
         from: &str,
@@ -508,20 +519,20 @@ impl Part {
     }
 
     /// Adds a hint with the missing privilege, if that is the fault.
-    fn readable(&self, fault: Fault, role: &str) -> Fault {
+    fn hint_missing_select(&self, fault: Fault, role: &str) -> Fault {
         error::hint_grant(fault, "SELECT", &self.name.quoted(), role)
     }
 }
 
 /// Reads the columns of the tables of a catch-up.
-async fn parts(control: &Control, tables: &[TableRows]) -> Result<VecDeque<Part>, Fault> {
+async fn parts(control: &ControlConnection, tables: &[TableRows]) -> Result<VecDeque<PendingTable>, Fault> {
     let mut parts = VecDeque::new();
     for rows in tables {
         let column = rows.sequence.as_ref().or(rows.created_at.as_ref());
         let needed = rows.stored.iter().map(|(xid, _)| xid).chain(column);
         let order = order_by(column.map(String::as_str), rows.sequence.is_some());
         let from = format!("FROM {}{}", rows.table.quoted(), not_stored(rows.stored.as_ref(), rows.filter.as_deref()));
-        parts.push_back(Part::read(control, &rows.table, needed, &from, &order).await?);
+        parts.push_back(PendingTable::read(control, &rows.table, needed, &from, &order).await?);
     }
     Ok(parts)
 }
@@ -533,8 +544,8 @@ fn stored_before(tables: &[TableRows], at: Lsn) -> Lsn {
 
 /// Creates the slot, and returns its position and the name of its snapshot.
 async fn create_slot(
-    wire: &mut Wire<Stream>,
-    control: &Control,
+    wire: &mut Wire<ServerSocket>,
+    control: &ControlConnection,
     options: &TableOptions,
 ) -> Result<(Lsn, String), Fault> {
     let context = match &options.slot {
@@ -542,7 +553,7 @@ async fn create_slot(
         SlotLifetime::Temporary => "create a temporary slot".to_owned(),
     };
     let limit = options.wait.as_millis().max(1);
-    wire.ask_for_keepalives(Reading::Prompt);
+    wire.ask_for_keepalives(ReadPattern::Prompt);
     // The limit for locks also applies to the wait for older transactions.
     wire.query(&context, &format!("SET lock_timeout = {limit}")).await?;
     let sql = slot::export_command(&options.slot, control.version);
@@ -553,13 +564,13 @@ async fn create_slot(
         let row = rows.first()?;
         Some((row.get(1)?.as_deref()?.parse().ok()?, row.get(2)?.as_deref()?.to_owned()))
     };
-    parse().ok_or_else(|| error::protocol("its answer to CREATE_REPLICATION_SLOT is not valid"))
+    parse().ok_or_else(|| error::protocol("its response to CREATE_REPLICATION_SLOT is not valid"))
 }
 
 /// Starts a transaction with the snapshot. Returns the snapshot's text and the number of rows.
-async fn start_reading(
-    control: &Control,
-    parts: &VecDeque<Part>,
+async fn begin_snapshot_read(
+    control: &ControlConnection,
+    parts: &VecDeque<PendingTable>,
     role: &str,
     snapshot: &str,
 ) -> Result<(String, u64), Fault> {
@@ -575,13 +586,18 @@ async fn start_reading(
 
 /// Counts the rows in the open transaction, so that progress can be shown. Fails with `code` if its snapshot hides a
 /// table's rows.
-async fn count(control: &Control, parts: &VecDeque<Part>, role: &str, code: Code) -> Result<u64, Fault> {
+async fn count(
+    control: &ControlConnection,
+    parts: &VecDeque<PendingTable>,
+    role: &str,
+    code: Code,
+) -> Result<u64, Fault> {
     let mut rows = 0;
     for part in parts {
         let count = format!("SELECT count(*) AS rows {}", part.from);
         // Counting reads whole tables, so it has a long limit.
         let row = control.rows_within("count the rows", &count, COUNT_TIMEOUT).await;
-        let row = row.map_err(|fault| part.readable(fault, role))?;
+        let row = row.map_err(|fault| part.hint_missing_select(fault, role))?;
         rewrite::check(control, &part.name, code).await?;
         rows += row.first().and_then(|row| text(row, "rows").parse::<u64>().ok()).unwrap_or(0);
     }

@@ -1,10 +1,10 @@
-//! Counts the events that a slot has and the relay has not published. The slot does not move.
+//! Counts the events in a slot that the relay has not published, without advancing the slot.
 
 use futures_util::future::BoxFuture;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::parsed;
 use crate::options::SourceOptions;
 use crate::sql::{quote_ident, quote_literal};
@@ -13,7 +13,7 @@ use crate::sql::{quote_ident, quote_literal};
 ///
 /// # Errors
 ///
-/// A session reads the slot, its WAL is lost, or it has more than the server decodes within the time of a statement.
+/// Another session is reading the slot, its WAL is lost, or decoding exceeds the statement timeout.
 pub fn unread_events<'a>(
     options: &'a SourceOptions,
     message_prefix: Option<&'a str>,
@@ -41,7 +41,7 @@ pub fn unread_events<'a>(
             up_to.map_or_else(|| "NULL".to_owned(), |lsn| format!("'{lsn}'")),
             quote_literal(&quote_ident(&options.publication))
         );
-        let control = Control::connect(&options.connect).await?;
+        let control = ControlConnection::connect(&options.connect).await?;
         parsed(&control.row(&format!("count the events in slot {:?}", options.slot), &sql).await?, "events")
     })
 }

@@ -1,4 +1,7 @@
-//! Stores the checkpoint as a row of `waljet.checkpoint`. It shares the control connection with the source.
+//! Stores the checkpoint, the position up to which all events are in the stream, as a row of `waljet.checkpoint`.
+//!
+//! Invariant: the slot is never confirmed past the checkpoint. A running relay writes with a conditional upsert, which
+//! never moves the checkpoint backwards. The store shares the control connection with the source.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,11 +17,11 @@ use waljet_pipeline::{
     Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, Visible, database_went_back, store_check,
 };
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, if_present, optional, text};
 use crate::connect::server_error::ServerError;
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error;
 use crate::error::{ROW_SECURITY, STANDBY};
 use crate::sql::quote_literal;
@@ -33,18 +36,19 @@ pub(crate) const HAS_EVENT: &str = "EXISTS (SELECT FROM pg_attribute JOIN pg_cla
       JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = 'waljet' AND relname = 'checkpoint' \
       AND attname = 'stream_event' AND NOT attisdropped)";
 
-/// The WAL that storing a checkpoint writes. Measured were 280 bytes. The limit is higher, but too low to hide an event
+/// An upper bound for the WAL that storing a checkpoint writes (measured: 280 bytes). It is too small to hide an event
 /// with its commit.
-const OWN_WAL: u64 = 384;
+const MAX_CHECKPOINT_WAL_BYTES: u64 = 384;
 
 /// Stores checkpoints in the source database.
 #[derive(Clone, Debug)]
 pub struct CheckpointTable {
     connect: ConnectOptions,
     slot: String,
-    control: SharedControl,
-    /// The session of a lock. If there is one, no other session loads or saves.
-    only_session: Option<Arc<Control>>,
+    control: SharedControlConnection,
+    /// The session that holds the catch-up lock. If set, all loads and saves use it, so they fail once the lock is
+    /// lost.
+    lock_session: Option<Arc<ControlConnection>>,
     /// Whether the table has the column `stream_event`. If not, checkpoints are stored without the stream's last event,
     /// until `waljet init` adds the column.
     has_event: Arc<AtomicBool>,
@@ -76,31 +80,31 @@ impl KnownRow {
 }
 
 impl CheckpointTable {
-    /// Makes a store for the checkpoint of a slot. `control` is the connection of the source, so that a relay has only
-    /// one.
+    /// Creates a store for the checkpoint of a slot. `control` is the source's control connection, so that a relay
+    /// needs only one.
     #[must_use]
-    pub fn new(connect: ConnectOptions, slot: impl Into<String>, control: SharedControl) -> Self {
+    pub fn new(connect: ConnectOptions, slot: impl Into<String>, control: SharedControlConnection) -> Self {
         Self {
             connect,
             slot: slot.into(),
             control,
-            only_session: None,
+            lock_session: None,
             has_event: Arc::default(),
             seen: Arc::default(),
         }
     }
 
-    /// Makes a store that fails when this session has ended.
-    pub(crate) fn in_session(connect: ConnectOptions, slot: &str, session: Arc<Control>) -> Self {
-        Self { only_session: Some(session), ..Self::new(connect, slot, SharedControl::default()) }
+    /// Creates a store that fails when this session has ended.
+    pub(crate) fn in_session(connect: ConnectOptions, slot: &str, session: Arc<ControlConnection>) -> Self {
+        Self { lock_session: Some(session), ..Self::new(connect, slot, SharedControlConnection::default()) }
     }
 
-    async fn read(&self, control: &Control) -> Result<Option<Checkpoint>, Fault> {
+    async fn read_row(&self, control: &ControlConnection) -> Result<Option<Checkpoint>, Fault> {
         // The row on a standby belongs to the relay that reads the primary's slot.
         if control.standby {
-            return Err(read_only());
+            return Err(standby_fault());
         }
-        let is_current = self.seen().map_or_else(|| "true".to_owned(), KnownRow::is_current_or_later);
+        let is_current = self.last_seen_row().map_or_else(|| "true".to_owned(), KnownRow::is_current_or_later);
         let sql = format!(
             "SELECT {HAS_EVENT} AS has_event; \
              SELECT system_id, timeline, confirmed_lsn, stream, stream_created, stream_sequence, \
@@ -109,7 +113,7 @@ impl CheckpointTable {
              FROM {CHECKPOINT_TABLE} old WHERE slot = {}",
             quote_literal(&self.slot)
         );
-        let rows = control.rows("read the checkpoint", &sql).await.map_err(|fault| self.explain(fault))?;
+        let rows = control.rows("read the checkpoint", &sql).await.map_err(|fault| self.explain_table_error(fault))?;
         let [columns, found @ ..] = rows.as_slice() else {
             return Err(error::protocol("it sent too few rows for the checkpoint"));
         };
@@ -118,22 +122,22 @@ impl CheckpointTable {
         let is_current = flag(found, "kept");
         let found = checkpoint(found)?;
         if !is_current {
-            // Report this once. From now on, the row in the table counts.
-            let seen = self.lock().take().map_or(Lsn::ZERO, |seen| seen.confirmed.lsn);
+            // Report the rollback only once, and trust the stored row from now on.
+            let seen = self.lock_last_seen().take().map_or(Lsn::ZERO, |seen| seen.confirmed.lsn);
             let what = format!("{CHECKPOINT_TABLE} is at {}, but was at {seen} before", found.confirmed.lsn);
             return Err(database_went_back(&what));
         }
-        *self.lock() = Some(KnownRow { confirmed: found.confirmed, at: found.at });
+        *self.lock_last_seen() = Some(KnownRow { confirmed: found.confirmed, at: found.at });
         Ok(Some(found))
     }
 
-    /// Reads the checkpoint as the owner of its table. `waljet init` may run as a superuser, and even reading a table can
-    /// run code of its owner.
+    /// Reads the checkpoint as the owner of its table. `waljet init` may run as a superuser, and even reading a table
+    /// can run code of its owner.
     pub fn load_as_owner(&self) -> BoxFuture<'_, Result<Option<Checkpoint>, Fault>> {
         Box::pin(async move {
-            let control = self.connect.turn().await?;
+            let control = self.connect.acquire().await?;
             if control.standby {
-                return Err(read_only());
+                return Err(standby_fault());
             }
             let query = format!(
                 "SELECT *, (extract(epoch FROM updated_at) * 1000000)::bigint AS at FROM {CHECKPOINT_TABLE} \
@@ -144,7 +148,11 @@ impl CheckpointTable {
                 stream_sequence text, stream_event text, snapshot text, snapshot_after text, publication text, \
                 gap text, at text";
             let row = control.row_as_owner("read the checkpoint", &["checkpoint"], (&query, columns)).await;
-            row.inspect(|_| control.keep()).map_err(|fault| self.explain(fault))?.as_ref().map(checkpoint).transpose()
+            row.inspect(|_| control.keep_open())
+                .map_err(|fault| self.explain_table_error(fault))?
+                .as_ref()
+                .map(checkpoint)
+                .transpose()
         })
     }
 
@@ -153,21 +161,21 @@ impl CheckpointTable {
     /// # Errors
     ///
     /// The table cannot be read, or any fault of the connection.
-    pub async fn look(&self) -> Result<Option<Checkpoint>, Fault> {
-        // Behind a fence, a new connection cannot lead to another server than the common one.
-        if self.connect.fence.is_some() { self.read_in_turn().await } else { self.load().await }
+    pub async fn load_read_only(&self) -> Result<Option<Checkpoint>, Fault> {
+        // With a fence, a new connection reaches the same server as the process-wide one, so reuse that.
+        if self.connect.fence.is_some() { self.read_over_common_connection().await } else { self.load().await }
     }
 
-    async fn read_in_turn(&self) -> Result<Option<Checkpoint>, Fault> {
-        let control = self.connect.turn().await?;
-        self.read(&control).await.inspect(|_| control.keep())
+    async fn read_over_common_connection(&self) -> Result<Option<Checkpoint>, Fault> {
+        let control = self.connect.acquire().await?;
+        self.read_row(&control).await.inspect(|_| control.keep_open())
     }
 
-    fn seen(&self) -> Option<KnownRow> {
-        *self.lock()
+    fn last_seen_row(&self) -> Option<KnownRow> {
+        *self.lock_last_seen()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<KnownRow>> {
+    fn lock_last_seen(&self) -> MutexGuard<'_, Option<KnownRow>> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -184,17 +192,17 @@ impl CheckpointTable {
 
     async fn read_and_check(&self) -> Result<Option<Checkpoint>, Fault> {
         let control = self.control.current_or_new(&self.connect).await?;
-        let found = self.read(&control).await?;
+        let found = self.read_row(&control).await?;
         let sql = format!(
             "SELECT has_table_privilege('{CHECKPOINT_TABLE}', 'INSERT') \
              AND has_table_privilege('{CHECKPOINT_TABLE}', 'UPDATE') AS granted"
         );
         let row = control.row("check the privileges for the checkpoint table", &sql).await?;
-        if flag(&row, "granted") { Ok(found) } else { Err(self.not_granted()) }
+        if flag(&row, "granted") { Ok(found) } else { Err(self.missing_privilege_fault()) }
     }
 
-    /// Makes an error of the server about the table more precise.
-    fn explain(&self, fault: Fault) -> Fault {
+    /// Replaces a server error about the table with a fault that says how to fix it.
+    fn explain_table_error(&self, fault: Fault) -> Fault {
         let state = fault.cause.as_deref().and_then(|cause| cause.downcast_ref::<ServerError>());
         match state.map(|error| error.sqlstate.as_str()) {
             Some("42P01" | "3F000") => {
@@ -207,19 +215,20 @@ impl CheckpointTable {
                 Fault::acting(CHECKPOINT_MISSING, Action::Halt, what)
                     .hint(hint!("DROP TABLE {CHECKPOINT_TABLE}; then {}", Init))
             }
-            Some("42501") if fault.code != ROW_SECURITY => self.not_granted(),
-            Some("25006") if fault.code == STANDBY => read_only(),
+            Some("42501") if fault.code != ROW_SECURITY => self.missing_privilege_fault(),
+            Some("25006") if fault.code == STANDBY => standby_fault(),
             _ => fault,
         }
     }
 
-    fn not_granted(&self) -> Fault {
+    fn missing_privilege_fault(&self) -> Fault {
         let privileges = if self.connect.only_reads { error::READ } else { &["SELECT", "INSERT", "UPDATE"] };
         let fault = error::not_granted(CHECKPOINT_MISSING, privileges, CHECKPOINT_TABLE, self.connect.user());
         Fault { action: Action::Halt, ..fault }
     }
 
-    fn statement(&self, checkpoint: &Checkpoint, replace: Replace) -> String {
+    /// Returns the upsert that stores a checkpoint. With [`Replace::Earlier`], it leaves a later checkpoint unchanged.
+    fn upsert_sql(&self, checkpoint: &Checkpoint, replace: Replace) -> String {
         let literal = |text: Option<&str>| text.map_or_else(|| "NULL".to_owned(), quote_literal);
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
         let (stream, visible) = (checkpoint.stream.as_ref(), checkpoint.visible.as_ref());
@@ -228,7 +237,7 @@ impl CheckpointTable {
             Replace::Anything => String::new(),
             Replace::Earlier => {
                 let is_current =
-                    self.seen().map(|seen| format!(" AND {}", seen.is_current_or_later())).unwrap_or_default();
+                    self.last_seen_row().map(|seen| format!(" AND {}", seen.is_current_or_later())).unwrap_or_default();
                 format!(
                     " WHERE old.system_id = EXCLUDED.system_id \
                      AND (old.timeline, old.confirmed_lsn) <= (EXCLUDED.timeline, EXCLUDED.confirmed_lsn) \
@@ -271,7 +280,7 @@ impl Checkpoints for CheckpointTable {
     }
 
     fn own_wal(&self) -> u64 {
-        OWN_WAL
+        MAX_CHECKPOINT_WAL_BYTES
     }
 
     fn in_database(&self) -> bool {
@@ -279,40 +288,41 @@ impl Checkpoints for CheckpointTable {
     }
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
-        if let Some(session) = &self.only_session {
-            return self.read(session).await;
+        if let Some(session) = &self.lock_session {
+            return self.read_row(session).await;
         }
         if self.connect.only_reads {
-            return self.read_in_turn().await;
+            return self.read_over_common_connection().await;
         }
         // Use a new connection, because the old one may lead to a server that was replaced.
         let control = Arc::new(self.control.connect(&self.connect).await?);
         self.control.put_unused(Arc::clone(&control));
-        self.read(&control).await
+        self.read_row(&control).await
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        let control = match self.only_session.clone().or_else(|| self.control.current()) {
+        let control = match self.lock_session.clone().or_else(|| self.control.current()) {
             Some(control) => control,
             // A running relay only writes over the connection whose database was verified.
             None if replace == Replace::Earlier => {
                 return Err(error::lost("store the checkpoint", io::ErrorKind::NotConnected.into()));
             }
             None => {
-                let control = Arc::new(Control::connect(&self.connect).await?);
+                let control = Arc::new(ControlConnection::connect(&self.connect).await?);
                 self.control.put(Arc::clone(&control));
                 control
             }
         };
-        let statement = self.statement(checkpoint, replace);
-        let written = control.rows("store the checkpoint", &statement).await.map_err(|fault| self.explain(fault))?;
+        let upsert_sql = self.upsert_sql(checkpoint, replace);
+        let written =
+            control.rows("store the checkpoint", &upsert_sql).await.map_err(|fault| self.explain_table_error(fault))?;
         if let Some(row) = written.first() {
             let at = Timestamp::from_unix_micros(text(row, "at").parse().map_err(error::protocol)?);
-            *self.lock() = Some(KnownRow { confirmed: checkpoint.confirmed, at });
+            *self.lock_last_seen() = Some(KnownRow { confirmed: checkpoint.confirmed, at });
             return Ok(());
         }
-        // The row belongs to another relay. If it is later, it stays.
-        let stored = self.read(&control).await?;
+        // Nothing was written, so another relay has stored the row. A later checkpoint is kept.
+        let stored = self.read_row(&control).await?;
         stored.map_or(Ok(true), |stored| replace.permits(&stored, checkpoint)).map(drop)
     }
 }
@@ -340,9 +350,10 @@ pub(crate) fn checkpoint(row: &SimpleQueryRow) -> Result<Checkpoint, Fault> {
 }
 
 /// Returns the fault for a standby, which accepts no writes.
-fn read_only() -> Fault {
+fn standby_fault() -> Fault {
     let what = format!("the server is a standby, and {CHECKPOINT_TABLE} cannot be written there");
-    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint("set checkpoint.store = \"nats\"")
+    Fault::acting(CHECKPOINT_MISSING, Action::Halt, what)
+        .hint("connect to the primary, or store the checkpoint in NATS: set checkpoint.store = \"nats\"")
 }
 
 #[cfg(test)]
@@ -352,7 +363,11 @@ mod tests {
     use super::*;
 
     fn table() -> CheckpointTable {
-        CheckpointTable::new(ConnectOptions::parse("host=h user=o'brien").unwrap(), "w", SharedControl::default())
+        CheckpointTable::new(
+            ConnectOptions::parse("host=h user=o'brien").unwrap(),
+            "w",
+            SharedControlConnection::default(),
+        )
     }
 
     fn example() -> Checkpoint {
@@ -374,7 +389,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_quoted_and_never_goes_back_unless_it_may() {
-        let sql = table().statement(&example(), Replace::Earlier);
+        let sql = table().upsert_sql(&example(), Replace::Earlier);
         assert!(
             sql.contains(
                 "'w', 18446744073709551615, 2, '0/16B3748', 'O''S', '2026-01-01T00:00:00Z', 7, NULL, NULL, NULL, NULL"
@@ -388,7 +403,7 @@ mod tests {
             ),
             "{sql}"
         );
-        let sql = table().statement(&Checkpoint { stream: None, ..example() }, Replace::Anything);
+        let sql = table().upsert_sql(&Checkpoint { stream: None, ..example() }, Replace::Anything);
         assert!(sql.contains("'0/16B3748', NULL, NULL, NULL, NULL, NULL, NULL, NULL, now()"), "{sql}");
         assert!(!sql.contains("WHERE"), "{sql}");
     }
@@ -396,9 +411,9 @@ mod tests {
     #[test]
     fn a_table_of_format_1_is_written_without_the_column_that_it_lacks() {
         let table = table();
-        assert!(!table.statement(&example(), Replace::Earlier).contains("stream_event"));
+        assert!(!table.upsert_sql(&example(), Replace::Earlier).contains("stream_event"));
         table.has_event.store(true, Ordering::Relaxed);
-        let sql = table.statement(&example(), Replace::Earlier);
+        let sql = table.upsert_sql(&example(), Replace::Earlier);
         assert!(sql.contains("updated_at, stream_event) VALUES") && sql.contains("now(), '7 1:1:0/5:2') ON"), "{sql}");
         assert!(sql.contains("stream_event = EXCLUDED.stream_event WHERE"), "{sql}");
     }
@@ -406,16 +421,16 @@ mod tests {
     #[test]
     fn what_was_written_has_to_be_there_when_it_is_written_again() {
         let table = table();
-        *table.lock() = Some(KnownRow { confirmed: example().confirmed, at: Timestamp::from_unix_micros(5) });
-        let sql = table.statement(&example(), Replace::Earlier);
+        *table.lock_last_seen() = Some(KnownRow { confirmed: example().confirmed, at: Timestamp::from_unix_micros(5) });
+        let sql = table.upsert_sql(&example(), Replace::Earlier);
         assert!(sql.contains(">= 5 OR (old.timeline, old.confirmed_lsn) >= (2, '0/16B3748')"), "{sql}");
         assert!(sql.contains("<> '00000002')"), "{sql}");
-        assert!(!table.statement(&example(), Replace::Anything).contains("pg_walfile_name"));
+        assert!(!table.upsert_sql(&example(), Replace::Anything).contains("pg_walfile_name"));
     }
 
     #[test]
     fn a_missing_grant_is_named_with_the_statement_that_gives_it() {
-        let hint = table().not_granted().hint.unwrap();
+        let hint = table().missing_privilege_fault().hint.unwrap();
         assert!(hint.ends_with("ON waljet.checkpoint TO \"o'brien\";"), "{hint}");
     }
 }

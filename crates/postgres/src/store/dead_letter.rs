@@ -1,5 +1,7 @@
-//! Stores dead letters as rows of `waljet.dead_letter`. They have their own connection, because writing a large payload
-//! takes long.
+//! The relay's dead-letter queue, stored as rows of `waljet.dead_letter`.
+//!
+//! The store has its own connection, because writing a large payload is slow. Each relay writes a random token when it
+//! loads the queue, and checks the token in later transactions. This fences off a relay that has been replaced.
 
 mod operator;
 mod row;
@@ -21,12 +23,12 @@ use waljet_pipeline::dead_letter::{DeadLetter, DeadLetters, KnownDeadLetters, Op
 use waljet_pipeline::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, DEAD_LETTERS_UNAVAILABLE};
 use waljet_pipeline::{IdDigest, StreamMark, dead_letter_store_check};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::{Reopening, Turn};
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::server_error::ServerError;
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{READ, ROW_SECURITY, not_granted};
 use crate::sql::quote_literal;
 use crate::store::locked::hint_at_lock;
@@ -38,14 +40,14 @@ pub const DEAD_LETTER_TABLE: &str = "waljet.dead_letter";
 const TABLES: &str = "waljet.dead_letter, waljet.dead_letter_payload, waljet.dead_letter_relay";
 const PRIVILEGES: [&str; 4] = ["SELECT", "INSERT", "UPDATE", "DELETE"];
 
-/// The columns that [`row::place`] reads.
-const PLACE: &str = "commit_lsn::text, ordinal::text, (extract(epoch FROM commit_time) * 1000000)::bigint";
+/// The columns that [`row::position`] reads.
+const POSITION_COLUMNS: &str = "commit_lsn::text, ordinal::text, (extract(epoch FROM commit_time) * 1000000)::bigint";
 
 /// Payloads are stored in parts of this size.
 const PART: usize = 8 * 1024 * 1024;
 
 /// How long one step may take, for example one part on a slow disk, or a commit that waits for a standby.
-const STEP_LIMIT: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of characters in a relay's token.
 const TOKEN_LENGTH: usize = 16;
@@ -60,43 +62,43 @@ pub struct DeadLetterTable {
     slot: String,
     /// Identifies this relay.
     token: String,
-    connection: Reopening,
-    /// A relay that starts makes three requests, of which `forget` is the last. They share one login.
+    connection: LazyConnection,
+    /// Whether the three startup requests, of which `forget` is the last, have been made. They share one connection.
     has_started: AtomicBool,
 }
 
 /// Why a step failed.
 #[derive(Debug)]
-enum Failed {
+enum StepError {
     Client(tokio_postgres::Error),
-    /// There was no answer within [`STEP_LIMIT`].
+    /// There was no response within [`STEP_TIMEOUT`].
     TimedOut,
     /// Another relay has taken over the slot.
     TakenOver,
 }
 
-impl From<tokio_postgres::Error> for Failed {
+impl From<tokio_postgres::Error> for StepError {
     fn from(error: tokio_postgres::Error) -> Self {
         Self::Client(error)
     }
 }
 
-/// Waits for one step, with a limit: the server may hang, or a commit may wait for a standby that does not run.
-async fn step<T>(work: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, Failed> {
-    timeout(STEP_LIMIT, work).await.map_err(|_| Failed::TimedOut)?.map_err(Failed::Client)
+/// Runs one step with a timeout: the server may hang, or a commit may wait for a standby that is down.
+async fn with_timeout<T>(work: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, StepError> {
+    timeout(STEP_TIMEOUT, work).await.map_err(|_| StepError::TimedOut)?.map_err(StepError::Client)
 }
 
 impl DeadLetterTable {
-    /// Makes a store for the dead letters of a slot.
+    /// Creates a store for the dead letters of a slot.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: impl Into<String>) -> Self {
         let token = std::iter::repeat_with(fastrand::alphanumeric).take(TOKEN_LENGTH).collect();
-        let connection = Reopening::common_for_reading(&connect);
+        let connection = LazyConnection::common_for_reading(&connect);
         Self { connection, connect, slot: slot.into(), token, has_started: AtomicBool::new(false) }
     }
 
-    /// Checks that the tables can be used. It asks over the `shared` connection, if that is open.
-    pub fn check<'a>(&'a self, shared: &'a SharedControl) -> BoxFuture<'a, Check> {
+    /// Checks that the tables can be used. Uses the `shared` connection if it is open.
+    pub fn check<'a>(&'a self, shared: &'a SharedControlConnection) -> BoxFuture<'a, Check> {
         Box::pin(async move {
             let open = match self.count_open(shared).await {
                 Ok(open) => Ok(open),
@@ -107,7 +109,7 @@ impl DeadLetterTable {
     }
 
     /// Returns the numbers of the open dead letters, and of the events that are parked behind them.
-    async fn count_open(&self, shared: &SharedControl) -> Result<(usize, usize), Fault> {
+    async fn count_open(&self, shared: &SharedControlConnection) -> Result<(usize, usize), Fault> {
         let control = shared.current_or_new(&self.connect).await?;
         if control.standby {
             return Err(read_only());
@@ -130,7 +132,7 @@ impl DeadLetterTable {
         Ok((parsed(&row, "dead")?, parsed(&row, "parked")?))
     }
 
-    /// Makes an error of the server about the tables more precise.
+    /// Creates an error of the server about the tables more precise.
     fn explain(&self, fault: Fault) -> Fault {
         let state = fault.cause.as_deref().and_then(|cause| cause.downcast_ref::<ServerError>());
         match state.map(|error| error.sqlstate.as_str()) {
@@ -144,15 +146,15 @@ impl DeadLetterTable {
         }
     }
 
-    /// This is not [`DEAD_LETTERS_MISSING`]: there may be open dead letters, and later events of their ordering keys
-    /// must not be published.
+    /// Returns the fault for missing privileges. The code is not [`DEAD_LETTERS_MISSING`], because there may be open
+    /// dead letters, and later events of their ordering keys must not be published.
     fn not_granted(&self) -> Fault {
         let privileges = if self.connect.only_reads { READ } else { &PRIVILEGES };
         not_granted(DEAD_LETTERS_UNAVAILABLE, privileges, TABLES, self.connect.user())
     }
 
-    async fn connect(&self) -> Result<Control, Fault> {
-        let control = Control::connect(&self.connect).await?;
+    async fn connect(&self) -> Result<ControlConnection, Fault> {
+        let control = ControlConnection::connect(&self.connect).await?;
         if self.connect.only_reads {
             return Ok(control);
         }
@@ -172,38 +174,38 @@ impl DeadLetterTable {
     }
 
     /// Waits for the connection, and opens it if necessary.
-    async fn session(&self) -> Result<Turn<'_>, Fault> {
-        self.connection.turn(self.connect()).await.map_err(|fault| self.explain(fault))
+    async fn session(&self) -> Result<ConnectionGuard<'_>, Fault> {
+        self.connection.acquire(self.connect()).await.map_err(|fault| self.explain(fault))
     }
 
     /// Runs a request. Keeps the connection, unless something failed.
     async fn request<T>(
         &self,
         what: &str,
-        work: impl AsyncFnOnce(&mut Control) -> Result<T, Failed>,
+        work: impl AsyncFnOnce(&mut ControlConnection) -> Result<T, StepError>,
     ) -> Result<T, Fault> {
         let mut session = self.session().await?;
         let result = work(&mut session).await.map_err(|failed| match failed {
-            Failed::Client(cause) => self.explain(session.failed(what, cause)),
-            Failed::TakenOver => Fault::new(
+            StepError::Client(cause) => self.explain(session.failed(what, cause)),
+            StepError::TakenOver => Fault::new(
                 DEAD_LETTERS_TAKEN,
                 format!("could not {what}: another relay has taken over slot {:?}", self.slot),
             ),
-            Failed::TimedOut => Fault::new(
+            StepError::TimedOut => Fault::new(
                 DEAD_LETTERS_UNAVAILABLE,
-                format!("could not {what}: no answer within {STEP_LIMIT:?}"),
+                format!("could not {what}: no response within {STEP_TIMEOUT:?}"),
             )
             .hint(
                 "pg_stat_activity shows what the server waits for: a lock, or a standby in synchronous_standby_names",
             ),
         })?;
         session.note_idle();
-        session.keep();
+        session.keep_open();
         Ok(result)
     }
 
-    /// Returns the key of the mark of the published dead letters, as SQL. The mark is a second row beside the relay's
-    /// token, so it needs no privilege of its own. No slot has a slash in its name.
+    /// Returns, as SQL, the key of the row that records where in the stream dead letters were last published. That row
+    /// is in the same table as the relay's token, so it needs no extra privilege. Slot names cannot contain a slash.
     fn mark_key(&self) -> String {
         quote_literal(&format!("{}/published", self.slot))
     }
@@ -221,7 +223,7 @@ impl DeadLetterTable {
         if fault.code != DEAD_LETTERS_UNAVAILABLE {
             return fault;
         }
-        match async { Control::connect(&self.connect).await?.has_had_rows("dead_letter").await }.await {
+        match async { ControlConnection::connect(&self.connect).await?.has_had_rows("dead_letter").await }.await {
             Ok(false) => Fault { code: DEAD_LETTERS_MISSING, ..fault },
             _ => fault,
         }
@@ -235,15 +237,15 @@ impl DeadLetterTable {
             let what = "the standbys in synchronized_standby_slots have not received the dead letter";
             Fault::new(DEAD_LETTERS_UNAVAILABLE, what).hint("start the standbys, or remove them from the setting")
         };
-        // A polling relay has no slot, and its server may refuse the functions of the WAL.
+        // A polling relay has no slot, and its server may reject calls of the WAL functions.
         if session.version >= 170_000 && !self.connect.pooled {
-            timeout(STEP_LIMIT, self.poll_standbys(&session)).await.map_err(|_| late())??;
+            timeout(STEP_TIMEOUT, self.poll_standbys(&session)).await.map_err(|_| late())??;
         }
-        session.keep();
+        session.keep_open();
         Ok(())
     }
 
-    async fn poll_standbys(&self, control: &Control) -> Result<(), Fault> {
+    async fn poll_standbys(&self, control: &ControlConnection) -> Result<(), Fault> {
         let name = quote_literal(&self.slot);
         let sql = format!(
             "SELECT pg_current_wal_insert_lsn() AS end, \
@@ -279,7 +281,7 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn load(&self, since: &Position, ids: bool) -> Result<KnownDeadLetters, Fault> {
-        let read = async |session: &mut Control| load(session, &self.slot, &self.token, since, ids).await;
+        let read = async |session: &mut ControlConnection| load(session, &self.slot, &self.token, since, ids).await;
         let known = match self.request("read the dead letters", read).await {
             Ok(known) => known,
             Err(fault) => return Err(self.explain_unused(fault).await),
@@ -291,7 +293,7 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn put(&self, letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        let store = async |session: &mut Control| put(session, &self.slot, &self.token, letters).await;
+        let store = async |session: &mut ControlConnection| put(session, &self.slot, &self.token, letters).await;
         let open = self.request("store dead letters", store).await?;
         self.wait_for_standbys().await?;
         Ok(open)
@@ -302,7 +304,8 @@ impl DeadLetters for DeadLetterTable {
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
-        let read = async |session: &mut Control| take(session, &self.slot, &self.token, numbers, sequence).await;
+        let read =
+            async |session: &mut ControlConnection| take(session, &self.slot, &self.token, numbers, sequence).await;
         self.request("read dead letters", read).await
     }
 
@@ -319,7 +322,7 @@ impl DeadLetters for DeadLetterTable {
                 .map_err(|fault| self.explain(fault)),
             Err(fault) => Err(fault),
         };
-        // Each relay asks this when it starts.
+        // Each relay makes this request at startup.
         self.disconnect().await;
         let fault = match mark {
             Ok(rows) => return Ok(rows.first().and_then(|row| row.get(0)?.parse().ok())),
@@ -330,7 +333,10 @@ impl DeadLetters for DeadLetterTable {
 
     async fn set_published(&self, mark: &StreamMark) -> Result<(), Fault> {
         let sql = store_token(&self.mark_key(), &mark.to_string());
-        self.request("store where dead letters were published", async |session| step(session.execute(&sql)).await).await
+        self.request("store where dead letters were published", async |session| {
+            with_timeout(session.execute(&sql)).await
+        })
+        .await
     }
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
@@ -352,57 +358,60 @@ fn store_token(key: &str, token: &str) -> String {
 }
 
 async fn load(
-    session: &mut Control,
+    session: &mut ControlConnection,
     slot: &str,
     token: &str,
     since: &Position,
     ids: bool,
-) -> Result<KnownDeadLetters, Failed> {
+) -> Result<KnownDeadLetters, StepError> {
     let encoding = session.encoding;
     // This waits while another relay stores dead letters. It is one request, so that a frozen relay holds no lock.
-    step(session.execute(&store_token(&quote_literal(slot), token))).await?;
-    let transaction = step(session.transaction()).await?;
+    with_timeout(session.execute(&store_token(&quote_literal(slot), token))).await?;
+    let transaction = with_timeout(session.transaction()).await?;
     let (system, lsn) = (since.history.system_id.to_string(), since.commit_lsn.to_string());
     let sql = format!(
-        "SELECT {PLACE} FROM waljet.dead_letter \
+        "SELECT {POSITION_COLUMNS} FROM waljet.dead_letter \
          WHERE slot = $1 AND system_id = $2::text::numeric AND commit_lsn >= $3::text::pg_lsn"
     );
-    let places =
-        step(transaction.query_typed(&sql, &[(&slot, Type::TEXT), (&system, Type::TEXT), (&lsn, Type::TEXT)])).await?;
+    let positions =
+        with_timeout(transaction.query_typed(&sql, &[(&slot, Type::TEXT), (&system, Type::TEXT), (&lsn, Type::TEXT)]))
+            .await?;
     let columns = row::open(encoding);
     let event_id = format!("convert_to(event_id, '{encoding}') AS event_id");
     let sql = format!(
-        "SELECT {PLACE}, {event_id}, {columns} FROM waljet.dead_letter WHERE slot = $1 AND open ORDER BY number"
+        "SELECT {POSITION_COLUMNS}, {event_id}, {columns} FROM waljet.dead_letter WHERE slot = $1 AND \
+         open ORDER BY number"
     );
     let mut known = KnownDeadLetters::default();
-    let mut open = Box::pin(step(transaction.query_typed_raw(&sql, [(slot, Type::TEXT)])).await?);
-    while let Some(found) = step(open.try_next()).await? {
+    let mut open = Box::pin(with_timeout(transaction.query_typed_raw(&sql, [(slot, Type::TEXT)])).await?);
+    while let Some(found) = with_timeout(open.try_next()).await? {
         known.open.push(row::open_letter(&found));
-        known.events.push((row::place(&found).unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id(&found)));
+        known.events.push((row::position(&found).unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id(&found)));
     }
     let sql = format!("SELECT {event_id} FROM waljet.dead_letter WHERE slot = $1 AND state <> 'stored'");
-    let ids = if ids { step(transaction.query(&sql, &[&slot])).await? } else { Vec::new() };
-    known.places = places.iter().filter_map(row::place).collect();
+    let ids = if ids { with_timeout(transaction.query(&sql, &[&slot])).await? } else { Vec::new() };
+    known.places = positions.iter().filter_map(row::position).collect();
     known.ids = ids.iter().filter_map(id).collect();
-    drop((places, ids, open));
-    step(transaction.commit()).await.map(|()| known)
+    drop((positions, ids, open));
+    with_timeout(transaction.commit()).await.map(|()| known)
 }
 
 async fn put(
-    session: &mut Control,
+    session: &mut ControlConnection,
     slot: &str,
     token: &str,
     letters: &[DeadLetter],
-) -> Result<Vec<OpenDeadLetter>, Failed> {
+) -> Result<Vec<OpenDeadLetter>, StepError> {
     let insert = row::insert(session.encoding);
-    let transaction = step(session.transaction()).await?;
-    let insert = step(transaction.prepare(&insert)).await?;
-    let part = step(transaction.prepare(row::PART)).await?;
+    let transaction = with_timeout(session.transaction()).await?;
+    let insert = with_timeout(transaction.prepare(&insert)).await?;
+    let part = with_timeout(transaction.prepare(row::PART)).await?;
     // The statements are sent without waiting, and run in this order. So the numbers are in this order, too.
     let values: Vec<_> = letters.iter().map(|letter| row::values(slot, letter)).collect();
     let parameters: Vec<Vec<&(dyn ToSql + Sync)>> =
         values.iter().map(|row| row.iter().map(|value| &**value as _).collect()).collect();
-    let rows = step(try_join_all(parameters.iter().map(|values| transaction.query_one(&insert, values)))).await?;
+    let rows =
+        with_timeout(try_join_all(parameters.iter().map(|values| transaction.query_one(&insert, values)))).await?;
     // All small payloads need one round trip. Of a large payload, only one part is sent at a time.
     let payloads = letters.iter().zip(&rows).filter(|(_, row)| row.get("fresh")).filter_map(|(letter, row)| {
         let payload = letter.event.payload.as_ref()?;
@@ -412,43 +421,43 @@ async fn put(
     check_owner(&transaction, slot, token, "FOR SHARE").await?;
     let open = rows.iter().map(row::open_letter).collect();
     drop((rows, insert, part));
-    step(transaction.commit()).await.map(|()| open)
+    with_timeout(transaction.commit()).await.map(|()| open)
 }
 
 /// Fails if another relay has written its token. With a `lock`, none can write it until the transaction ends.
-async fn check_owner(transaction: &Transaction<'_>, slot: &str, token: &str, lock: &str) -> Result<(), Failed> {
+async fn check_owner(transaction: &Transaction<'_>, slot: &str, token: &str, lock: &str) -> Result<(), StepError> {
     let sql = format!("SELECT FROM waljet.dead_letter_relay WHERE slot = $1 AND token = $2 {lock}");
-    step(transaction.query_opt(&sql, &[&slot, &token])).await?.map(drop).ok_or(Failed::TakenOver)
+    with_timeout(transaction.query_opt(&sql, &[&slot, &token])).await?.map(drop).ok_or(StepError::TakenOver)
 }
 
-async fn decisions(session: &mut Control, slot: &str, token: &str) -> Result<Vec<OpenDeadLetter>, Failed> {
+async fn decisions(session: &mut ControlConnection, slot: &str, token: &str) -> Result<Vec<OpenDeadLetter>, StepError> {
     let sql = format!(
         "SELECT {} FROM waljet.dead_letter \
          WHERE slot = $1 AND open AND state IN ('retry', 'discarded') ORDER BY number",
         row::open(session.encoding)
     );
-    let transaction = step(session.transaction()).await?;
-    let open = step(transaction.query(&sql, &[&slot])).await?.iter().map(row::open_letter).collect();
-    // Without a lock, which would write to the WAL each second. The next relay finds these decisions when it loads.
+    let transaction = with_timeout(session.transaction()).await?;
+    let open = with_timeout(transaction.query(&sql, &[&slot])).await?.iter().map(row::open_letter).collect();
+    // No row lock, which would write WAL each second. A relay that takes over finds these decisions when it loads.
     check_owner(&transaction, slot, token, "").await?;
-    step(transaction.commit()).await.map(|()| open)
+    with_timeout(transaction.commit()).await.map(|()| open)
 }
 
 async fn take(
-    session: &mut Control,
+    session: &mut ControlConnection,
     slot: &str,
     token: &str,
     numbers: &[u64],
     sequence: u64,
-) -> Result<Vec<(u64, DeadLetter)>, Failed> {
+) -> Result<Vec<(u64, DeadLetter)>, StepError> {
     let numbers: Vec<i64> = numbers.iter().map(|number| row::signed(*number)).collect();
     let columns = row::all(session.encoding);
-    let transaction = step(session.transaction()).await?;
+    let transaction = with_timeout(session.transaction()).await?;
     let sql = format!("SELECT {columns} FROM waljet.dead_letter WHERE number = ANY ($1) ORDER BY number");
-    let rows = step(transaction.query(&sql, &[&numbers])).await?;
+    let rows = with_timeout(transaction.query(&sql, &[&numbers])).await?;
     let sql =
         "UPDATE waljet.dead_letter SET sent_after = $2::text::numeric WHERE number = ANY ($1) AND sent_after IS NULL";
-    step(transaction.execute(sql, &[&numbers, &sequence.to_string()])).await?;
+    with_timeout(transaction.execute(sql, &[&numbers, &sequence.to_string()])).await?;
     let mut payloads = payloads(&transaction, &numbers).await?;
     let letters = rows.iter().filter_map(|found| {
         let (number, mut letter) = (found.get::<_, i64>("number"), row::letter(found));
@@ -460,15 +469,15 @@ async fn take(
     let letters = letters.collect();
     drop(rows);
     check_owner(&transaction, slot, token, "FOR SHARE").await?;
-    step(transaction.commit()).await?;
+    with_timeout(transaction.commit()).await?;
     Ok(letters)
 }
 
-async fn settle(session: &mut Control, outcomes: &[(u64, Outcome)]) -> Result<(), Failed> {
-    let transaction = step(session.transaction()).await?;
-    let stored = step(transaction.prepare(row::STORED)).await?;
-    let discarded = step(transaction.prepare(row::DISCARDED)).await?;
-    let refused = step(transaction.prepare(row::REFUSED)).await?;
+async fn settle(session: &mut ControlConnection, outcomes: &[(u64, Outcome)]) -> Result<(), StepError> {
+    let transaction = with_timeout(session.transaction()).await?;
+    let stored = with_timeout(transaction.prepare(row::STORED)).await?;
+    let discarded = with_timeout(transaction.prepare(row::DISCARDED)).await?;
+    let refused = with_timeout(transaction.prepare(row::REFUSED)).await?;
     let note = async |(number, outcome): &(u64, Outcome)| {
         let number = row::signed(*number);
         match outcome {
@@ -480,16 +489,21 @@ async fn settle(session: &mut Control, outcomes: &[(u64, Outcome)]) -> Result<()
             Outcome::Refused { code, error } => transaction.execute(&refused, &[&number, &code.name(), error]).await,
         }
     };
-    step(try_join_all(outcomes.iter().map(note))).await?;
+    with_timeout(try_join_all(outcomes.iter().map(note))).await?;
     drop((stored, discarded, refused));
-    step(transaction.commit()).await
+    with_timeout(transaction.commit()).await
 }
 
-async fn forget(session: &mut Control, slot: &str, keep: Duration, keep_payload: Duration) -> Result<(), Failed> {
-    let transaction = step(session.transaction()).await?;
+async fn forget(
+    session: &mut ControlConnection,
+    slot: &str,
+    keep: Duration,
+    keep_payload: Duration,
+) -> Result<(), StepError> {
+    let transaction = with_timeout(session.transaction()).await?;
     let mut old = "slot = $1 AND NOT open AND last_at < now() - $2::float8 * interval '1 second'".to_owned();
     let reads_journal = "SELECT has_table_privilege(to_regclass('waljet.journal'), 'SELECT') IS TRUE";
-    if step(transaction.query_one(reads_journal, &[])).await?.get(0) {
+    if with_timeout(transaction.query_one(reads_journal, &[])).await?.get(0) {
         // The row of an edited dead letter does not show what was published, so a refill needs the dead letter.
         old.push_str(
             " AND NOT (history @> '[{\"did\": \"edit\"}]' \
@@ -497,12 +511,12 @@ async fn forget(session: &mut Control, slot: &str, keep: Duration, keep_payload:
         );
     }
     let sql = format!("DELETE FROM waljet.dead_letter WHERE {old}");
-    step(transaction.execute(&sql, &[&slot, &keep.as_secs_f64()])).await?;
+    with_timeout(transaction.execute(&sql, &[&slot, &keep.as_secs_f64()])).await?;
     let sql = format!(
         "DELETE FROM waljet.dead_letter_payload WHERE number IN (SELECT number FROM waljet.dead_letter WHERE {old})"
     );
-    step(transaction.execute(&sql, &[&slot, &keep_payload.as_secs_f64()])).await?;
-    step(transaction.commit()).await
+    with_timeout(transaction.execute(&sql, &[&slot, &keep_payload.as_secs_f64()])).await?;
+    with_timeout(transaction.commit()).await
 }
 
 fn id(row: &Row) -> Option<IdDigest> {
@@ -517,24 +531,24 @@ async fn put_payload(
     number: i64,
     version: i32,
     payload: &Bytes,
-) -> Result<(), Failed> {
+) -> Result<(), StepError> {
     for (part, data) in (0_i32..).zip(payload.chunks(PART)) {
-        step(transaction.execute(insert, &[&number, &version, &part, &data])).await?;
+        with_timeout(transaction.execute(insert, &[&number, &version, &part, &data])).await?;
     }
     Ok(())
 }
 
 /// Reads the current payloads of dead letters. Payloads that are NULL or were deleted are omitted.
-async fn payloads(transaction: &Transaction<'_>, numbers: &[i64]) -> Result<HashMap<i64, Bytes>, Failed> {
+async fn payloads(transaction: &Transaction<'_>, numbers: &[i64]) -> Result<HashMap<i64, Bytes>, StepError> {
     // An empty payload has no parts.
     let sql = "SELECT letter.number, payload_bytes, data FROM waljet.dead_letter AS letter \
                LEFT JOIN waljet.dead_letter_payload AS part \
                ON part.number = letter.number AND version = payload_version \
                WHERE letter.number = ANY ($1) AND payload_bytes IS NOT NULL ORDER BY letter.number, part.part";
-    let rows = step(transaction.query_raw(sql, [numbers])).await?;
+    let rows = with_timeout(transaction.query_raw(sql, [numbers])).await?;
     pin_mut!(rows);
     let mut payloads: HashMap<i64, (usize, Vec<u8>)> = HashMap::new();
-    while let Some(row) = step(rows.try_next()).await? {
+    while let Some(row) = with_timeout(rows.try_next()).await? {
         let size = usize::try_from(row.get::<_, i64>("payload_bytes")).unwrap_or_default();
         // Reserve all memory at once, because growing would copy a large value many times.
         let (_, payload) = payloads.entry(row.get("number")).or_insert_with(|| (size, Vec::with_capacity(size)));

@@ -1,4 +1,8 @@
 //! Stores a relay's journal in `waljet.journal` and `waljet.journal_page`.
+//!
+//! The journal is the log of which event was published at which stream sequence. If NATS loses messages, the relay uses
+//! it to store the same events at the same sequences again (a refill). `waljet.journal` has one row of metadata per
+//! relay, and `waljet.journal_page` has the entries, in pages of consecutive sequences.
 
 mod absences;
 mod changes;
@@ -21,12 +25,12 @@ use waljet_pipeline::journal::{Boundary, Call, Change, Copies, Head, Journal, Pa
 
 use crate::PolledDatabase;
 use crate::accepted_gaps::add_given_up;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::lazy_connection::LazyConnection;
 use crate::connect::options::ConnectOptions;
-use crate::connect::reopening::Reopening;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::ServerError;
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{self, READ};
 use crate::sql::{bytea, quote_literal, timestamptz};
 
@@ -44,9 +48,9 @@ const PAGE: &str = "first_sequence, last_sequence, entries, \
     (extract(epoch FROM oldest_row_at) * 1000000)::bigint AS oldest_row_at, \
     (extract(epoch FROM stored_at) * 1000000)::bigint AS stored_at";
 
-/// Follows the stream's name and its creation time in the row of a record-only journal. Readers of the stream and
-/// release 0.6.0 take each number for a sequence, and with this suffix they do not find the row. A stream's name cannot
-/// contain a space. In such a row, `refilled_to` holds [`Head::lost_from`].
+/// Appended to the stream's name and creation time in the row of a record-only journal, whose entry numbers are not
+/// stream sequences. Stream readers and release 0.6.0 would treat them as sequences, and the suffix hides the row from
+/// them, since a stream's name cannot contain a space. In a record-only row, `refilled_to` holds [`Head::lost_from`].
 const RECORD_SUFFIX: &str = " (record)";
 
 /// About the size of a page with one event. It limits the number of pages that a query looks at.
@@ -59,31 +63,31 @@ pub struct JournalTable {
     /// The name of the relay's checkpoint, as SQL.
     slot: String,
     shared: Option<SharedConnection>,
-    own: Reopening,
+    own: LazyConnection,
     reads_as_owner: bool,
     /// Whether the pages of expired events stay until the cleanup [releases](Self::release_pages) them.
     is_swept: bool,
-    /// What its role must be allowed to do.
+    /// The privileges that the role needs on the tables.
     privileges: &'static [&'static str],
-    /// Whether the table had the columns of version 5 when it was last looked for.
+    /// Whether the table had the columns of schema version 5 at the last check.
     is_upgraded: AtomicBool,
 }
 
 /// The connection over which a running relay stores its checkpoint. The journal uses it too, and so needs no other.
 #[derive(Clone, Debug)]
 pub enum SharedConnection {
-    /// That of a relay with a slot.
-    Control(SharedControl),
-    /// That of a polling relay.
+    /// The control connection of a relay that reads a slot.
+    Control(SharedControlConnection),
+    /// The lease connection of a polling relay.
     Lease(Arc<PolledDatabase>),
 }
 
 impl JournalTable {
-    /// Makes a store for the journal of a slot; connects to nothing.
+    /// Creates a store for the journal of a slot, without connecting.
     #[must_use]
     pub fn new(connect: ConnectOptions, slot: &str, shared: Option<SharedConnection>) -> Self {
         Self {
-            own: Reopening::common(&connect),
+            own: LazyConnection::common(&connect),
             privileges: if connect.only_reads { READ } else { &JOURNAL_PRIVILEGES },
             connect,
             slot: quote_literal(slot),
@@ -94,20 +98,21 @@ impl JournalTable {
         }
     }
 
-    /// Lets it do with `SELECT`, for a reader of the stream.
+    /// Makes the store require only `SELECT`, for a reader of the stream.
     #[must_use]
-    pub fn only_reading(self) -> Self {
+    pub fn read_only(self) -> Self {
         Self { privileges: READ, ..self }
     }
 
-    /// Lets it read its head and its missing pages as the owner of the tables, for a caller that may be a superuser.
+    /// Makes the store read the journal's head and missing ranges as the owner of the tables, for a caller that may be
+    /// a superuser.
     #[must_use]
-    pub fn reading_as_owner(self) -> Self {
+    pub fn read_as_owner(self) -> Self {
         Self { reads_as_owner: true, ..self }
     }
 
-    /// Notes that the relay continues after a gap without some events, so that `waljet status` shows it. `since` is the
-    /// last time at which none was missing.
+    /// Records that the relay continues after a gap without some events, so that `waljet status` shows the loss.
+    /// `since` is the last time at which no event was missing.
     ///
     /// # Errors
     ///
@@ -176,8 +181,8 @@ impl JournalTable {
         if !self.reads_as_owner {
             return Ok(self.rows(context, query).await?.into_iter().next());
         }
-        let control = self.own.turn(Control::connect(&self.connect)).await?;
-        control.row_as_owner(context, &JOURNAL_TABLES, (query, columns)).await.inspect(|_| control.keep())
+        let control = self.own.acquire(ControlConnection::connect(&self.connect)).await?;
+        control.row_as_owner(context, &JOURNAL_TABLES, (query, columns)).await.inspect(|_| control.keep_open())
     }
 
     async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
@@ -192,16 +197,17 @@ impl JournalTable {
         rows.map_err(|fault| match ServerError::of(&fault).map(|error| error.sqlstate.as_str()) {
             Some("42P01" | "3F000") => not_created(),
             Some("42501") => self.not_granted(),
-            // The relay must not take any other fault as a reason to do without its journal.
+            // Retry any other fault: it must not make the relay continue without its journal.
             _ => Fault { action: Action::Retry, ..fault },
         })
     }
 
     async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.own.turn(Control::connect(&self.connect)).await?.finish(context, sql).await
+        self.own.acquire(ControlConnection::connect(&self.connect)).await?.finish(context, sql).await
     }
 
-    /// Asks the catalogue whether the tables can be used. A failed statement would be in the server's log each time.
+    /// Checks in the catalog whether the tables can be used. Simply trying a statement would put an error in the
+    /// server's log each time.
     async fn check_access(&self) -> Result<(), Fault> {
         let granted =
             Vec::from_iter(self.privileges.iter().map(|name| format!("has_table_privilege(c.oid, '{name}')")));
@@ -300,7 +306,7 @@ impl Journal for JournalTable {
         Box::pin(async move {
             let (slot, first, last) = (&self.slot, page.first(), page.last());
             let range = format!("'{{[{first},{last}]}}'::int8multirange");
-            // The row of the journal is only written if the page leaves sequences out, or has some of those.
+            // The journal's row is only updated if the page skips sequences, or fills in sequences that were missing.
             let sql = format!(
                 "WITH before AS (SELECT {END} AS last FROM waljet.journal j WHERE slot = {slot} AND stream_created IN ({})), \
                  added AS (INSERT INTO waljet.journal_page \

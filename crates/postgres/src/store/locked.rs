@@ -1,10 +1,10 @@
-//! The advice for a table of the relay that does not answer a check in time.
+//! Adds a hint to a check that timed out on one of the relay's tables, which usually means that the table is locked.
 
 use waljet_fault::Fault;
 
 use crate::connect::server_error::ServerError;
 
-/// Names the query that finds the lock, if the server has ended a short request to this table at its time limit.
+/// Adds a hint with a query that finds the lock holder, if a short statement on this table hit the server's timeout.
 pub(super) fn hint_at_lock(fault: Fault, table: &str) -> Fault {
     if !ServerError::is_time_limit(&fault) {
         return fault;
@@ -20,10 +20,10 @@ mod tests {
     use waljet_fault::{Fault, Finding};
     use waljet_testbed::{Pair, Postgres, PostgresOptions};
 
-    use crate::connect::control::{Control, READ_COMMITTED};
+    use crate::connect::control_connection::{ControlConnection, READ_COMMITTED};
     use crate::connect::options::ConnectOptions;
     use crate::connect::row::text;
-    use crate::connect::shared_control::SharedControl;
+    use crate::connect::shared_connection::SharedControlConnection;
     use crate::store::checkpoint::CheckpointTable;
     use crate::store::dead_letter::DeadLetterTable;
 
@@ -35,12 +35,12 @@ mod tests {
         let options = ConnectOptions::parse(&postgres.url())?;
         let tables = "CREATE SCHEMA waljet; CREATE TABLE waljet.checkpoint (); CREATE TABLE waljet.dead_letter ()";
         options.rows(CONTEXT, tables).await?;
-        let holder = Control::connect(&options).await?;
+        let holder = ControlConnection::connect(&options).await?;
         holder.begin_locked(CONTEXT, READ_COMMITTED, "LOCK waljet.checkpoint, waljet.dead_letter;").await?;
         let pid = holder.row(CONTEXT, "SELECT pg_backend_pid() AS pid").await?;
 
-        let unshared = SharedControl::default();
-        let checkpoint = CheckpointTable::new(options.clone(), "waljet", SharedControl::default());
+        let unshared = SharedControlConnection::default();
+        let checkpoint = CheckpointTable::new(options.clone(), "waljet", SharedControlConnection::default());
         let letters = DeadLetterTable::new(options.clone(), "waljet");
         let (of_checkpoint, of_letters) = tokio::join!(checkpoint.check(), letters.check(&unshared));
         for check in [of_checkpoint, of_letters] {

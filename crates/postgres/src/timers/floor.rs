@@ -1,26 +1,26 @@
 //! Keeps the search for due timers cheap while an old snapshot keeps deleted timers in the indexes.
 //!
-//! A search from the beginning of an index has to pass each timer that has fired since that snapshot. If that becomes
-//! slow, most searches begin at a *floor*: a time before which no timer was waiting at the last look. They miss only a
-//! timer that is set for a time in the past, or whose transaction commits long after its time. A complete look finds
-//! those, and is made so seldom that it takes a hundredth of the time.
+//! A search from the start of an index has to skip each timer that has fired since that snapshot. If that becomes slow,
+//! most searches start at a *floor* (a low watermark): a time before which no timer was waiting at the last poll. These
+//! searches miss only a timer that is set for a time in the past, or whose transaction commits long after its time. A
+//! full poll finds those, and runs so rarely that it takes 1 % of the time.
 
 use std::time::{Duration, Instant};
 
 /// The floor as a `timestamptz`, in a transaction that has begun with [`statement`].
 pub(super) const FLOOR: &str = "to_timestamp(current_setting('waljet.timer_floor')::float8)";
 
-/// A complete look that takes longer than this is slow.
-pub(super) const SLOW: Duration = Duration::from_millis(3);
-/// The pause after a slow one is so many times as long as it has taken, up to the longest.
+/// A full poll that takes longer than this is slow.
+pub(super) const SLOW_POLL_THRESHOLD: Duration = Duration::from_millis(3);
+/// After a slow full poll, the next one waits this many times its duration, up to [`MAX_FULL_POLL_INTERVAL`].
 const PAUSE_FACTOR: u32 = 100;
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// The floor stays so many seconds behind, for the timers that are set for now, and commit a moment later.
+const MAX_FULL_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// The floor lags by this many seconds, for timers that are set for now and commit a moment later.
 const MARGIN: f64 = 2.0;
 
-/// What a look has found.
+/// The result of one poll.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
+pub(super) struct PollResult {
     /// The time of the next timer or the present time, whichever is earlier, in seconds since 1970.
     pub(super) nothing_before: f64,
     /// How long the server has worked on it.
@@ -30,7 +30,7 @@ pub(super) struct Look {
 #[derive(Debug, Default)]
 pub(super) struct Floor {
     seconds: f64,
-    /// How long the last complete look has taken.
+    /// How long the last full poll took.
     last_took: Duration,
     /// Until when the searches begin at the floor.
     used_until: Option<Instant>,
@@ -42,13 +42,14 @@ impl Floor {
         self.used_until.is_some_and(|until| now < until).then_some(self.seconds)
     }
 
-    /// Takes the result of a look that has begun at `floor`.
-    pub(super) fn follow(&mut self, floor: Option<f64>, look: Look, now: Instant) {
-        self.seconds = look.nothing_before - MARGIN;
+    /// Records the result of a poll that started at `floor`.
+    pub(super) fn record_poll(&mut self, floor: Option<f64>, poll: PollResult, now: Instant) {
+        self.seconds = poll.nothing_before - MARGIN;
         if floor.is_none() {
-            // One slow look proves nothing: the server may be busy, or the look itself has cleaned the index.
-            let took = look.took.min(std::mem::replace(&mut self.last_took, look.took));
-            self.used_until = (took > SLOW).then(|| now + LONGEST_PAUSE.min(took * PAUSE_FACTOR));
+            // One slow poll proves nothing: the server may be busy, or the poll itself may have cleaned the index.
+            let took = poll.took.min(std::mem::replace(&mut self.last_took, poll.took));
+            self.used_until =
+                (took > SLOW_POLL_THRESHOLD).then(|| now + MAX_FULL_POLL_INTERVAL.min(took * PAUSE_FACTOR));
         }
     }
 }
@@ -67,14 +68,14 @@ mod tests {
     #[test]
     fn the_floor_is_used_only_between_complete_looks_that_are_slow() {
         let (mut floor, start) = (Floor::default(), Instant::now());
-        let mut look = |after_ms, nothing_before, took_ms| {
+        let mut poll = |after_ms, nothing_before, took_ms| {
             let now = start + Duration::from_millis(after_ms);
             let used = floor.at(now);
-            floor.follow(used, Look { nothing_before, took: Duration::from_millis(took_ms) }, now);
+            floor.record_poll(used, PollResult { nothing_before, took: Duration::from_millis(took_ms) }, now);
             used
         };
-        assert_eq!([look(0, 100.0, 0), look(200, 100.0, 50), look(400, 100.0, 50)], [None; 3]);
-        assert_eq!([look(600, 101.0, 0), look(5_300, 105.0, 0)], [Some(98.0), Some(99.0)]);
-        assert_eq!([look(5_400, 105.0, 0), look(5_600, 105.0, 0)], [None; 2], "the snapshot has ended");
+        assert_eq!([poll(0, 100.0, 0), poll(200, 100.0, 50), poll(400, 100.0, 50)], [None; 3]);
+        assert_eq!([poll(600, 101.0, 0), poll(5_300, 105.0, 0)], [Some(98.0), Some(99.0)]);
+        assert_eq!([poll(5_400, 105.0, 0), poll(5_600, 105.0, 0)], [None; 2], "the snapshot has ended");
     }
 }

@@ -3,7 +3,7 @@
 
 use super::floor::FLOOR;
 
-/// The value of `retry_at` in a paused timer. The table refuses `infinity`.
+/// The value of `retry_at` in a paused timer. The table rejects `infinity`.
 pub(super) const PAUSED: &str = "'9999-01-01 00:00+00'";
 
 /// The value of `retry_at` in a repeating timer that is not paused. It hides the timer from a relay of 0.3.0.
@@ -15,14 +15,14 @@ pub(super) const KIND: &str = "ROW(t.aggregate_type, t.event_type, t.tenant_id):
 /// Which columns `waljet.timer` has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// Those of versions 1 and 2.
+    /// The columns of schema versions 1 and 2.
     Single,
-    /// Also those of repeating timers.
+    /// The earlier columns, and the columns for repeating timers.
     Repeating,
 }
 
-/// Some of the timers, which one index lists by the time of their next try.
-struct Queue {
+/// A subset of the timers, which one index orders by the time of their next attempt.
+struct TimerQueue {
     condition: String,
     time: &'static str,
 }
@@ -32,11 +32,11 @@ impl Layout {
     /// minute, since an index can have any number of cancelled timers after that.
     pub(super) fn next_try(self) -> String {
         let mut queues = vec![
-            Queue { condition: "retry_at IS NULL".to_owned(), time: "due_at" },
-            Queue { condition: "retry_at IS NOT NULL".to_owned(), time: "retry_at" },
+            TimerQueue { condition: "retry_at IS NULL".to_owned(), time: "due_at" },
+            TimerQueue { condition: "retry_at IS NOT NULL".to_owned(), time: "retry_at" },
         ];
         queues.extend(self.repeating("true"));
-        let first = |Queue { condition, time }: &Queue| {
+        let first = |TimerQueue { condition, time }: &TimerQueue| {
             format!(
                 "(SELECT {time} FROM waljet.timer WHERE {condition} \
                  AND {time} BETWEEN {FLOOR} AND now() + interval '1 min' ORDER BY 1 LIMIT 1)"
@@ -45,11 +45,11 @@ impl Layout {
         format!("least({}, 'infinity')", queues.iter().map(first).collect::<Vec<_>>().join(", "))
     }
 
-    /// Returns a query for the first `limit` timers `t` of each index that are due, were not refused, and fit
+    /// Returns a query for the first `limit` timers `t` of each index that are due, were not rejected, and match
     /// `condition`. `lock` follows each limit.
     pub(super) fn untried(self, condition: &str, limit: &str, lock: &str) -> String {
-        let single = Queue { condition: "retry_at IS NULL".to_owned(), time: "due_at" };
-        let first = |Queue { condition: own, time }| {
+        let single = TimerQueue { condition: "retry_at IS NULL".to_owned(), time: "due_at" };
+        let first = |TimerQueue { condition: own, time }| {
             format!(
                 "SELECT * FROM (SELECT id, due_at, set_at FROM waljet.timer t WHERE {own} \
                  AND {time} BETWEEN {FLOOR} AND now() AND {condition} ORDER BY {time}, set_at LIMIT {limit} {lock}) first"
@@ -58,10 +58,10 @@ impl Layout {
         [single].into_iter().chain(self.repeating("refusal IS NULL")).map(first).collect::<Vec<_>>().join(" UNION ALL ")
     }
 
-    /// The same for refused timers whose next try is before `until`.
+    /// Like [`Self::untried`], for rejected timers whose next attempt is before `until`.
     pub(super) fn refused(self, until: &str, limit: &str, lock: &str) -> String {
-        let single = Queue { condition: format!("retry_at < {PAUSED} AND due_at <= {until}"), time: "retry_at" };
-        let first = |Queue { condition, time }| {
+        let single = TimerQueue { condition: format!("retry_at < {PAUSED} AND due_at <= {until}"), time: "retry_at" };
+        let first = |TimerQueue { condition, time }| {
             format!(
                 "SELECT * FROM (SELECT id, due_at, set_at FROM waljet.timer WHERE {condition} \
                  AND {time} BETWEEN {FLOOR} AND {until} ORDER BY {time} LIMIT {limit} {lock}) first"
@@ -106,8 +106,8 @@ impl Layout {
         }
     }
 
-    fn repeating(self, condition: &str) -> Option<Queue> {
+    fn repeating(self, condition: &str) -> Option<TimerQueue> {
         let condition = format!("retry_at > {PAUSED} AND {condition}");
-        (self == Self::Repeating).then_some(Queue { condition, time: "repeat_at" })
+        (self == Self::Repeating).then_some(TimerQueue { condition, time: "repeat_at" })
     }
 }

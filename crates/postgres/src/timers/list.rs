@@ -18,24 +18,24 @@ const TYPE: &str = "CASE WHEN starts_with(lower(event_type), lower(aggregate_typ
 /// A timer that waits.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Timer {
-    /// What its event will be.
+    /// The id, type, aggregate and tenant of the timer's event.
     #[serde(skip)]
     pub names: RowNames,
-    /// Tells it apart from other timers of its type and aggregate; empty if it has none.
+    /// Distinguishes the timer from others of the same type and aggregate. Empty if it has no key.
     pub key: String,
-    /// When it fires; `None` if that is too far away to be written as a date.
+    /// When the timer fires; `None` if that is too far away to be written as a date.
     pub due_at: Option<Timestamp>,
     /// The time between two of its events, as PostgreSQL writes it; `None` if it fires once.
     pub every: Option<String>,
     /// The time zone by whose calendar it repeats.
     pub zone: Option<String>,
-    /// The error with which the outbox has refused it.
+    /// The error with which the outbox rejected the timer's event.
     pub refusal: Option<String>,
     /// Whether `waljet copy` has paused it.
     pub paused: bool,
 }
 
-/// Selects the timers that fit all members which are set.
+/// Selects the timers that match all fields that are set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Filter<'a> {
     /// An event type, with or without its aggregate type, or a pattern.

@@ -1,7 +1,7 @@
-//! The pause of the timers that a copy has got from its original.
+//! Pauses and resumes the timers that a copy of a database has inherited from its original.
 //!
-//! A paused timer is one whose next try never comes. So no relay moves it, and the relay's queries need no further
-//! condition. `waljet.schedule` ends the pause of a timer that it replaces, since that is a new timer.
+//! A paused timer has its next attempt in the far future. So no relay moves it, and the relay's queries need no extra
+//! condition. `waljet.schedule` unpauses a timer that it replaces, since the result is a new timer.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::list::has_type;
 use crate::connect::row::parsed;
 
 /// How long resuming may take. There can be millions of timers.
-const LIMIT: Duration = Duration::from_secs(3600);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Returns the statement that pauses all timers that exist.
 pub(crate) fn pause_all() -> String {
@@ -31,9 +31,9 @@ impl Timers {
             self.layout().await?.resumed(),
             has_type(pattern)
         );
-        let control = self.turn().await?;
-        let rows = control.rows_within("resume the timers", &sql, LIMIT).await?;
-        control.keep();
+        let control = self.acquire().await?;
+        let rows = control.rows_within("resume the timers", &sql, RESUME_TIMEOUT).await?;
+        control.keep_open();
         parsed(rows.first().ok_or_else(|| crate::error::protocol("it sent no count of resumed timers"))?, "count")
     }
 }

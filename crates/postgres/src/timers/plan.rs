@@ -22,31 +22,31 @@ const BEFORE_EACH_INSERT: u8 = 0b111;
 
 /// What a relay does with the timers of its database.
 #[derive(Debug)]
-pub enum Plan {
-    /// It moves them.
+pub enum TimerPlan {
+    /// The relay moves the timers with this statement.
     Move(MoveStatement),
     /// Nothing, because the relay of `public.outbox` moves them.
     Yield,
-    /// It cannot move them until somebody has done what the hint says.
+    /// The relay cannot move the timers until an operator follows the fault's hint.
     Blocked(Fault),
 }
 
 impl Timers {
-    /// Reads the catalogue. The table of timers need not exist.
-    pub async fn plan(&self) -> Result<Plan, Fault> {
+    /// Reads the catalog. The table of timers need not exist.
+    pub async fn plan(&self) -> Result<TimerPlan, Fault> {
         let (role, database) = (self.options.connect.user(), self.options.connect.dbname());
         let init =
             hint!("as the owner of schema waljet: {}", command(format!("init {}", shell_option("--grant-to", role))));
-        let blocked = |what: String, hint: Hint| Ok(Plan::Blocked(Fault::new(TIMERS, what).hint(hint)));
+        let blocked = |what: String, hint: Hint| Ok(TimerPlan::Blocked(Fault::new(TIMERS, what).hint(hint)));
         if self.yields().await? {
-            return Ok(Plan::Yield);
+            return Ok(TimerPlan::Yield);
         }
-        let control = self.turn().await?;
+        let control = self.acquire().await?;
         let (state, is_standby) = (install::state(&control, waljet_schema::TIMERS).await?, control.standby);
         let is_read_only = self.options.connect.read_only_server().is_some() && control.is_read_only().await?;
-        control.keep();
+        control.keep_open();
         if let Some(refusal) = state.refusal() {
-            return Ok(Plan::Blocked(refusal));
+            return Ok(TimerPlan::Blocked(refusal));
         }
         let Some((outbox, names)) = &self.options.outbox else {
             return blocked(
@@ -66,7 +66,7 @@ impl Timers {
             );
         }
         if is_read_only {
-            return Ok(Plan::Blocked(primary::read_only(TIMERS, &self.options.connect)));
+            return Ok(TimerPlan::Blocked(primary::read_only(TIMERS, &self.options.connect)));
         }
         let found = self.columns(outbox).await?;
         if found.is_empty() {
@@ -82,32 +82,33 @@ impl Timers {
         if self.columns(&table()).await?.is_empty() {
             return blocked(format!("database {database:?} has no table for timers"), init);
         }
-        let (control, grants) = (self.turn().await?, mover_grants(outbox));
+        let (control, grants) = (self.acquire().await?, mover_grants(outbox));
         let missing = lacking(&control, &grants).await?;
-        control.keep();
+        control.keep_open();
         if missing.is_empty() {
-            return Ok(Plan::Move(statement));
+            return Ok(TimerPlan::Move(statement));
         }
         let (names, statements): (Vec<_>, Vec<_>) =
             missing.iter().map(|grant| (grant.to_string(), grant.statement(database, role))).unzip();
         let what = format!("role {role:?} cannot move timers: it lacks {}", names.join(" and "));
-        Ok(Plan::Blocked(Fault::new(PRIVILEGE, what).hint(hint!("{}; or: {}", init, statements.join(" ")))))
+        Ok(TimerPlan::Blocked(Fault::new(PRIVILEGE, what).hint(hint!("{}; or: {}", init, statements.join(" ")))))
     }
 
-    /// Returns whether the role can be that of a relay. What another role lacks keeps no timer from firing.
+    /// Returns whether the connected role could be a relay's. A privilege that any other role lacks does not stop
+    /// timers.
     pub async fn has_role_of_relay(&self) -> Result<bool, Fault> {
         let writes = format!("has_table_privilege({}, 'UPDATE')", TableName::new("waljet", "checkpoint").oid());
         let sql = format!("SELECT FROM pg_roles WHERE rolname = current_user AND (rolreplication OR {writes})");
         Ok(!self.rows("read the privileges", &sql).await?.is_empty())
     }
 
-    /// Makes the line of `waljet check`. It is at most a warning, because other events do not need timers.
+    /// Returns the line of `waljet check`. It is at most a warning, because other events do not need timers.
     pub async fn check(&self) -> Result<Check, Fault> {
         let outbox = self.options.outbox.as_ref().map_or_else(TimerOptions::default_outbox, |(name, _)| name.clone());
         Ok(match self.plan().await? {
-            Plan::Yield => Check::good(CHECK, "the relay that reads public.outbox moves them"),
-            Plan::Blocked(fault) => Check::warning(CHECK, fault.message, fault.advice.unwrap_or_default()),
-            Plan::Move(_) if self.are_used().await? && self.lends_superuser(&outbox).await? => {
+            TimerPlan::Yield => Check::good(CHECK, "the relay that reads public.outbox moves them"),
+            TimerPlan::Blocked(fault) => Check::warning(CHECK, fault.message, fault.advice.unwrap_or_default()),
+            TimerPlan::Move(_) if self.are_used().await? && self.lends_superuser(&outbox).await? => {
                 let what =
                     format!("the owner of table {outbox} can run code as the relay's role, which is a superuser");
                 Check::warning(
@@ -116,15 +117,15 @@ impl Timers {
                     hint!("give the relay a role of its own: {}", command("init --grant-to ROLE")),
                 )
             }
-            Plan::Move(_) => Check::good(CHECK, format!("due timers are moved into table {outbox}")),
+            TimerPlan::Move(_) => Check::good(CHECK, format!("due timers are moved into table {outbox}")),
         })
     }
 
-    /// Makes the warning of `waljet check` about roles whose timers bypass a policy of the outbox.
+    /// Returns the warning of `waljet check` about roles whose timers bypass a policy of the outbox.
     pub async fn check_policies(&self) -> Result<Option<Check>, Fault> {
         let Some((outbox, _)) = &self.options.outbox else { return Ok(None) };
-        let control = self.turn().await?;
-        crate::setup::timers::check_policies(&control, outbox).await.inspect(|_| control.keep())
+        let control = self.acquire().await?;
+        crate::setup::timers::check_policies(&control, outbox).await.inspect(|_| control.keep_open())
     }
 
     /// Returns whether the timers belong to another relay. A table that a relay reads is in a publication, or has the
@@ -169,7 +170,8 @@ impl Timers {
         Ok(columns.collect())
     }
 
-    /// The owner of a table chooses its triggers and defaults, which run as the role that inserts.
+    /// Returns whether the outbox's owner can run code as a superuser: the owner chooses the table's triggers and
+    /// defaults, which run as the inserting role.
     async fn lends_superuser(&self, outbox: &TableName) -> Result<bool, Fault> {
         let sql = format!(
             "SELECT FROM pg_class c JOIN pg_roles owner ON owner.oid = relowner, pg_roles relay \

@@ -13,7 +13,7 @@ use crate::sql::{quote_ident, quote_literal};
 /// - It holds timers that a service may want to cancel, so it does not wait long for a lock.
 /// - Its events are as durable as those of a service: a timer that came back after a failover would fire again.
 /// - Many timers may have come since the last `ANALYZE`. Without the indexes, each portion would read all of them.
-/// - A deferred constraint must refuse its timer, and not the commit.
+/// - A deferred constraint must reject its own timer, and not fail the commit.
 const SETTINGS: &str = "SET LOCAL lock_timeout = '200ms'; SET LOCAL synchronous_commit = on; \
     SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
     SET CONSTRAINTS ALL IMMEDIATE;";
@@ -38,15 +38,15 @@ pub struct MoveStatement {
 #[derive(Debug)]
 pub(super) struct Column {
     pub(super) name: String,
-    /// Its type as SQL, without a length.
+    /// The column's type as SQL, without a length.
     pub(super) data_type: String,
     /// Whether the type is `text` or a similar one.
     pub(super) is_text: bool,
-    /// Its default as SQL.
+    /// The column's default as SQL.
     pub(super) default: Option<String>,
     /// Whether the server computes its value, and takes none.
     pub(super) is_generated: bool,
-    /// Whether it is an integer to which a default or an identity gives a value.
+    /// Whether the column is an integer that gets its value from a default or an identity.
     pub(super) is_numbered: bool,
     /// Whether an insert fails without a value for it.
     pub(super) needs_value: bool,
@@ -143,7 +143,7 @@ impl<'a> Insert<'a> {
         self.set(column, column.converted(source))
     }
 
-    /// `usual` is the value, as SQL, that an event has if its table has no such column.
+    /// Sets an optional field. `usual` is the value, as SQL, that an event has if its table has no such column.
     fn detail(&mut self, field: &str, name: Option<&str>, usual: &str) -> Result<(), String> {
         if let Some(value) = name.and_then(constant) {
             self.only(field, &format!("t.{field}"), value);
@@ -156,7 +156,8 @@ impl<'a> Insert<'a> {
         Ok(())
     }
 
-    /// The libraries add the header of a trace by themselves, so a table without headers must not refuse it.
+    /// Sets the headers. The libraries add trace headers automatically, so a table without a headers column must not
+    /// reject those.
     fn headers(&mut self, name: Option<&str>) -> Result<(), String> {
         let Some(column) = self.column(name) else {
             let own = "t.headers - 'traceparent'::text - 'tracestate'::text <> '{}'::jsonb";
@@ -171,7 +172,7 @@ impl<'a> Insert<'a> {
         self.values.extend(self.column(name).filter(|column| column.needs_value).map(|at| (at, "now()".to_owned())));
     }
 
-    /// Refuses timers whose field has another value than the one that the configuration gives all events.
+    /// Rejects timers whose field differs from the constant that the configuration gives all events.
     fn only(&mut self, field: &str, source: &str, value: &str) {
         let reason = quote_literal(&format!("[outbox.columns] gives every event the {field} {value:?}"));
         self.misfits.push(format!("WHEN {source}::text <> {} THEN {reason}", quote_literal(value)));
@@ -180,10 +181,10 @@ impl<'a> Insert<'a> {
     fn set(&mut self, column: &'a Column, value: String) -> Result<(), String> {
         let name = &column.name;
         if column.is_generated {
-            return Err(format!("its column {name:?} is generated, and takes no value of a timer"));
+            return Err(format!("its column {name:?} is generated, so a timer cannot set it"));
         }
         if self.values.iter().any(|(set, _)| set.name == *name) {
-            return Err(format!("its column {name:?} stands for two values of an event"));
+            return Err(format!("its column {name:?} is mapped to two fields of an event"));
         }
         self.values.push((column, value));
         Ok(())
@@ -199,7 +200,8 @@ impl<'a> Insert<'a> {
 }
 
 impl Column {
-    /// Converts a value to the column's type. A cast would cut a text that is too long, which the insert refuses.
+    /// Converts a value to the column's type. A cast would truncate a text that is too long, whereas the insert rejects
+    /// it.
     fn converted(&self, value: &str) -> String {
         match &*self.data_type {
             _ if self.is_text => format!("({value})::text"),
@@ -209,7 +211,8 @@ impl Column {
         }
     }
 
-    /// The same, with the column's default in the place of NULL, or with `usual` if the column needs some value.
+    /// Like [`Self::converted`], but replaces NULL with the column's default, or with `usual` if the column needs a
+    /// value.
     fn or_default(&self, value: &str, usual: &str) -> String {
         match &self.default {
             Some(default) => format!("coalesce({}, {default})", self.converted(value)),

@@ -12,13 +12,13 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
 use waljet_pipeline::OutboxOptions;
 
-use super::{CleanUp, Cleaner, LONG_LIMIT, leaves};
+use super::{CleanUp, Cleaner, FULL_SCAN_TIMEOUT, leaves};
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::settings::STATEMENT_TIMEOUT;
 use crate::error::hint_grant;
 use crate::options::{SourceOptions, TableName};
 use crate::outbox::lookup::{Reads, RowLookup};
-use crate::outbox::writer::Snapshot;
+use crate::outbox::writer::SqlSnapshot;
 
 /// An index is the right way to find ids, whatever the statistics say.
 const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off;";
@@ -58,7 +58,7 @@ impl Cleaner {
         format!("EXISTS (SELECT FROM (SELECT {LEAF} FROM {}) sizes WHERE pages > {PAGES})", leaves(table))
     }
 
-    /// Returns whether that is so.
+    /// Returns whether a walk of the table needs more than one batch.
     pub async fn is_large(&self, clean_up: &CleanUp<'_>) -> Result<bool, Fault> {
         self.control.holds(&clean_up.context(), "", &Self::is_large_sql(clean_up.table)).await
     }
@@ -74,25 +74,26 @@ impl Cleaner {
         self.walk_and_vacuum(clean_up, &ranges).await
     }
 
-    /// The same for some pages of each partition. Also returns whether there are later pages.
+    /// Deletes the deletable rows in some pages of each partition. Returns their number, and whether there are later
+    /// pages.
     pub async fn delete_in_pages(&self, clean_up: &CleanUp<'_>, pages: Range<u64>) -> Result<(u64, bool), Fault> {
         let ranges = self.ranges(clean_up).await?;
         let has_more = ranges.iter().any(|range| range.pages > pages.end);
         Ok((self.walk(clean_up, &ranges, pages).await?, has_more))
     }
 
-    /// The same for the rows that meet a [condition on the id](RowLookup::has_id_of). It leaves the table to autovacuum,
-    /// since each VACUUM may read all of its indexes.
+    /// Deletes the deletable rows that meet a [condition on the id](RowLookup::has_id_of). It leaves the table to
+    /// autovacuum, since each VACUUM may read all of the table's indexes.
     pub async fn delete_by_id(&self, clean_up: &CleanUp<'_>, has_id: &str) -> Result<u64, Fault> {
         let mut total = 0;
-        // Each call asks again: a partition that somebody has detached meanwhile must keep its rows.
+        // List the partitions again on each call: a partition that was detached meanwhile must keep its rows.
         for range in self.ranges(clean_up).await? {
             total += self.delete_batch(clean_up, &range.table, BY_INDEX, has_id).await?;
         }
         Ok(total)
     }
 
-    /// The same for the default partition.
+    /// Deletes the deletable rows of the default partition.
     pub(super) async fn delete_from_default(&mut self, clean_up: &CleanUp<'_>) -> Result<u64, Fault> {
         let default = "pg_get_expr(c.relpartbound, c.oid) = 'DEFAULT'";
         let default = format!("SELECT {LEAF} FROM {} AND {default}", leaves(clean_up.table));
@@ -101,9 +102,9 @@ impl Cleaner {
         self.walk_and_vacuum(clean_up, &default).await
     }
 
-    /// Counts the rows with such an id that are too new for the snapshot, so that a later one may let them go.
+    /// Counts the rows that match `has_id` but are too new for the snapshot, and may become deletable with a later one.
     pub async fn count_waiting(&self, clean_up: &CleanUp<'_>, has_id: &str) -> Result<u64, Fault> {
-        let (table, is_new) = (clean_up.table.quoted(), Snapshot::new(clean_up.stored).written_since());
+        let (table, is_new) = (clean_up.table.quoted(), SqlSnapshot::new(clean_up.stored).written_since());
         let sql = format!("{BY_INDEX}SELECT count(*) AS waiting FROM {table} WHERE {has_id} AND {is_new}");
         parsed(&self.control.row(&clean_up.context(), &sql).await?, "waiting")
     }
@@ -137,11 +138,11 @@ impl Cleaner {
         Ok(total)
     }
 
-    /// Every delete of a row comes through here, and so has all guards.
+    /// Deletes one batch. Every row deletion goes through here, so all safety conditions always apply.
     async fn delete_batch(&self, clean_up: &CleanUp<'_>, from: &str, settings: &str, rows: &str) -> Result<u64, Fault> {
-        let (began, guards) = (Instant::now(), self.condition(clean_up));
+        let (began, safety_conditions) = (Instant::now(), self.condition(clean_up));
         let sql = format!(
-            "{settings}WITH gone AS (DELETE FROM {from} WHERE {rows} AND {guards} RETURNING 1) \
+            "{settings}WITH gone AS (DELETE FROM {from} WHERE {rows} AND {safety_conditions} RETURNING 1) \
              SELECT count(*) AS gone FROM gone"
         );
         let row = self.control.row(&clean_up.context(), &sql).await;
@@ -181,7 +182,11 @@ impl Cleaner {
     async fn vacuum(&self, table: &TableName, options: &str) -> Result<(), Fault> {
         self.control.set(&[("statement_timeout", "0")]).await?;
         self.control
-            .alone(&format!("vacuum {table}"), &format!("VACUUM {options} {}", table.quoted()), LONG_LIMIT)
+            .run_standalone(
+                &format!("vacuum {table}"),
+                &format!("VACUUM {options} {}", table.quoted()),
+                FULL_SCAN_TIMEOUT,
+            )
             .await?;
         self.control.set(&[("statement_timeout", &STATEMENT_TIMEOUT.as_millis().to_string())]).await
     }

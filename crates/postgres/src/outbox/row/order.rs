@@ -9,7 +9,8 @@ use super::RowOptions;
 use crate::connect::row::text;
 use crate::sql::{quote_ident, quote_literal};
 
-/// Returns what follows `ORDER BY`. Rows with the same value in the column, or without one, are in their physical order.
+/// Returns what follows `ORDER BY`. Rows with the same value in the column, or without one, are in their physical
+/// order.
 pub(crate) fn order_by(column: Option<&str>, is_sequence: bool) -> String {
     match column.map(quote_ident) {
         Some(sequence) if is_sequence => sequence,
@@ -18,9 +19,9 @@ pub(crate) fn order_by(column: Option<&str>, is_sequence: bool) -> String {
     }
 }
 
-/// Where a row stands among those of its aggregate.
+/// The values that order a row among the rows of its aggregate.
 #[derive(Default)]
-struct Place {
+struct RowPosition {
     aggregate: String,
     /// Empty if the row has none.
     time: String,
@@ -28,8 +29,9 @@ struct Place {
     age: i64,
 }
 
-impl Place {
-    /// A time is usually that of the transaction's start. It proves nothing if the earlier one has written later.
+impl RowPosition {
+    /// Returns whether this row certainly comes after `before`. A row's time is usually its transaction's start, and
+    /// proves nothing if the earlier transaction wrote later.
     fn certainly_follows(&self, before: &Self) -> bool {
         !self.time.is_empty() && self.time != before.time && self.age <= before.age
     }
@@ -57,21 +59,21 @@ impl RowOptions {
             self.created_at.as_deref().map_or_else(|| "NULL".to_owned(), quote_ident),
             self.rows_not_stored(filter)
         );
-        let (mut before, mut is_counted) = (Place::default(), false);
+        let (mut before, mut is_counted) = (RowPosition::default(), false);
         let each = |row: &SimpleQueryRow| {
             if !is_missing(text(row, "id")) {
                 return;
             }
             let [aggregate, time] = ["aggregate", "time"].map(|column| text(row, column).to_owned());
-            let place = Place { aggregate, time, age: text(row, "age").parse().unwrap_or_default() };
-            if place.aggregate.is_empty() || place.aggregate != before.aggregate {
+            let position = RowPosition { aggregate, time, age: text(row, "age").parse().unwrap_or_default() };
+            if position.aggregate.is_empty() || position.aggregate != before.aggregate {
                 is_counted = false;
-            } else if !is_counted && !place.certainly_follows(&before) {
+            } else if !is_counted && !position.certainly_follows(&before) {
                 is_counted = true;
                 missing.uncertain_aggregates += 1;
             }
             missing.rows += 1;
-            before = place;
+            before = position;
         };
         self.read(&sql, each).await
     }

@@ -9,7 +9,7 @@ use tokio_postgres::SimpleQueryMessage;
 use waljet_fault::Fault;
 
 use super::{SampledColumn, TableSample};
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{optional, parsed};
 use crate::error::timed_out;
@@ -17,9 +17,10 @@ use crate::sql::quote_ident;
 
 /// About this many pages from all over the table show which values it has.
 const RANDOM_PAGES: u32 = 128;
-/// So many pages at its end usually have the newest rows. The server adds up to 64 empty ones at a time.
+/// This many pages at the end of a table usually contain the newest rows. The server adds up to 64 empty pages at a
+/// time.
 const LAST_PAGES: u32 = 72;
-/// These pages cannot have more rows.
+/// The most rows that [`LAST_PAGES`] pages can hold.
 const LAST_ROWS: u32 = LAST_PAGES * 291;
 /// The last pages are read in this many partitions: the most recently created ones that are not empty.
 const LAST_PARTITIONS: u32 = 4;
@@ -39,7 +40,7 @@ pub(super) async fn read(
     value: fn(&SampledColumn) -> String,
     lookups: Vec<String>,
 ) -> Result<(), Fault> {
-    let (context, control) = (format!("read some rows of {}", sample.name), connect.turn().await?);
+    let (context, control) = (format!("read some rows of {}", sample.name), connect.acquire().await?);
     let list: Vec<String> = sample.columns.iter().map(value).collect();
     let select = format!("SELECT tableoid, ctid, {} FROM {} AS sampled", list.join(", "), sample.name.quoted());
     // The most useful rows come first, in case the values are large.
@@ -58,7 +59,7 @@ pub(super) async fn read(
         (rows, is_complete) = fetch(&control, &context, &scan).await.map_err(hint)?;
     }
     if is_complete {
-        control.keep();
+        control.keep_open();
     }
     for (index, column) in sample.columns.iter_mut().enumerate() {
         column.values = rows.values_mut().map(|row| row.get_mut(index)?.take()).collect();
@@ -74,7 +75,7 @@ fn growing_column(sample: &TableSample) -> Option<&SampledColumn> {
 }
 
 /// Returns the clauses that select the last pages of the newest partitions, and then random pages.
-async fn page_clauses(control: &Control, context: &str, sample: &TableSample) -> Result<Vec<String>, Fault> {
+async fn page_clauses(control: &ControlConnection, context: &str, sample: &TableSample) -> Result<Vec<String>, Fault> {
     let sql = format!(
         "WITH RECURSIVE tree AS (SELECT {} AS oid UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)
         SELECT oid::oid, pg_get_partition_constraintdef(oid) AS bounds, greatest(pages - {LAST_PAGES}, 0) AS last,
@@ -97,7 +98,7 @@ async fn page_clauses(control: &Control, context: &str, sample: &TableSample) ->
 }
 
 /// Runs queries whose first columns are `tableoid` and `ctid`. Returns their rows, and whether it has read all of them.
-async fn fetch(control: &Control, context: &str, sql: &str) -> Result<(Rows, bool), Fault> {
+async fn fetch(control: &ControlConnection, context: &str, sql: &str) -> Result<(Rows, bool), Fault> {
     let (mut rows, mut bytes) = (Rows::new(), 0);
     let mut messages = Box::pin(control.stream_promptly(context, sql).await?);
     while let Some(message) =

@@ -1,4 +1,4 @@
-//! Names the roles that can read or write events.
+//! Lists the roles that can read or write events, and warns about tables that are open to everybody.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::options::{Messages, SourceOptions, TableName};
 use crate::sql::quote_literal;
@@ -37,14 +37,15 @@ pub fn check_access<'a>(
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
         let sql = query(outboxes, source.messages != Messages::Off);
-        let rows = Control::connect(&source.connect).await?.rows("read who has access to events", &sql).await?;
+        let rows =
+            ControlConnection::connect(&source.connect).await?.rows("read who has access to events", &sql).await?;
         let list = |name, column| Check::good(name, joined(rows.iter().filter(|row| flag(row, column)), "role"));
         let lists = [list("readers of events", "reads"), list("writers of events", "writes")];
         Ok(lists.into_iter().chain(open_tables(&rows)).collect())
     })
 }
 
-/// Returns a warning if the holder of an [open role](OPEN_ROLES) gets at a table, and no policy limits it.
+/// Returns a warning if an [open role](OPEN_ROLES) can access a table, and no policy limits it.
 fn open_tables(rows: &[SimpleQueryRow]) -> Option<Check> {
     let is_open = |row: &&SimpleQueryRow| flag(row, "is_unguarded") && OPEN_ROLES.contains(&text(row, "role"));
     let open: Vec<_> = rows.iter().filter(is_open).collect();
@@ -59,7 +60,7 @@ fn joined<'a>(rows: impl Iterator<Item = &'a SimpleQueryRow>, column: &str) -> S
     Vec::from_iter(rows.map(|row| text(row, column)).collect::<BTreeSet<_>>()).join(", ")
 }
 
-/// Writes the query. It reads only the catalogue, and returns a row for each role and each way to events.
+/// Returns the query. It reads only the catalog, and returns a row for each role and each way of accessing events.
 ///
 /// A partition has privileges of its own. A role with `REPLICATION` reads all events in the WAL. A member that does not
 /// inherit the privileges of a role gets them with `SET ROLE`. A role counts only if it or a member may connect to the

@@ -4,8 +4,8 @@ use futures_util::future::BoxFuture;
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint, shell_word};
 
-use super::{POLL_INSTEAD, server, slot as room, why_no_slot};
-use crate::connect::control::Control;
+use super::{POLL_INSTEAD, server, slot as slot_checks, why_no_slot};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, protocol};
@@ -28,20 +28,20 @@ pub const MANY_ROWS: u64 = 100_000;
 /// A role that gets privileges from `waljet init`.
 #[derive(Clone, Debug)]
 pub struct Grantee<'a> {
-    /// Its name.
+    /// The role's name.
     pub role: &'a str,
-    /// What it is used for.
+    /// What the role is used for.
     pub kind: RoleKind,
-    /// What it needs.
+    /// The privileges that the role needs.
     pub grants: Vec<Grant>,
 }
 
 /// Rows that a new slot will not send, because they were committed before it.
 #[derive(Debug)]
 pub struct ExistingRows {
-    /// Their table.
+    /// The table that contains the rows.
     pub table: TableName,
-    /// Their number, up to [`MANY_ROWS`], or why they could not be counted.
+    /// The number of rows, up to [`MANY_ROWS`], or why they could not be counted.
     pub count: Result<u64, Fault>,
 }
 
@@ -75,12 +75,12 @@ async fn collect_faults(
     faults: &mut Vec<Fault>,
 ) -> Result<Vec<ExistingRows>, Fault> {
     slot::validate_name(&options.slot)?;
-    let control = options.connect.turn().await?;
+    let control = options.connect.acquire().await?;
     if control.standby {
         standby::check(&control, options).await?;
     }
     let (source, polls) = (options.source(), options.polled.is_some());
-    // Whether a checkpoint is new shows when it is stored.
+    // With polling, whether the checkpoint is new is only known once it is stored.
     let is_new = polls || !check_slot(&control, &source, faults).await?;
     if polls {
         fault_of(server::version(&control)).map_or(Ok(()), Err)?;
@@ -92,7 +92,7 @@ async fn collect_faults(
     let mut tables = Vec::new();
     for table in &options.tables {
         let state = publication::inspect(&control, &options.publication, &table.name).await?;
-        faults.extend(unfit(table, &state));
+        faults.extend(unsuitable_table_fault(table, &state));
         tables.push((table, state.kind.is_some()));
     }
     let published = Published::read(&control, &source).await?;
@@ -115,7 +115,7 @@ async fn collect_faults(
     }
 
     let mut rows = Vec::new();
-    // What is unfit may be a view, whose owner decides what a query runs.
+    // Count only if there is no fault: an unsuitable relation may be a view, and querying it runs its owner's code.
     if is_new && options.create_slot && faults.is_empty() {
         for (table, _) in tables.iter().filter(|(_, exists)| *exists) {
             match count(&control, &table.name).await {
@@ -125,14 +125,14 @@ async fn collect_faults(
         }
     }
     if faults.is_empty() && rows.iter().all(|rows| rows.count.is_ok()) {
-        control.keep();
+        control.keep_open();
     }
     Ok(rows)
 }
 
 /// Adds why the slot cannot be created or used. Returns whether it exists.
 pub(crate) async fn check_slot(
-    control: &Control,
+    control: &ControlConnection,
     source: &SourceOptions,
     faults: &mut Vec<Fault>,
 ) -> Result<bool, Fault> {
@@ -141,9 +141,9 @@ pub(crate) async fn check_slot(
         tokio::join!(server::check(control, source, &mut checks), slot::read(control, &source.slot));
     let (settings, found) = (settings?, found?);
     if found.is_none() {
-        checks.extend(room::room_for_slot(&settings));
+        checks.extend(slot_checks::check_slot_capacity(&settings));
     }
-    // If the slot exists, no remaining step needs the attribute.
+    // If the slot exists, no remaining step needs the REPLICATION attribute.
     checks.retain(|check| found.is_none() || check.name != server::ROLE);
     let last_reason = checks.iter_mut().rfind(|check| why_no_slot(check).is_some());
     if let Some(Check { finding: Finding::Fault(fault), .. }) = last_reason {
@@ -160,26 +160,26 @@ fn suggest_polling(fault: &mut Fault) {
     fault.set_advice(Some(hint!("{}{POLL_INSTEAD}", remedy.unwrap_or_default())));
 }
 
-/// Returns why a table cannot be an outbox, as far as `init` does not create it.
-fn unfit(table: &ProvisionTable, state: &Membership) -> Option<Fault> {
+/// Returns why a table cannot be an outbox. A missing table is no fault if `init` will create it.
+fn unsuitable_table_fault(table: &ProvisionTable, state: &Membership) -> Option<Fault> {
     match (state.kind, table.form) {
         (None, Some(_)) => None,
-        // Its rows are another program's, and so is its layout.
+        // Another program writes to the table and defines its layout.
         (None, None) => state.table_fault(&table.name).map(|fault| fault.hint(OTHER_PROGRAM)),
         (Some(_), _) => state.table_fault(&table.name),
     }
 }
 
 /// Counts the rows of a table, up to [`MANY_ROWS`].
-async fn count(control: &Control, table: &TableName) -> Result<u64, Fault> {
+async fn count(control: &ControlConnection, table: &TableName) -> Result<u64, Fault> {
     let sql = format!("SELECT count(*) AS rows FROM (SELECT FROM {} LIMIT {MANY_ROWS}) AS some_rows", table.quoted());
     let row = control.row(&format!("count the rows of {table}"), &sql).await?;
     text(&row, "rows").parse().map_err(|_| protocol(format_args!("it sent no number for the rows of {table}")))
 }
 
-/// Returns what is to be created that the role may not create.
+/// Returns a fault that lists the missing objects that the role may not create.
 async fn privileges(
-    control: &Control,
+    control: &ControlConnection,
     options: &ProvisionOptions,
     tables: &[(&ProvisionTable, bool)],
     has_publication: bool,
@@ -256,12 +256,12 @@ async fn privileges(
 fn ask_superuser(options: &ProvisionOptions, flags: &str) -> Hint {
     let variable = as_superuser(&options.connect);
     let hint = hint!(
-        "let a superuser create it, and grant what the relay needs: {variable} {}",
+        "have a superuser create the objects and grant what the relay needs: {variable} {}",
         command(format!("init {flags}"))
     );
     // SQL alone cannot do a backfill.
     if options.create_slot {
-        hint!("{}; or let one run the output of {}", hint, command(format!("init --print {flags}")))
+        hint!("{}; or have a superuser run the output of {}", hint, command(format!("init --print {flags}")))
     } else {
         hint
     }
@@ -271,9 +271,13 @@ fn ask_superuser(options: &ProvisionOptions, flags: &str) -> Hint {
 fn as_superuser(connect: &ConnectOptions) -> String {
     let (addresses, database) = (connect.addresses(), connect.dbname());
     let url = match addresses.split_once("/.s.PGSQL.") {
-        Some((folder, port)) => {
+        Some((directory, port)) => {
             let escaped = |text: &str| text.replace('\\', "\\\\").replace('\'', "\\'").replace(' ', "\\ ");
-            format!("host={} port={port} user=postgres password=PASSWORD dbname={}", escaped(folder), escaped(database))
+            format!(
+                "host={} port={port} user=postgres password=PASSWORD dbname={}",
+                escaped(directory),
+                escaped(database)
+            )
         }
         None => {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);

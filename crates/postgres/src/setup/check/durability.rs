@@ -1,13 +1,13 @@
-//! Checks the settings with which PostgreSQL can lose a commit whose event is published already.
+//! Checks for settings with which PostgreSQL can lose a commit whose event is already published.
 
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional, text};
 
 const NAME: &str = "commits";
 
-/// A session of waljet has its own `synchronous_commit`, so the settings of databases and roles come from the catalogue.
+/// A session of waljet has its own `synchronous_commit`, so the settings of databases and roles come from the catalog.
 const SETTINGS: &str = "SELECT current_setting('fsync') = 'off' AS lacks_fsync, \
     (SELECT format('ALTER ROLE %s%s RESET synchronous_commit;', \
         coalesce(nullif(setrole, 0)::regrole::text, 'ALL'), \
@@ -17,11 +17,11 @@ const SETTINGS: &str = "SELECT current_setting('fsync') = 'off' AS lacks_fsync, 
         AND lower(setting) ~ '^synchronous_commit=(off|false|no|0)$' ORDER BY 1 LIMIT 1) AS reset, \
     (SELECT reset_val FROM pg_settings WHERE name = 'synchronous_commit') AS usual";
 
-pub(super) async fn check(control: &Control) -> Result<Vec<Check>, Fault> {
+pub(super) async fn check(control: &ControlConnection) -> Result<Vec<Check>, Fault> {
     let row = control.row("read how commits are written", SETTINGS).await?;
     let mut checks = Vec::new();
     if flag(&row, "lacks_fsync") {
-        let what = "fsync is off: a power cut can lose commits, also those whose events are published";
+        let what = "fsync is off: a power cut can lose commits, including those whose events are already published";
         checks.push(Check::warning(NAME, what, "ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf();"));
     }
     let of_server = || "ALTER SYSTEM SET synchronous_commit = on; SELECT pg_reload_conf();".to_owned();

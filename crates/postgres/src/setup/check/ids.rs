@@ -4,12 +4,12 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::SAME_ID;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional};
 use crate::options::TableName;
 use crate::sql::{quote_ident, quote_literal};
 
-/// The properties of the id column in the catalogue.
+/// The properties of the id column in the catalog.
 #[derive(Clone, Debug, Default)]
 struct Ids {
     /// The column has the type uuid.
@@ -30,9 +30,13 @@ struct Ids {
     leads: bool,
 }
 
-/// The broker stores only the first event with an id. So events are lost if, for example, each tenant has its own
-/// numbers.
-pub(super) async fn check(control: &Control, table: &TableName, column: &str) -> Result<Option<Check>, Fault> {
+/// Checks that the id column is unique. JetStream deduplicates by id and stores only the first event, so events are
+/// lost if, for example, each tenant has its own numbers.
+pub(super) async fn check(
+    control: &ControlConnection,
+    table: &TableName,
+    column: &str,
+) -> Result<Option<Check>, Fault> {
     let rows = control.rows(&format!("check that the ids of {table} are unique"), &select(table, column)).await?;
     let Some(ids) = rows.first().map(Ids::from_row) else { return Ok(None) };
     Ok(ids.check_unique(table, column))

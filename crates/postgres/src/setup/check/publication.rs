@@ -3,14 +3,14 @@
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Remedy, hint};
 
-use super::besides;
-use crate::connect::control::Control;
+use super::published_operations;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::flag;
 use crate::options::{SourceOptions, SourceTable};
 use crate::setup::publication::{Membership, Published};
 use crate::sql::{quote_ident, quote_literal};
 
-pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let published = Published::read(control, options).await?;
     let name = format!("publication {:?}", options.publication);
     if !published.exists() {
@@ -21,7 +21,7 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
     }
     let mut checks = Vec::new();
     for (state, table) in published.of(options) {
-        checks.extend(one(control, options, &name, state, table).await?);
+        checks.extend(check_table(control, options, &name, state, table).await?);
     }
     let (publication, mut also, mut sent) = (&options.publication, "", Vec::new());
     for (state, table) in published.of(options).filter(|(state, table)| state.fault(publication, &table.name).is_none())
@@ -30,13 +30,13 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
         sent.push(table);
     }
     if !sent.is_empty() {
-        checks.extend(besides::check(control, options, &sent, also).await?);
+        checks.extend(published_operations::check(control, options, &sent, also).await?);
     }
     Ok(checks)
 }
 
-async fn one(
-    control: &Control,
+async fn check_table(
+    control: &ControlConnection,
     options: &SourceOptions,
     name: &str,
     state: &Membership,
@@ -62,7 +62,7 @@ async fn one(
             Check::warning(
                 format!("table {table}"),
                 format!(
-                    "role {role:?} may not read it: so the relay cannot publish missing rows from the table after a \
+                    "role {role:?} may not read it, so the relay cannot publish missing rows from the table after a \
                      change of the publication or the loss of the slot"
                 ),
                 format!(

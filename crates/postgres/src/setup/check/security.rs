@@ -2,15 +2,15 @@
 
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::SourceOptions;
 use crate::sql::quote_ident;
 
-pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let outboxes = options.tables.iter().map(|table| format!("c.oid = {}", table.name.oid()));
     let outboxes = outboxes.chain(["false".to_owned()]).collect::<Vec<_>>().join(" OR ");
-    // It is on in this session where all rows can be seen.
+    // `row_security` is only on in this session if the policies hide no rows.
     let sql = format!(
         "SELECT format('%I.%I', n.nspname, c.relname) AS name, n.nspname || '.' || c.relname AS shown, \
          CASE WHEN {outboxes} THEN 'outbox' ELSE 'own' END AS kind \

@@ -7,7 +7,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::error::{PRIVILEGE, STANDBY, VERSION, WAL_LEVEL};
 use crate::options::SourceOptions;
@@ -23,7 +23,7 @@ const NEWEST_TESTED: u32 = 19;
 const DECODES_ON_DEMAND: u32 = 190_000;
 /// The first version with logical decoding on a standby.
 const STANDBY_DECODES: u32 = 160_000;
-/// With a shorter time-out, the server closes connections after short delays.
+/// With a shorter timeout, the server closes connections after short delays.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The check of the role's attributes.
@@ -48,7 +48,7 @@ impl Settings {
         self.values.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    async fn read(control: &Control) -> Result<Self, Fault> {
+    async fn read(control: &ControlConnection) -> Result<Self, Fault> {
         let sql = "SELECT name, setting FROM pg_settings WHERE name IN ('wal_level', 'max_replication_slots', \
                    'max_wal_senders', 'wal_sender_timeout', 'max_slot_wal_keep_size', 'idle_replication_slot_timeout', \
                    'synchronous_standby_names', 'effective_wal_level') \
@@ -64,7 +64,7 @@ impl Settings {
 }
 
 pub(super) async fn check(
-    control: &Control,
+    control: &ControlConnection,
     options: &SourceOptions,
     checks: &mut Vec<Check>,
 ) -> Result<Settings, Fault> {
@@ -78,11 +78,11 @@ pub(super) async fn check(
     Ok(settings)
 }
 
-pub(super) fn version(control: &Control) -> Check {
-    judge_version(control.version, &control.version_text)
+pub(super) fn version(control: &ControlConnection) -> Check {
+    check_version_number(control.version, &control.version_text)
 }
 
-fn judge_version(number: u32, found: &str) -> Check {
+fn check_version_number(number: u32, found: &str) -> Check {
     const NAME: &str = "server version";
     if number / 10_000 > NEWEST_TESTED {
         let what = format!(
@@ -101,7 +101,7 @@ fn judge_version(number: u32, found: &str) -> Check {
     result(NAME, fault, found)
 }
 
-fn standby(control: &Control) -> Check {
+fn standby(control: &ControlConnection) -> Check {
     const NAME: &str = "primary";
     match (control.standby, control.version >= STANDBY_DECODES) {
         (false, _) => Check::good(NAME, "the server is a primary"),
@@ -124,12 +124,12 @@ fn standby(control: &Control) -> Check {
                     control.version_text
                 ),
             )
-            .hint("let all commands and the relay connect to the primary"),
+            .hint("connect the relay and all commands to the primary"),
         ),
     }
 }
 
-fn wal_level(control: &Control, settings: &Settings) -> Check {
+fn wal_level(control: &ControlConnection, settings: &Settings) -> Check {
     let found = settings.text("wal_level");
     if found == "replica" && control.version >= DECODES_ON_DEMAND {
         // A standby decodes only what its primary writes.
@@ -147,7 +147,7 @@ fn wal_level(control: &Control, settings: &Settings) -> Check {
     result("wal_level", fault, found)
 }
 
-async fn privilege(control: &Control, options: &SourceOptions) -> Result<Check, Fault> {
+async fn privilege(control: &ControlConnection, options: &SourceOptions) -> Result<Check, Fault> {
     let sql = "SELECT r.rolreplication OR r.rolsuper AS may, r.rolname AS name \
                FROM pg_roles r WHERE r.rolname = current_user";
     let row = control.row("read the role's privileges", sql).await?;
@@ -181,9 +181,9 @@ fn sender_timeout(settings: &Settings) -> Check {
     Check::warning(NAME, what, "ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT pg_reload_conf();")
 }
 
-/// Warns if the relay counts as a synchronous standby. Then each commit waits for the relay, even while the broker is
-/// not available.
-fn synchronous(control: &Control, settings: &Settings, options: &SourceOptions) -> Option<Check> {
+/// Warns if the relay counts as a synchronous standby. Each commit then waits for the relay, even while NATS is
+/// unavailable.
+fn synchronous(control: &ControlConnection, settings: &Settings, options: &SourceOptions) -> Option<Check> {
     let names = settings.text("synchronous_standby_names");
     let ours = options.connect.application_name();
     if !standby_names::matches(names, ours) {
@@ -208,8 +208,8 @@ mod tests {
     #[test]
     fn a_version_after_the_tested_ones_is_a_warning() {
         use waljet_fault::Finding;
-        assert!(matches!(judge_version(130_020, "13.20").finding, Finding::Fault(_)));
-        assert!(matches!(judge_version(190_099, "19.99").finding, Finding::Good(_)));
-        assert!(matches!(judge_version(200_000, "20.0").finding, Finding::Warning { .. }));
+        assert!(matches!(check_version_number(130_020, "13.20").finding, Finding::Fault(_)));
+        assert!(matches!(check_version_number(190_099, "19.99").finding, Finding::Good(_)));
+        assert!(matches!(check_version_number(200_000, "20.0").finding, Finding::Warning { .. }));
     }
 }

@@ -5,7 +5,7 @@ use waljet_fault::{Action, Check, Fault, hint};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
 use super::server::Settings;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::flag;
 use crate::error::{SLOTS_EXHAUSTED, TOO_MANY_CONNECTIONS};
 use crate::options::SourceOptions;
@@ -16,11 +16,11 @@ use crate::sql::quote_literal;
 
 /// The first version that copies logical slots to standbys.
 const COPIED_SINCE: u32 = 170_000;
-/// With a shorter time-out, a pause of the relay, for example an upgrade, may lose the slot.
+/// With a shorter timeout, a pause of the relay, for example an upgrade, may lose the slot.
 const SHORT_IDLE_SECONDS: i64 = 24 * 60 * 60;
 
 pub(super) async fn check(
-    control: &Control,
+    control: &ControlConnection,
     options: &SourceOptions,
     settings: &Settings,
 ) -> Result<Vec<Check>, Fault> {
@@ -32,7 +32,7 @@ pub(super) async fn check(
     match slot::read(control, &options.slot).await? {
         None => {
             checks.push(Check::fault(name, slot::missing(&options.slot)));
-            checks.extend(room_for_slot(settings));
+            checks.extend(check_slot_capacity(settings));
         }
         Some(state) => {
             checks.extend(existing(control, options, name, &state).await);
@@ -42,12 +42,12 @@ pub(super) async fn check(
             }
         }
     }
-    checks.extend(room_for_sender(settings));
+    checks.extend(check_sender_capacity(settings));
     checks.extend(retention(settings));
     Ok(checks)
 }
 
-async fn existing(control: &Control, options: &SourceOptions, name: String, state: &SlotState) -> Vec<Check> {
+async fn existing(control: &ControlConnection, options: &SourceOptions, name: String, state: &SlotState) -> Vec<Check> {
     if let Some(fault) = state.unusable(options.connect.dbname()) {
         return vec![Check::fault(name, fault)];
     }
@@ -57,7 +57,7 @@ async fn existing(control: &Control, options: &SourceOptions, name: String, stat
     }
     if let Some(pid) = state.active_pid {
         let (fault, is_relay) = slot::read_by(control, &options.slot, pid, Action::Retry).await;
-        // A running relay is no fault. Another relay waits for the slot.
+        // A running relay is not a fault: a second relay simply waits for the slot.
         if !is_relay {
             checks.push(Check::fault(name, fault));
             return checks;
@@ -76,7 +76,7 @@ async fn existing(control: &Control, options: &SourceOptions, name: String, stat
         let safe = state.safe_wal_size.unwrap_or_default();
         checks.push(Check::warning(
             name,
-            format!("wal_status is {status}: it is lost after {safe} more bytes of WAL"),
+            format!("wal_status is {status}: the slot is lost after {safe} more bytes of WAL"),
             "start the relay, or raise max_slot_wal_keep_size",
         ));
     }
@@ -105,7 +105,7 @@ fn described(state: &SlotState) -> String {
 }
 
 /// Warns if there is a standby without a copy of the slot. The slot would be lost if the standby is promoted.
-async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>, Fault> {
+async fn failover(control: &ControlConnection, state: &SlotState) -> Result<Option<Check>, Fault> {
     const NAME: &str = "failover";
     let sql = "SELECT EXISTS (SELECT FROM pg_stat_replication r JOIN pg_replication_slots s ON s.active_pid = r.pid \
                WHERE s.slot_type = 'physical') AS standby";
@@ -132,9 +132,9 @@ async fn failover(control: &Control, state: &SlotState) -> Result<Option<Check>,
 /// Warns if the publication is newer than the slot's position. The server uses the publication as it was when a row was
 /// written. So it skips rows from before the publication, or cannot decode them.
 ///
-/// If there are other slots, a new slot inherits their older `catalog_xmin`, so the check is skipped. Even without them,
-/// the [age of the slot](slot_order::slot_age) is an estimate, so the warning names only a possibility.
-async fn older_than_publication(control: &Control, options: &SourceOptions) -> Result<Option<Check>, Fault> {
+/// If there are other slots, a new slot inherits their older `catalog_xmin`, so the check is skipped. Even without
+/// them, the [age of the slot](slot_order::slot_age) is an estimate, so the warning names only a possibility.
+async fn older_than_publication(control: &ControlConnection, options: &SourceOptions) -> Result<Option<Check>, Fault> {
     let sql = format!(
         "SELECT age(p.xmin) < {} AS newer FROM pg_publication p, pg_replication_slots s \
          WHERE p.pubname = {} AND s.slot_name = {} AND s.confirmed_flush_lsn < pg_current_wal_lsn() \
@@ -158,7 +158,7 @@ async fn older_than_publication(control: &Control, options: &SourceOptions) -> R
     }))
 }
 
-pub(super) fn room_for_slot(settings: &Settings) -> Option<Check> {
+pub(super) fn check_slot_capacity(settings: &Settings) -> Option<Check> {
     let limit = settings.number("max_replication_slots").filter(|limit| settings.slots >= *limit)?;
     let fault = Fault::new(SLOTS_EXHAUSTED, format!("all {limit} replication slots are in use"));
     let hint = format!(
@@ -168,7 +168,7 @@ pub(super) fn room_for_slot(settings: &Settings) -> Option<Check> {
     Some(Check::fault("max_replication_slots", fault.hint(hint)))
 }
 
-fn room_for_sender(settings: &Settings) -> Option<Check> {
+fn check_sender_capacity(settings: &Settings) -> Option<Check> {
     let limit = settings.number("max_wal_senders").filter(|limit| settings.senders >= *limit)?;
     let fault = Fault::new(TOO_MANY_CONNECTIONS, format!("all {limit} WAL senders are in use"));
     let hint = format!("ALTER SYSTEM SET max_wal_senders = {}; and restart", limit + 5);

@@ -7,7 +7,7 @@ use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault, Finding, Remedy, hint};
 
 use super::ids;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::error::{COLUMN_MISSING, COLUMN_UNPUBLISHED, TABLE_KIND};
 use crate::options::{Messages, SourceOptions, SourceTable, TableName};
@@ -20,7 +20,7 @@ pub(super) const GENERATED_SENT: u32 = 180_000;
 
 const CORRECT_COLUMNS: &str = "correct [outbox.columns] as waljet check proposes, or choose another outbox.preset";
 
-pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let mut checks = Vec::new();
     for table in &options.tables {
         let name = format!("table {}", table.name);
@@ -37,7 +37,7 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
         checks.push(Check::good(&name, if partitioned { "partitioned table" } else { "table" }));
         checks.extend(columns(control, options, table, &state).await?);
     }
-    // Members of logical messages are named in the same way.
+    // Rules and headers can also name fields of logical messages, so a name without a column may be correct.
     if options.messages == Messages::Off && !checks.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
         checks.extend(unknown_columns(control, &options.tables).await?);
     }
@@ -46,7 +46,7 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
 
 /// Warns of names in rules and headers that are probably misspelled. It is normal that only some tables have such a
 /// column.
-async fn unknown_columns(control: &Control, tables: &[SourceTable]) -> Result<Vec<Check>, Fault> {
+async fn unknown_columns(control: &ControlConnection, tables: &[SourceTable]) -> Result<Vec<Check>, Fault> {
     let mut unknown: BTreeSet<&str> = tables.iter().flat_map(|table| &table.further).map(String::as_str).collect();
     if unknown.is_empty() {
         return Ok(Vec::new());
@@ -66,7 +66,7 @@ async fn unknown_columns(control: &Control, tables: &[SourceTable]) -> Result<Ve
 
 /// Returns the fault for a hypertable of TimescaleDB. Its rows are in other tables (chunks), and are sent under their
 /// names.
-async fn hypertable(control: &Control, table: &TableName) -> Result<Option<Fault>, Fault> {
+async fn hypertable(control: &ControlConnection, table: &TableName) -> Result<Option<Fault>, Fault> {
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = {} AND tgname = 'ts_insert_blocker') AS found",
         table.oid()
@@ -87,17 +87,17 @@ async fn hypertable(control: &Control, table: &TableName) -> Result<Option<Fault
 /// Any fault of the connection.
 pub fn missing_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
-        let (control, mut faults) = (options.connect.turn().await?, Vec::new());
+        let (control, mut faults) = (options.connect.acquire().await?, Vec::new());
         for table in &options.tables {
             let rows = read_columns(&control, &table.name).await?;
             faults.extend(missing_column_fault(&table.name, &table.columns, &rows).filter(|_| !rows.is_empty()));
         }
-        control.keep();
+        control.keep_open();
         Ok(faults)
     })
 }
 
-async fn read_columns(control: &Control, table: &TableName) -> Result<Vec<SimpleQueryRow>, Fault> {
+async fn read_columns(control: &ControlConnection, table: &TableName) -> Result<Vec<SimpleQueryRow>, Fault> {
     let sql = format!(
         "SELECT a.attname AS name, a.attgenerated AS generated, a.atttypid::regtype::text AS type \
          FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
@@ -118,7 +118,7 @@ fn missing_column_fault(table: &TableName, wanted: &[String], rows: &[SimpleQuer
 }
 
 async fn columns(
-    control: &Control,
+    control: &ControlConnection,
     options: &SourceOptions,
     table: &SourceTable,
     state: &Membership,
@@ -184,7 +184,7 @@ fn is_number(column_type: &str) -> bool {
     matches!(column_type, "smallint" | "integer" | "bigint")
 }
 
-fn generated(control: &Control, options: &SourceOptions, table: &TableName, row: &SimpleQueryRow) -> Check {
+fn generated(control: &ControlConnection, options: &SourceOptions, table: &TableName, row: &SimpleQueryRow) -> Check {
     let column = text(row, "name");
     let message = format!("column {column:?} of {table} is generated; the publication does not send generated columns");
     let hint = if control.version >= GENERATED_SENT && text(row, "generated") == "s" {

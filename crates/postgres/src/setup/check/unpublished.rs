@@ -21,7 +21,7 @@ pub fn unpublished_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Opti
         if options.polled.is_some() {
             return Ok(None);
         }
-        let control = options.connect.turn().await?;
+        let control = options.connect.acquire().await?;
         let published = Published::read(&control, options).await?;
         let mut fault = published.columns_fault(options).filter(|_| published.exists());
         for table in options.tables.iter().filter(|_| !published.exists()) {
@@ -47,7 +47,7 @@ pub fn unpublished_columns(options: &SourceOptions) -> BoxFuture<'_, Result<Opti
             let message = format!("column {column:?} of {table} is generated, so the slot would not send it");
             fault.get_or_insert(Fault::new(COLUMN_UNPUBLISHED, message).hint(hint));
         }
-        control.keep();
+        control.keep_open();
         Ok(fault)
     })
 }

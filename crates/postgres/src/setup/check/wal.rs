@@ -5,7 +5,7 @@ use std::time::Duration;
 use waljet_fault::{Check, Fault};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::SourceOptions;
 use crate::setup::held_back;
@@ -13,11 +13,11 @@ use crate::setup::held_back::OldTransaction;
 use crate::sql::quote_literal;
 
 /// A transaction that has been prepared for longer than this was probably forgotten.
-const FORGOTTEN: Duration = Duration::from_secs(1);
+const PREPARED_AGE_THRESHOLD: Duration = Duration::from_secs(1);
 /// A session whose transaction has been open for longer than this probably hangs.
-const HANGS: Duration = Duration::from_secs(3600);
+const OPEN_AGE_THRESHOLD: Duration = Duration::from_secs(3600);
 
-pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
+pub(super) async fn check(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Check>, Fault> {
     let mut checks = transactions(control).await?;
     checks.extend(slots(control, &options.slot).await?);
     Ok(checks)
@@ -25,15 +25,15 @@ pub(super) async fn check(control: &Control, options: &SourceOptions) -> Result<
 
 /// A slot keeps WAL from the start of the oldest open transaction, and no new slot can be created before that
 /// transaction ends.
-async fn transactions(control: &Control) -> Result<Vec<Check>, Fault> {
-    let old = held_back::old_transactions(control, FORGOTTEN, HANGS).await?;
-    let each = old.iter().map(|OldTransaction { gid, pid, place, age, .. }| {
+async fn transactions(control: &ControlConnection) -> Result<Vec<Check>, Fault> {
+    let old = held_back::old_transactions(control, PREPARED_AGE_THRESHOLD, OPEN_AGE_THRESHOLD).await?;
+    let each = old.iter().map(|OldTransaction { gid, pid, origin, age, .. }| {
         let (what, hint) = match gid {
             Some(gid) => {
                 let name = quote_literal(gid);
                 (
                     format!("transaction {gid:?} has been prepared for {age}"),
-                    format!("in database {place:?}: COMMIT PREPARED {name}; or ROLLBACK PREPARED {name};"),
+                    format!("in database {origin:?}: COMMIT PREPARED {name}; or ROLLBACK PREPARED {name};"),
                 )
             }
             None => (
@@ -48,7 +48,7 @@ async fn transactions(control: &Control) -> Result<Vec<Check>, Fault> {
 }
 
 /// Finds slots that nobody reads, for example the slot of an earlier relay.
-async fn slots(control: &Control, ours: &str) -> Result<Vec<Check>, Fault> {
+async fn slots(control: &ControlConnection, ours: &str) -> Result<Vec<Check>, Fault> {
     let sql = format!(
         "SELECT s.slot_name AS name, \
          pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, \

@@ -1,46 +1,46 @@
-//! Finds out which role has the privileges of a part: the connected one, or another one.
+//! Finds out which role has the privileges that a component needs: the connected role, or another one.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::{Check, Fault, Hint, hint};
 
-use super::{Grant, OWN_SCHEMA, Object};
-use crate::connect::control::Control;
+use super::{Grant, GrantObject, OWN_SCHEMA};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{flag, text};
 use crate::error::PRIVILEGE;
 
-/// Whether the connected role runs a part.
+/// Whether the connected role is the one that runs a component, such as the dispatcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// It does, so it must have the privileges.
+    /// The connected role runs the component, so it must have the privileges.
     Certain,
-    /// The part may have a role of its own.
+    /// The component may run as a separate role.
     Unknown,
 }
 
-/// Who has all of some grants. A column or function that an older schema does not have needs no grant.
+/// The roles that hold a set of grants. A column or function that an older schema lacks needs no grant.
 #[derive(Debug)]
 pub struct Holders {
-    /// Whether all their tables exist.
+    /// Whether all tables named in the grants exist.
     pub is_installed: bool,
-    /// The first one that the connected role lacks.
+    /// The first grant that the connected role lacks.
     pub lacking: Option<Grant>,
-    /// The other roles that have all, and can log in. Superusers and the owner of schema `waljet` have them anyway, so
-    /// they say nothing about who runs the part, and are left out.
+    /// The other roles that hold all grants and can log in. Superusers and the owner of schema `waljet` are left out:
+    /// they always have the privileges, so they say nothing about who runs the component.
     pub others: Vec<String>,
 }
 
 impl Holders {
-    /// Reads the catalogue.
+    /// Reads the catalog.
     ///
     /// # Errors
     ///
     /// Any fault of the connection.
     pub fn of<'a>(connect: &'a ConnectOptions, grants: &'a [Grant]) -> BoxFuture<'a, Result<Self, Fault>> {
-        Box::pin(async move { Self::read(&Control::connect(connect).await?, grants).await })
+        Box::pin(async move { Self::read(&ControlConnection::connect(connect).await?, grants).await })
     }
 
-    pub(crate) async fn read(control: &Control, grants: &[Grant]) -> Result<Self, Fault> {
+    pub(crate) async fn read(control: &ControlConnection, grants: &[Grant]) -> Result<Self, Fault> {
         let mut lacking = None;
         for grant in grants {
             lacking = grant.without(control, |privilege| grant.is_met("current_user", privilege)).await?;
@@ -49,7 +49,7 @@ impl Holders {
             }
         }
         let exists = |grant: &Grant| match &grant.object {
-            Object::Table(table) => Some(format!("{} IS NOT NULL", table.oid())),
+            GrantObject::Table(table) => Some(format!("{} IS NOT NULL", table.oid())),
             _ => None,
         };
         let sql = format!("SELECT {} AS is_installed", all(grants.iter().filter_map(exists)));
@@ -66,8 +66,9 @@ impl Holders {
         Ok(Self { is_installed, lacking, others: others.iter().map(|row| text(row, "rolname").to_owned()).collect() })
     }
 
-    /// Returns the line of `waljet check`, if `role` lacks a grant. `work` is what the part does, such as "deliver",
-    /// and `init` is the command that lets `role` do it. That is no advice if another role does the work.
+    /// Returns the finding for `waljet check` if `role` lacks a grant. `work` is what the component does, such as
+    /// "deliver", and `init` is the command that grants the privileges to `role`. The command is not suggested if
+    /// another role does the work.
     #[must_use]
     pub fn without_grant(&self, check: &str, role: &str, duty: Duty, work: &str, init: &Hint) -> Option<Check> {
         let what = format!("role {role:?} cannot {work}: it lacks {}", self.lacking.as_ref()?);
@@ -77,13 +78,13 @@ impl Holders {
             (Duty::Unknown, Some(other)) => {
                 Check::good(check, format!("role {other:?} may {work}, and {role:?} may not"))
             }
-            (Duty::Unknown, None) => Check::warning(check, what, hint!("if this role is to do that, {}", hint)),
+            (Duty::Unknown, None) => Check::warning(check, what, hint!("if this role should be able to, {}", hint)),
         })
     }
 }
 
 impl Grant {
-    /// Makes the condition that a role has a privilege, or that its object does not exist. `role` is SQL.
+    /// Returns the condition that a role has a privilege, or that its object does not exist. `role` is SQL.
     fn is_met(&self, role: &str, privilege: &str) -> String {
         format!("coalesce({}, true)", self.has(role, privilege))
     }

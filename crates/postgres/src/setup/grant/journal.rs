@@ -1,11 +1,11 @@
-//! What a dispatcher or a deliverer needs of the relay's journal, if that is in its database. Both work without it.
+//! Read access to the relay's journal for a dispatcher or a deliverer in the same database. Both also work without it.
 
 use waljet_fault::{Check, Fault};
 use waljet_schema::dollar_quoted;
 use waljet_schema::journal::IS_READABLE;
 
-use super::{Grant, OWN_SCHEMA, Object, lacking};
-use crate::connect::control::Control;
+use super::{Grant, GrantObject, OWN_SCHEMA, lacking};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::flag;
 use crate::options::TableName;
@@ -18,13 +18,13 @@ const TABLES: [&str; 3] = ["journal", "journal_page", "store_lease"];
 ///
 /// Any fault of the connection.
 pub async fn journal_grants(connect: &ConnectOptions) -> Result<Vec<Grant>, Fault> {
-    let control = connect.turn().await?;
+    let control = connect.acquire().await?;
     let has_journal = has_journal(&control).await?;
-    control.keep();
+    control.keep_open();
     Ok(if has_journal { grants().into() } else { Vec::new() })
 }
 
-/// Writes the same as a statement that works in any database, and for a role that may not grant it.
+/// Returns [`journal_grants`] as a statement that works in any database, even if the executing role may not grant them.
 #[must_use]
 pub fn journal_grants_sql(role: &str) -> String {
     let body = format!(
@@ -34,24 +34,26 @@ pub fn journal_grants_sql(role: &str) -> String {
     format!("-- if this database has a journal\nDO {};\n", dollar_quoted(&body))
 }
 
-/// Warns if the connected role has the grants `of_part`, and does not read the journal.
+/// Warns if the connected role has the grants `of_part`, but cannot read the journal.
 ///
 /// # Errors
 ///
 /// Any fault of the connection.
 pub async fn check_journal_reader(connect: &ConnectOptions, of_part: &[Grant]) -> Result<Option<Check>, Fault> {
-    let (control, role, database) = (Box::pin(Control::connect(connect)).await?, connect.user(), connect.dbname());
+    let (control, role, database) =
+        (Box::pin(ControlConnection::connect(connect)).await?, connect.user(), connect.dbname());
     let is_readable = !control.rows("look for the journal", IS_READABLE).await?.is_empty();
     if is_readable || !has_journal(&control).await? || !lacking(&control, of_part).await?.is_empty() {
         return Ok(None);
     }
     let what = format!(
         "role {role:?} does not read the journal in database {database:?}: a restore can repeat the events of its last \
-         second, and webhooks may pass over events that NATS has lost"
+         second, and webhooks may skip events that NATS has lost"
     );
     let missing = lacking(&control, &grants()).await?;
     let hint = if missing.is_empty() {
-        "connect with a role that is no superuser, or give the relay's tables to the owner of schema waljet".to_owned()
+        "connect with a role that is not a superuser, or give the relay's tables to the owner of schema waljet"
+            .to_owned()
     } else {
         statements(&missing, role)
     };
@@ -59,14 +61,15 @@ pub async fn check_journal_reader(connect: &ConnectOptions, of_part: &[Grant]) -
 }
 
 fn grants() -> [Grant; 3] {
-    TABLES.map(|name| Grant { object: Object::Table(TableName::new(OWN_SCHEMA, name)), privileges: vec!["SELECT"] })
+    TABLES
+        .map(|name| Grant { object: GrantObject::Table(TableName::new(OWN_SCHEMA, name)), privileges: vec!["SELECT"] })
 }
 
 fn statements(grants: &[Grant], role: &str) -> String {
     grants.iter().map(|grant| grant.statement("", role)).collect::<Vec<_>>().join(" ")
 }
 
-async fn has_journal(control: &Control) -> Result<bool, Fault> {
+async fn has_journal(control: &ControlConnection) -> Result<bool, Fault> {
     let tables = TABLES.map(|name| TableName::new(OWN_SCHEMA, name).oid()).join(", ");
     Ok(flag(&control.row("look for the journal", &format!("SELECT num_nulls({tables}) = 0 AS has")).await?, "has"))
 }

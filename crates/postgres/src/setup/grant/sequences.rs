@@ -1,9 +1,9 @@
-//! The sequences of a table's columns, which only the database knows.
+//! Looks up the sequences behind a table's columns, in order to grant privileges on them.
 
 use waljet_fault::Fault;
 use waljet_schema::dollar_quoted;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::TableName;
 use crate::sql::quote_literal;
@@ -11,10 +11,10 @@ use crate::sql::quote_literal;
 /// Some sequences of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Sequences {
-    /// Those in the defaults of its columns, such as that of a `serial` column. An insert needs `USAGE` on them. An
+    /// The sequences in the column defaults, such as for a `serial` column. An insert needs `USAGE` on them. An
     /// identity column needs no privilege.
     InDefaults(TableName),
-    /// That of one column, also of an identity column.
+    /// The sequence of one column, which may be an identity column.
     OfColumn(TableName, String),
 }
 
@@ -24,10 +24,11 @@ impl Sequences {
         table
     }
 
-    /// Returns those on which privileges are to be granted; none if the table does not exist. A relay works without
-    /// reading the sequence of its column, so that one is left out if the connected role may not grant that.
-    pub(super) async fn to_grant(&self, control: &Control) -> Result<Vec<TableName>, Fault> {
-        // The offset keeps the condition away from relations that are no sequences.
+    /// Returns the sequences on which to grant privileges, or none if the table does not exist. A relay can work
+    /// without reading its column's sequence, so that sequence is left out if the connected role may not grant access.
+    pub(super) async fn to_grant(&self, control: &ControlConnection) -> Result<Vec<TableName>, Fault> {
+        // `OFFSET 0` is an optimization fence: it keeps the condition from being applied to relations other than
+        // sequences.
         let mut sql = format!("SELECT * FROM ({} OFFSET 0) used", self.query());
         if matches!(self, Self::OfColumn(..)) {
             sql.push_str(" WHERE has_sequence_privilege(oid, 'SELECT WITH GRANT OPTION')");

@@ -1,4 +1,4 @@
-//! The conditions under which polling a table loses and reorders nothing.
+//! Checks the preconditions under which polling a table neither loses nor reorders events.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -7,7 +7,7 @@ use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint};
 
 use super::sequence::SequenceColumn;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional, text};
 use crate::connect::settings::see_all_rows;
 use crate::error::{POLL_DELETE, POLL_SEQUENCE, POLL_XID, PRIVILEGE, ROW_SECURITY, TABLE_KIND};
@@ -20,7 +20,7 @@ pub(crate) const TRIGGER: &str = "waljet_xid";
 
 /// Checks all tables that exist, for a relay with this role; the default is the connected one.
 pub(crate) fn check_all<'a>(
-    control: &'a Control,
+    control: &'a ControlConnection,
     tables: &'a [PolledTable],
     role: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
@@ -30,9 +30,9 @@ pub(crate) fn check_all<'a>(
             let Some(found) = Conditions::read(control, table, role).await? else { continue };
             checks.extend(found.checks());
             if let Some(sequence) = found.sequence() {
-                let may_read = found.has_index() && found.reading().is_none();
+                let may_read = found.has_index() && found.read_access_fault().is_none();
                 let column = SequenceColumn::read(control, table, sequence).await?;
-                checks.extend(Box::pin(column.objection(control, may_read)).await?);
+                checks.extend(Box::pin(column.check_order(control, may_read)).await?);
             }
             checks.extend(found.moves());
             checks.extend(found.cascades());
@@ -41,7 +41,7 @@ pub(crate) fn check_all<'a>(
     })
 }
 
-/// What the catalogue says about a table.
+/// What the catalog says about a table.
 pub(crate) struct Conditions<'a> {
     table: &'a PolledTable,
     row: SimpleQueryRow,
@@ -50,7 +50,7 @@ pub(crate) struct Conditions<'a> {
 impl<'a> Conditions<'a> {
     /// Returns `None` if the table does not exist.
     pub(crate) async fn read(
-        control: &Control,
+        control: &ControlConnection,
         table: &'a PolledTable,
         role: Option<&str>,
     ) -> Result<Option<Self>, Fault> {
@@ -94,7 +94,7 @@ impl<'a> Conditions<'a> {
         let denied = (!self.is_ready() && !self.is_owned()).then(|| {
             let what = format!("only the owner of table {} may prepare it for polling", self.table.name);
             Fault::new(PRIVILEGE, what)
-                .hint(hint!("let the owner, or a superuser, run {}", command("init --grant-to ROLE")))
+                .hint(hint!("have the owner or a superuser run {}", command("init --grant-to ROLE")))
         });
         [self.xid_column(), self.sequence_column(), denied].into_iter().flatten().collect()
     }
@@ -104,11 +104,11 @@ impl<'a> Conditions<'a> {
         let index = if self.has_index() {
             Check::good("index", format!("{name} has an index on {xid}"))
         } else {
-            let what = format!("{name} has no index on {xid}: each round reads the whole table");
+            let what = format!("{name} has no index on {xid}: each poll reads the whole table");
             Check::warning("index", what, Hint::from(Init)).asking_for(Init)
         };
         vec![
-            result("reading", self.reading(), format!("all rows of {name} can be read")),
+            result("reading", self.read_access_fault(), format!("all rows of {name} can be read")),
             result(
                 "xid",
                 self.xid_column().or_else(|| self.trigger()),
@@ -119,16 +119,20 @@ impl<'a> Conditions<'a> {
                 self.sequence_column().or_else(|| self.cache()),
                 format!("{name}.{sequence} has a sequence without cache"),
             ),
-            result("deleting", self.deleting(), format!("only the relay and superusers may delete from {name}")),
+            result(
+                "deleting",
+                self.delete_access_fault(),
+                format!("only the relay and superusers may delete from {name}"),
+            ),
             index,
         ]
     }
 
-    /// Warns if rows can move between partitions. Nobody changes a time.
+    /// Warns if rows can move between partitions. A timestamp key is assumed never to be updated.
     fn moves(&self) -> Option<Check> {
         let what = format!(
-            "partitioned by {}: a row that an UPDATE moves to another partition comes as a new one, and its event is \
-             published once more",
+            "partitioned by {}: a row that an UPDATE moves to another partition arrives as a new \
+             insert, and its event is published again",
             optional(&self.row, "partition_key")?
         );
         Some(Check::warning(format!("table {}", self.table.name), what, "never update these columns"))
@@ -145,7 +149,7 @@ impl<'a> Conditions<'a> {
         ))
     }
 
-    fn reading(&self) -> Option<Fault> {
+    fn read_access_fault(&self) -> Option<Fault> {
         let (name, role) = (&self.table.name, text(&self.row, "role"));
         if let Some(part) = optional(&self.row, "unlogged") {
             let what = format!("{part} is unlogged or foreign: its rows may be gone before they are read");
@@ -180,13 +184,14 @@ impl<'a> Conditions<'a> {
 
     fn trigger(&self) -> Option<Fault> {
         let what = format!(
-            "trigger {TRIGGER} of table {} is missing or not always enabled: a row that brings its own value for \
+            "trigger {TRIGGER} of table {} is missing or not always enabled: a row that is inserted with its \
+             own value for \
              column {:?} is never published",
             self.without_trigger()?,
             self.table.xid
         );
         Some(Fault::new(POLL_XID, what).hint(hint!(
-            "{} creates it; then {} finds rows that were missed",
+            "create it with {}; then find missed rows with {}",
             Init,
             command("verify")
         )))
@@ -216,9 +221,9 @@ impl<'a> Conditions<'a> {
         Some(Fault::new(POLL_SEQUENCE, what).hint(self.uncache()?))
     }
 
-    fn deleting(&self) -> Option<Fault> {
+    fn delete_access_fault(&self) -> Option<Fault> {
         let what = format!(
-            "other roles than the relay's may delete rows of {} ({}): a row that is deleted before it was read is lost",
+            "roles other than the relay's may delete rows of {} ({}): a row that is deleted before it was read is lost",
             self.table.name,
             optional(&self.row, "deleters")?
         );
@@ -272,9 +277,9 @@ fn select(table: &PolledTable, role: Option<&str>) -> String {
 /// Returns the query for the other roles that may delete, each with the statement that prevents it.
 ///
 /// Nothing can be revoked from superusers, nor from the administrators of managed services, who have
-/// `pg_write_all_data` through a group. A group whose only member is the relay's role counts as that role. If the owner
-/// of `waljet.round` runs the check, so do the roles that it has allowed to record rounds. That owner itself counts for
-/// an ordinary role that inherits its privileges, as the logins do that take turns when passwords are rotated.
+/// `pg_write_all_data` through a group. The following roles count as the relay's own role: a group whose only member is
+/// the relay's role; if the owner of `waljet.round` runs the check, the roles that it has allowed to insert rounds; and
+/// that owner, if the relay's ordinary role inherits its privileges, as alternating logins do during password rotation.
 fn deleters(role: &str) -> String {
     let rounds = TableName::new("waljet", "round").oid();
     format!(

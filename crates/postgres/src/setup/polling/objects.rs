@@ -1,4 +1,4 @@
-//! Creates the objects of a polling relay.
+//! Creates the database objects that a polling relay needs: its tables, an index, triggers and the first checkpoint.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use waljet_pipeline::error::POLL_START;
 use waljet_pipeline::poll::POLLED;
 
 use super::conditions::{Conditions, TRIGGER};
-use super::sequence::{FUNCTIONS, SequenceColumn, guard_sql};
-use crate::connect::control::Control;
+use super::sequence::{FUNCTIONS, SequenceColumn, sequence_trigger_sql};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::flag;
 use crate::connect::server_error::ServerError;
@@ -23,14 +23,15 @@ pub(crate) const ROUND_TABLE: &str = "waljet.round";
 /// Creates the relay's own objects. It can be repeated.
 pub(crate) const MIGRATION: &str = include_str!("../../../../../migrations/0009_poll.up.sql");
 
-/// The index of a larger table is built while producers continue. That waits for all older transactions.
+/// The index of a table larger than this is built `CONCURRENTLY`, which does not block producers but waits for all
+/// older transactions.
 const LARGE_TABLE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// How long building an index may take.
-const INDEX_LIMIT: Duration = Duration::from_secs(24 * 3600);
+const INDEX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns whether the objects of [`MIGRATION`] exist.
-pub(crate) async fn is_migrated(control: &Control) -> Result<bool, Fault> {
+pub(crate) async fn is_migrated(control: &ControlConnection) -> Result<bool, Fault> {
     let [rounds, checkpoint] = ["round", "checkpoint"].map(|name| TableName::new("waljet", name).oid());
     let sql = format!(
         "SELECT {rounds} IS NOT NULL \
@@ -44,7 +45,7 @@ pub(crate) async fn is_migrated(control: &Control) -> Result<bool, Fault> {
 /// Returns the statements for the index, the triggers and the sequence of a table.
 pub(crate) fn table_sql(table: &PolledTable) -> String {
     let (index, of_xid) = (index(table), trigger(&table.name.quoted(), &table.xid));
-    format!("CREATE INDEX IF NOT EXISTS {index};\n{of_xid}\n\n{FUNCTIONS}\n{}", guard_sql(table))
+    format!("CREATE INDEX IF NOT EXISTS {index};\n{of_xid}\n\n{FUNCTIONS}\n{}", sequence_trigger_sql(table))
 }
 
 fn index_name(table: &TableName) -> TableName {
@@ -68,7 +69,11 @@ fn trigger(table: &str, xid: &str) -> String {
 
 /// Creates the index and the triggers of a table, and turns off the cache of its sequence. Returns whether anything was
 /// changed.
-pub(crate) async fn prepare_table(control: &Control, table: &PolledTable, wants_index: bool) -> Result<bool, Fault> {
+pub(crate) async fn prepare_table(
+    control: &ControlConnection,
+    table: &PolledTable,
+    wants_index: bool,
+) -> Result<bool, Fault> {
     let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
     if let Some(fault) = found.before_init().into_iter().next() {
         return Err(fault);
@@ -88,17 +93,18 @@ pub(crate) async fn prepare_table(control: &Control, table: &PolledTable, wants_
     if lacks_index {
         create_index(control, &context, table).await?;
     }
-    let mut is_guarded = false;
-    // For another role than the owner, the table is ready without it. Its check names the missing trigger.
+    let mut has_new_trigger = false;
+    // Only the owner can create the sequence trigger. For other roles the table counts as ready, and `check` reports
+    // the missing trigger.
     if let Some(sequence) = found.sequence().filter(|_| found.is_owned()) {
         let column = SequenceColumn::read(control, table, sequence).await?;
-        is_guarded = Box::pin(column.guard(control, &context)).await?;
+        has_new_trigger = Box::pin(column.ensure_trigger(control, &context)).await?;
     }
-    Ok(is_guarded || !done.is_empty() || found.uncache().is_some() || lacks_index)
+    Ok(has_new_trigger || !done.is_empty() || found.uncache().is_some() || lacks_index)
 }
 
-/// Returns whether the table exists, and [`prepare_table`] would neither change nor refuse it.
-pub(crate) async fn is_prepared(control: &Control, table: &PolledTable) -> Result<bool, Fault> {
+/// Returns whether the table exists, and [`prepare_table`] would neither change nor reject it.
+pub(crate) async fn is_prepared(control: &ControlConnection, table: &PolledTable) -> Result<bool, Fault> {
     let Some(found) = Conditions::read(control, table, None).await? else { return Ok(false) };
     let Some(sequence) = found.sequence().filter(|_| found.is_ready() && found.before_init().is_empty()) else {
         return Ok(false);
@@ -106,7 +112,7 @@ pub(crate) async fn is_prepared(control: &Control, table: &PolledTable) -> Resul
     Ok(!SequenceColumn::read(control, table, sequence).await?.lacks_trigger())
 }
 
-async fn create_index(control: &Control, context: &str, table: &PolledTable) -> Result<(), Fault> {
+async fn create_index(control: &ControlConnection, context: &str, table: &PolledTable) -> Result<(), Fault> {
     let (name, oid) = (index_name(&table.name), table.name.oid());
     // A partitioned table has no size of its own, and does not support CONCURRENTLY.
     let sql = format!(
@@ -122,7 +128,7 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
         // It runs outside a transaction, so the role's time limits apply. A plain SET would stay in a session of a
         // pooler.
         let sql = format!("CREATE INDEX CONCURRENTLY {}", index(table));
-        return control.alone(context, &sql, INDEX_LIMIT).await.map(drop).map_err(|fault| {
+        return control.run_standalone(context, &sql, INDEX_TIMEOUT).await.map(drop).map_err(|fault| {
             if !ServerError::is_time_limit(&fault) {
                 return fault;
             }
@@ -135,7 +141,7 @@ async fn create_index(control: &Control, context: &str, table: &PolledTable) -> 
         });
     }
     let sql = format!("SET LOCAL statement_timeout = 0; CREATE INDEX {}", index(table));
-    control.rows_within(context, &sql, INDEX_LIMIT).await.map(drop)
+    control.rows_within(context, &sql, INDEX_TIMEOUT).await.map(drop)
 }
 
 /// Returns the value for the checkpoint's column `tables`. Its type follows a table through a rename, a dump and

@@ -1,14 +1,14 @@
 //! Makes sure that the values of the sequence column are in the order of the inserts.
 //!
-//! Producers cannot set a column that is `GENERATED ALWAYS`. For any other column, a trigger replaces values that were
-//! not just drawn. A key cannot be replaced, because the producer relies on it.
+//! Producers cannot set a column that is `GENERATED ALWAYS`. For any other column, a trigger replaces each value that
+//! the insert did not just get from the sequence. A key cannot be replaced, because the producer relies on it.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, Remedy, hint};
 use waljet_schema::dollar_quoted;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
 use crate::error::POLL_SEQUENCE;
 use crate::options::PolledTable;
@@ -51,7 +51,7 @@ fn is_key(table: &PolledTable) -> String {
 /// finds that out by itself, because `waljet init --print` does not connect.
 ///
 /// The trigger does not fire for rows that logical replication copies: they keep their order.
-pub(super) fn guard_sql(table: &PolledTable) -> String {
+pub(super) fn sequence_trigger_sql(table: &PolledTable) -> String {
     let body = format!(
         "DECLARE source regclass; col record; producer text; part regclass;
 BEGIN
@@ -96,7 +96,11 @@ pub(super) struct SequenceColumn<'a> {
 }
 
 impl<'a> SequenceColumn<'a> {
-    pub(super) async fn read(control: &Control, table: &'a PolledTable, sequence: &'a str) -> Result<Self, Fault> {
+    pub(super) async fn read(
+        control: &ControlConnection,
+        table: &'a PolledTable,
+        sequence: &'a str,
+    ) -> Result<Self, Fault> {
         let column = quote_literal(&table.sequence);
         let sql = format!(
             "{tree} SELECT attidentity = 'a' AS always, seqincrement AS step, {is_key} AS is_key, \
@@ -124,18 +128,22 @@ impl<'a> SequenceColumn<'a> {
     }
 
     /// Creates the trigger where it is needed. Returns whether anything was changed.
-    pub(super) async fn guard(&self, control: &Control, context: &str) -> Result<bool, Fault> {
+    pub(super) async fn ensure_trigger(&self, control: &ControlConnection, context: &str) -> Result<bool, Fault> {
         if !self.lacks_trigger() {
             return Ok(false);
         }
         if !flag(&self.row, "has_functions") {
             create_for_relay(control, "the functions that correct a sequence column", FUNCTIONS).await?;
         }
-        control.rows(context, &guard_sql(self.table)).await.map(|_| true)
+        control.rows(context, &sequence_trigger_sql(self.table)).await.map(|_| true)
     }
 
-    /// Returns what speaks against the order of the values. Rows are only read if `may_read` is set.
-    pub(super) async fn objection(&self, control: &Control, may_read: bool) -> Result<Option<Check>, Fault> {
+    /// Returns a finding if the values may be out of order. Rows are only read if `may_read` is set.
+    pub(super) async fn check_order(
+        &self,
+        control: &ControlConnection,
+        may_read: bool,
+    ) -> Result<Option<Check>, Fault> {
         let (PolledTable { name, sequence: column, .. }, sequence) = (self.table, self.sequence);
         let add_column = format!(
             "ALTER TABLE {} ADD COLUMN waljet_seq bigint GENERATED ALWAYS AS IDENTITY; then set \
@@ -145,19 +153,20 @@ impl<'a> SequenceColumn<'a> {
         let (is_open_key, step) = (flag(&self.row, "is_key") && !flag(&self.row, "always"), text(&self.row, "step"));
         if is_open_key && step != "1" {
             let what = format!(
-                "sequence {sequence}: expected INCREMENT BY 1, found {step}: producers that draw the values of \
+                "sequence {sequence}: expected INCREMENT BY 1, found {step}: producers that allocate the values of \
                  {name}.{column} in blocks give later events lower numbers"
             );
             return Ok(Some(Check::fault(NAME, Fault::new(POLL_SEQUENCE, what).hint(add_column))));
         }
         if may_read
             && flag(&self.row, "readable")
-            && let Some(fault) = self.behind(control).await?
+            && let Some(fault) = self.lagging_sequence_fault(control).await?
         {
             return Ok(Some(Check::fault(NAME, fault)));
         }
         let what = format!(
-            "producers can set {name}.{column}: events are reordered unless each value is drawn by its insert \
+            "producers can set {name}.{column}: events are reordered unless each insert gets its value from the \
+             sequence \
              [{POLL_SEQUENCE}]"
         );
         Ok(if is_open_key {
@@ -166,16 +175,15 @@ impl<'a> SequenceColumn<'a> {
             Some(Check::warning(NAME, what, hint!("{} creates a trigger that corrects them", Init)))
         } else {
             let role = text(&self.row, "role");
-            let what =
-                format!("role {role} may not read sequence {sequence}, and would not notice that it begins again");
+            let what = format!("role {role} may not read sequence {sequence}, and would not notice if it restarted");
             let grant = format!("GRANT SELECT ON SEQUENCE {sequence} TO {role};");
             (may_read && !flag(&self.row, "readable"))
                 .then(|| Check::warning(NAME, what, grant).asking_for(Remedy::Grant))
         })
     }
 
-    /// Returns the fault for a sequence that has begun again, as after a move by logical replication.
-    async fn behind(&self, control: &Control) -> Result<Option<Fault>, Fault> {
+    /// Returns the fault for a sequence that has restarted, as happens after a migration by logical replication.
+    async fn lagging_sequence_fault(&self, control: &ControlConnection) -> Result<Option<Fault>, Fault> {
         let (name, sequence) = (&self.table.name, self.sequence);
         let (table, xid, column) = (name.quoted(), quote_ident(&self.table.xid), quote_ident(&self.table.sequence));
         let end = |way: &str| format!("(SELECT {column} AS drawn FROM {table} ORDER BY {xid} {way} LIMIT {SAMPLE})");

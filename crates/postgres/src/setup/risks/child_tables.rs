@@ -1,23 +1,25 @@
 //! Finds tables whose rows a query of the outbox shows, but the slot does not: those that inherit from the outbox, and
 //! partitions without WAL.
 //!
-//! Such a table may be an archive of published rows. So it never stops a relay, and is a fault only if it gets new events.
+//! A child table may just be an archive of published rows. So it never stops a relay, and is a fault only if it
+//! receives new events.
 //!
-//! It does if a rule or a trigger redirects the inserts, or if the statistics show more new rows there than were
-//! deleted from the outbox. Such a trigger is known by `INSERT INTO` and `RETURN NULL` in its function.
+//! It is assumed to receive events if a rule or a trigger redirects the inserts, or if the statistics show more new
+//! rows in it than were deleted from the outbox. A redirecting trigger is recognized by `INSERT INTO` and `RETURN NULL`
+//! in its function.
 
 use waljet_fault::Remedy::{CatchUp, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Hint, hint};
 use waljet_pipeline::error::DROP_SLOT_WARNING;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::error::TABLE_KIND;
 use crate::options::SourceOptions;
 use crate::sql::{NO_JIT, quote_literal};
 
-/// Those tables, for one outbox.
+/// The child tables and unlogged partitions of one outbox.
 #[derive(Clone, Debug)]
 pub(crate) struct ChildTables {
     outbox: String,
@@ -30,13 +32,14 @@ pub(crate) struct ChildTables {
     pub(super) have_rows: bool,
     /// Whether a trigger or a rule of the outbox inserts rows elsewhere instead.
     pub(crate) are_routed: bool,
-    /// Their inserts minus the deletions from the outbox, by the statistics. Moving rows to an archive does not raise it.
+    /// The inserts into the children minus the deletes from the outbox, from the statistics. Moving rows to an archive
+    /// does not raise this number.
     pub(crate) new_rows: i64,
 }
 
 impl ChildTables {
     /// Returns one entry for each outbox table.
-    pub(crate) async fn read(control: &Control, options: &SourceOptions) -> Result<Vec<Self>, Fault> {
+    pub(crate) async fn read(control: &ControlConnection, options: &SourceOptions) -> Result<Vec<Self>, Fault> {
         if options.tables.is_empty() {
             return Ok(Vec::new());
         }
@@ -57,17 +60,17 @@ impl ChildTables {
     }
 
     /// Returns the fault of an outbox that passes its rows on to child tables, and so should not get a slot.
-    pub(crate) async fn routed(control: &Control, options: &SourceOptions) -> Result<Option<Fault>, Fault> {
+    pub(crate) async fn routed(control: &ControlConnection, options: &SourceOptions) -> Result<Option<Fault>, Fault> {
         Ok(Self::read(control, options).await?.iter().filter(|children| children.are_routed).find_map(Self::fault))
     }
 
-    /// Returns the fault for the case that they get new events.
+    /// Returns the fault to report if the children receive new events.
     pub(crate) fn fault(&self) -> Option<Fault> {
         let (outbox, names) = (&self.outbox, self.names.as_ref()?);
         let kind = if self.are_partitions { "unlogged or foreign partitions" } else { "child tables" };
         let route = if self.are_routed { "; a trigger or a rule redirects its inserts" } else { "" };
         let what =
-            format!("the slot never shows rows that are inserted into {kind} of {outbox}, such as {names}{route}");
+            format!("the slot never sends rows that are inserted into {kind} of {outbox}, such as {names}{route}");
         Some(Fault::new(TABLE_KIND, what).hint(self.repair()))
     }
 
@@ -91,7 +94,8 @@ impl ChildTables {
         }
         hint!(
             "these steps drop the slot ({DROP_SLOT_WARNING}); \
-             change to polling (a start of serve takes the last two steps itself): stop the relay; then {forget} then \
+             switch to polling (serve runs the last two steps itself when it starts): stop the relay; then \
+             {forget} then \
              export WALJET_POSTGRES__SOURCE=poll; then {}; then {}; then {}",
             drop,
             Init,
@@ -99,7 +103,7 @@ impl ChildTables {
         )
     }
 
-    /// Returns what the catalogue alone says about them.
+    /// Returns the finding that follows from the catalog alone.
     pub(crate) fn check(&self) -> Option<Check> {
         const NAME: &str = "child tables";
         let fault = self.fault()?;
@@ -110,8 +114,8 @@ impl ChildTables {
     }
 }
 
-/// A child that is configured as an outbox is read under its own name. The type 7 is that of a trigger before the insert
-/// of each row. Sizes are not asked for, because that waits for locks.
+/// A child that is configured as an outbox is read under its own name. The type 7 is that of a trigger before the
+/// insert of each row. Sizes are not asked for, because that waits for locks.
 fn select(options: &SourceOptions) -> String {
     let tables = options.tables.iter().map(|table| &table.name);
     let tables: Vec<String> =

@@ -1,24 +1,30 @@
-//! Patroni drops the idle slots that its configuration does not name. That configuration is not in the database.
+//! Warns that Patroni drops idle slots that its configuration does not list. That configuration is not in the database,
+//! so waljet cannot check it.
 
 use waljet_fault::Remedy::Init;
 use waljet_fault::{Check, Fault, hint};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::options::SourceOptions;
 use crate::setup::slot::SlotState;
 
 /// Returns whether Patroni has a session in the server. Every role can see the names of all sessions.
-pub(crate) async fn is_connected(control: &Control) -> Result<bool, Fault> {
+pub(crate) async fn is_connected(control: &ControlConnection) -> Result<bool, Fault> {
     let sql =
         "SELECT 1 FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')";
     Ok(!control.rows("look for Patroni", sql).await?.is_empty())
 }
 
 /// Names the entry that protects the slot. `has_copy` says whether a standby has what looks like Patroni's copy.
-pub(super) fn check(control: &Control, options: &SourceOptions, slot: Option<&SlotState>, has_copy: bool) -> Check {
+pub(super) fn check(
+    control: &ControlConnection,
+    options: &SourceOptions,
+    slot: Option<&SlotState>,
+    has_copy: bool,
+) -> Check {
     const NAME: &str = "Patroni";
     let name = &options.slot;
-    // A string of JSON is one of YAML, too.
+    // A JSON string is also a valid YAML string.
     let fields = format!("type: logical, database: {}, plugin: pgoutput", serde_json::json!(options.connect.dbname()));
     // Patroni creates a permanent slot on the primary, and does not copy one that PostgreSQL copies.
     let entry = if control.standby || slot.is_some_and(|slot| slot.failover == Some(true)) {

@@ -1,6 +1,7 @@
-//! The wait of a new slot for all older transactions of the server, also those of other databases.
+//! Creates a slot and reports what blocks it. A new slot waits for all older transactions on the server, including
+//! those in other databases.
 //!
-//! A second attempt would meet newer transactions, so there is one long attempt instead of many short ones.
+//! A second attempt would have to wait for newer transactions, so there is one long attempt instead of many short ones.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -8,8 +9,8 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use waljet_fault::Fault;
 
-use super::waits::{NOTICEABLE, Wait, session_name};
-use crate::connect::control::Control;
+use super::waits::{WAIT_REPORT_INTERVAL, Wait, session_name};
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::{optional, text};
 use crate::connect::server_error::ServerError;
@@ -17,28 +18,29 @@ use crate::error::{SILENT, SLOT_BLOCKED, STANDBY};
 use crate::setup::held_back::{self, WalHolder};
 
 /// How long `waljet init` and `waljet slot create` wait for older transactions.
-pub const DEFAULT_CREATE_WAIT: Duration = Duration::from_secs(120);
-/// How long a relay or a repair waits for them. No event is published without the slot.
-pub const LONG_CREATE_WAIT: Duration = Duration::from_secs(3600);
+pub const DEFAULT_CREATE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a relay or a repair waits for older transactions. No event is published without the slot.
+pub const LONG_CREATE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// An attempt to create a slot.
 pub(crate) struct Creation<'a> {
     pub(crate) options: &'a ConnectOptions,
     /// A session on the same server, which is free when the attempt has ended.
-    pub(crate) control: &'a Control,
+    pub(crate) control: &'a ControlConnection,
     /// The server's process that creates the slot.
     pub(crate) pid: i32,
     pub(crate) context: &'a str,
 }
 
 impl Creation<'_> {
-    /// Runs the request, and says for whom it waits. So does the fault after a time-out.
+    /// Runs the request, and reports the transaction that blocks it. The fault after a timeout names that transaction,
+    /// too.
     pub(crate) async fn run<T>(self, request: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
         let (began, mut blocker) = (Instant::now(), None);
         let created = tokio::select! {
             biased;
             created = request => created,
-            never = Box::pin(self.follow(&mut blocker)) => match never {},
+            never = Box::pin(self.report_blockers(&mut blocker)) => match never {},
         };
         let fault = match created {
             Err(fault) if fault.code == SILENT || ServerError::is_time_limit(&fault) => fault,
@@ -51,13 +53,13 @@ impl Creation<'_> {
         Err(blocked(self.control, &what, blocker.as_ref()).cause(fault))
     }
 
-    /// Reports each transaction in turn. The server shows it only during the wait.
-    async fn follow(&self, last: &mut Option<WalHolder>) -> Infallible {
+    /// Reports each blocking transaction in turn. The server shows the blocker only during the wait.
+    async fn report_blockers(&self, last: &mut Option<WalHolder>) -> Infallible {
         let (mut wait, mut session) = (Wait::default(), None);
         loop {
-            sleep(NOTICEABLE).await;
-            if session.as_ref().is_none_or(Control::is_closed) {
-                session = Control::connect_to(self.options, &self.control.endpoint).await.ok();
+            sleep(WAIT_REPORT_INTERVAL).await;
+            if session.as_ref().is_none_or(ControlConnection::is_closed) {
+                session = ControlConnection::connect_to(self.options, &self.control.endpoint).await.ok();
             }
             if let Some(session) = &session {
                 *last = find_blocker(session, self.pid).await.or(last.take());
@@ -71,7 +73,7 @@ impl Creation<'_> {
 }
 
 /// Adds the reason to the text about a slot that is not created yet.
-pub(super) fn blocked(control: &Control, what: &str, blocker: Option<&WalHolder>) -> Fault {
+pub(super) fn blocked(control: &ControlConnection, what: &str, blocker: Option<&WalHolder>) -> Fault {
     if control.standby {
         let why = "the server is a standby and waits until the primary reports its open transactions";
         return Fault::new(STANDBY, format!("{what}: {why}"))
@@ -79,14 +81,14 @@ pub(super) fn blocked(control: &Control, what: &str, blocker: Option<&WalHolder>
     }
     match blocker {
         Some(WalHolder { what: who, remedy }) => {
-            Fault::new(SLOT_BLOCKED, format!("{what}: this must end first: {who}")).hint(remedy.clone())
+            Fault::new(SLOT_BLOCKED, format!("{what}: blocked by {who}")).hint(remedy.clone())
         }
         None => Fault::new(SLOT_BLOCKED, format!("{what}: all older transactions must end first")),
     }
 }
 
 /// Finds the transaction for which a process waits.
-pub(super) async fn find_blocker(control: &Control, waiter: i32) -> Option<WalHolder> {
+pub(super) async fn find_blocker(control: &ControlConnection, waiter: i32) -> Option<WalHolder> {
     let sql = format!(
         "SELECT b.pid, {} AS name, p.gid, coalesce(p.database, a.datname) AS database \
          FROM unnest(pg_blocking_pids({waiter})) AS b (pid) LEFT JOIN pg_stat_activity a ON a.pid = b.pid \

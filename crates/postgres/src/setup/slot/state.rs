@@ -1,4 +1,4 @@
-//! What PostgreSQL shows of a replication slot, and which of its states are faults.
+//! The state of a replication slot, from `pg_replication_slots`, and the faults that follow from it.
 
 use serde::Serialize;
 use tokio_postgres::SimpleQueryRow;
@@ -59,7 +59,7 @@ pub struct SlotState {
     pub wal_status: Option<String>,
     /// The size of the WAL that the server keeps for the slot.
     pub retained_bytes: Option<u64>,
-    /// The age, in transactions, of the catalogue that the slot needs. Dead rows of the catalogue cannot be removed if
+    /// The age, in transactions, of the catalog that the slot needs. Dead rows of the catalog cannot be removed if
     /// they are younger.
     pub catalog_age: Option<u32>,
     /// How much more WAL can be written before the slot may be lost. Only with `max_slot_wal_keep_size`.
@@ -240,7 +240,8 @@ pub(crate) fn select(condition: &str) -> String {
     )
 }
 
-/// Returns a query for one slot as one text. The description of its columns would be five times as long as their values.
+/// Returns a query for one slot, packed into one text value. This saves traffic: the row description would be five
+/// times as long as the values.
 pub(crate) fn packed(name: &str) -> String {
     format!("SELECT concat({}) FROM ({}) slot", COLUMNS.join(&format!(", '{SEPARATOR}', ")), select(&named(name)))
 }

@@ -1,7 +1,7 @@
-//! Says for whom a step waits: the transactions that hold up a new slot, and the holders of the locks around it.
+//! Reports what a step is blocked by: a transaction that delays a new slot, or the holder of one of waljet's locks.
 //!
-//! Such a wait can last an hour, many calls below the code that has the probes or the terminal. So it is passed on
-//! through the task.
+//! A wait can last an hour, and happens many calls below the code that owns the health probes or the terminal. So the
+//! reports are passed through a task-local channel.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,14 +10,15 @@ use tokio::sync::watch;
 use waljet_fault::Fault;
 use waljet_pipeline::log_fault;
 
-/// A wait is reported after this time, and its cause is looked up as often.
-pub(crate) const NOTICEABLE: Duration = Duration::from_secs(2);
+/// A wait is reported after this time, and its cause is looked up again at this interval.
+pub(crate) const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
     static OBSERVER: watch::Sender<Option<Fault>>;
 }
 
-/// Does some work, and calls `show` whenever it waits for somebody else, or with `None` when it continues.
+/// Runs `work`, and calls `show` with the cause whenever the work is blocked by another session, or with `None` when it
+/// resumes.
 pub async fn observe<T>(work: impl Future<Output = T>, mut show: impl FnMut(Option<&Fault>)) -> T {
     let (sender, mut changes) = watch::channel(None);
     let mut work = pin!(OBSERVER.scope(sender, work));
@@ -37,7 +38,7 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Tells the log and the observer, unless they know it already.
+    /// Reports the cause to the log and the observer, unless it is unchanged.
     pub(crate) fn report(&mut self, cause: Fault) {
         if self.reported.replace(cause.message.clone()).as_ref() != Some(&cause.message) {
             log_fault!(warn, cause, "waiting for another session");
@@ -73,10 +74,10 @@ pub(crate) fn holder_query(key: &str) -> String {
     )
 }
 
-/// Says what ends a lock of waljet.
+/// Returns the hint that says how one of waljet's locks is released.
 pub(crate) fn end_of_lock(pid: &str) -> String {
     format!(
-        "its lock ends with its work or its session; if that process hangs, kill it, or \
+        "the lock is released when that process finishes or disconnects; if it hangs, kill it, or \
          SELECT pg_terminate_backend({pid});"
     )
 }

@@ -1,5 +1,7 @@
-//! Which tables the snapshot of the checkpoint covers. A round moves it past the rows of all tables, also of those that
-//! it did not read.
+//! Tracks which tables the checkpoint's snapshot is valid for.
+//!
+//! The snapshot is a watermark for the whole database: each polling round advances it past the rows of all tables,
+//! including tables that the round did not read. A table that is configured later may therefore have unpublished rows.
 
 use futures_util::future::BoxFuture;
 use waljet_fault::Fault;
@@ -11,7 +13,7 @@ use super::database::PolledDatabase;
 use super::replaced::{Succession, TableChange};
 use crate::connect::row::text;
 use crate::options::{PolledTable, TableName};
-use crate::outbox::writer::Snapshot;
+use crate::outbox::writer::SqlSnapshot;
 use crate::setup::polling::objects::table_array;
 use crate::setup::publication::tables_of;
 use crate::sql::quote_literal;
@@ -33,7 +35,7 @@ impl PolledDatabase {
                 return Ok(false);
             }
             // If the column was added after the snapshot of a slot, rows that were published long ago look new.
-            let since = Snapshot::new(&visible.snapshot).written_since();
+            let since = SqlSnapshot::new(&visible.snapshot).written_since();
             let added = |table: &PolledTable| {
                 let (oid, xid) = (table.name.oid(), quote_literal(&table.xid));
                 format!("SELECT FROM pg_attribute WHERE attrelid = {oid} AND attname = {xid} AND {since};")
@@ -43,7 +45,8 @@ impl PolledDatabase {
         })
     }
 
-    /// Stores this relay's tables in the claimed checkpoint, or a gap if rounds may have passed rows of one of them.
+    /// Stores this relay's tables in the claimed checkpoint. Stores a gap instead if earlier rounds may have skipped
+    /// rows in one of the tables.
     pub(super) async fn cover_tables(&self, checkpoint: &mut Checkpoint) -> Result<(), Fault> {
         self.state().replaced.clear();
         if checkpoint.visible.is_none() || checkpoint.publication.as_deref() != Some(POLLED) {
@@ -84,8 +87,8 @@ impl PolledDatabase {
         self.read_layouts().await
     }
 
-    /// Returns a table that has rows and is not in `covered`, an SQL array. An empty one gets all its rows after the
-    /// recorded rounds.
+    /// Returns a table that has rows and is not in `covered`, an SQL array. An empty table is safe to add, because all
+    /// of its rows will be written after the recorded rounds.
     async fn uncovered_with_rows(&self, covered: &str) -> Result<Option<&TableName>, Fault> {
         for PolledTable { name, .. } in self.options.polled_tables() {
             let sql = format!(

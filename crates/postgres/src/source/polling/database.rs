@@ -9,10 +9,10 @@ use tracing::{info, warn};
 use waljet_fault::{Fault, Hint};
 use waljet_pipeline::TableLayout;
 
-use super::tree::Tree;
-use crate::connect::control::Control;
-use crate::connect::reopening::{Reopening, Turn};
-use crate::connect::shared_control::SharedControl;
+use super::tree::InheritanceTree;
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::lazy_connection::{ConnectionGuard, LazyConnection};
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wal_functions::WalFunctions;
 use crate::options::{PolledTable, SourceOptions, TableName};
 use crate::setup::findings::fault_of;
@@ -24,15 +24,17 @@ use crate::sql::quote_literal;
 const TOKEN_LENGTH: usize = 16;
 
 /// How often the conditions of the tables are checked while the relay runs.
-const CHECK_AGAIN: Duration = Duration::from_secs(14);
+const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(14);
 
-/// How long a statement on an outbox table may take at first. After a long outage, counting the rows takes longer: then
-/// the limit grows.
-const FIRST_LIMIT: Duration = Duration::from_secs(20);
-const LAST_LIMIT: Duration = Duration::from_secs(3600);
+/// The initial timeout for a statement on an outbox table. Counting the rows takes longer after a long outage, so the
+/// timeout doubles each time it expires, up to [`MAX_STATEMENT_TIMEOUT`].
+const INITIAL_STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_STATEMENT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The statistics of an outbox are always out of date for its newest rows. Nothing but the index is fast enough.
-const PLANNER: &[(&str, &str)] = &[("enable_seqscan", "off"), ("jit", "off"), ("max_parallel_workers_per_gather", "0")];
+/// Planner settings that force an index scan. The statistics of an outbox are always out of date for its newest rows,
+/// and no other plan is fast enough.
+const PLANNER_SETTINGS: &[(&str, &str)] =
+    &[("enable_seqscan", "off"), ("jit", "off"), ("max_parallel_workers_per_gather", "0")];
 
 /// The lease and the tables of one relay.
 #[derive(Debug)]
@@ -42,23 +44,23 @@ pub struct PolledDatabase {
     pub(super) name: String,
     /// Identifies this relay, as SQL.
     pub(super) token: String,
-    /// Where the checks of a starting relay leave their connection.
-    pub checked: SharedControl,
+    /// The connection that the startup checks have opened, kept for reuse.
+    pub checked: SharedControlConnection,
     /// The lease has its own connection, so that a long read does not delay its renewal.
-    of_lease: Reopening,
-    pub(super) of_tables: Reopening,
-    state: Mutex<State>,
-    shown: watch::Sender<SourceState>,
+    lease_connection: LazyConnection,
+    pub(super) table_connection: LazyConnection,
+    state: Mutex<PollingState>,
+    source_state: watch::Sender<SourceState>,
 }
 
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct PollingState {
     pub(super) tables: Vec<Arc<OpenTable>>,
     /// The tables that are polled besides the configured ones.
     pub(super) replaced: Vec<ReplacedTable>,
     /// The trees that were last compared with the partitions in the checkpoint.
-    pub(super) compared: Vec<Tree>,
-    limit: Duration,
+    pub(super) compared: Vec<InheritanceTree>,
+    timeout: Duration,
     /// When the conditions of the tables were last checked; `None` if they were never met.
     checked_at: Option<Instant>,
 }
@@ -72,28 +74,28 @@ pub(super) struct OpenTable {
     pub(super) numbers: Vec<String>,
     /// A text that changes with the columns.
     pub(super) fingerprint: String,
-    pub(super) tree: Tree,
+    pub(super) tree: InheritanceTree,
 }
 
-/// A table that was replaced, and has rows that are not confirmed.
+/// A table that a migration has replaced, but that still has unconfirmed rows.
 #[derive(Clone, Debug)]
 pub(super) struct ReplacedTable {
     /// The table under its present name, with the columns of the configured one.
     pub(super) table: PolledTable,
-    /// The name that it had.
+    /// The table's name before it was replaced.
     pub(super) outbox: TableName,
 }
 
 /// The connection for the tables during one request. After a failed or cancelled request, a new one is made.
-pub(super) struct Request<'a> {
-    pub(super) control: Turn<'a>,
-    /// How long to wait for the answer.
-    pub(super) limit: Duration,
+pub(super) struct TableRequest<'a> {
+    pub(super) control: ConnectionGuard<'a>,
+    /// How long to wait for the response.
+    pub(super) timeout: Duration,
     began: Instant,
 }
 
 impl PolledDatabase {
-    /// Connects to nothing.
+    /// Creates the database handle without connecting.
     #[must_use]
     pub fn new(options: SourceOptions) -> Self {
         let token: String = std::iter::repeat_with(fastrand::alphanumeric).take(TOKEN_LENGTH).collect();
@@ -101,77 +103,79 @@ impl PolledDatabase {
             name: quote_literal(&options.slot),
             token: quote_literal(&token),
             options,
-            checked: SharedControl::default(),
-            of_lease: Reopening::default(),
-            of_tables: Reopening::default(),
-            state: Mutex::new(State {
+            checked: SharedControlConnection::default(),
+            lease_connection: LazyConnection::default(),
+            table_connection: LazyConnection::default(),
+            state: Mutex::new(PollingState {
                 tables: Vec::new(),
                 replaced: Vec::new(),
                 compared: Vec::new(),
-                limit: FIRST_LIMIT,
+                timeout: INITIAL_STATEMENT_TIMEOUT,
                 checked_at: None,
             }),
-            shown: watch::Sender::default(),
+            source_state: watch::Sender::default(),
         }
     }
 
     /// Returns the state of the source, for operators.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<SourceState> {
-        self.shown.subscribe()
+        self.source_state.subscribe()
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, PollingState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn connect(&self) -> Result<Control, Fault> {
+    async fn connect(&self) -> Result<ControlConnection, Fault> {
         let control = self.checked.connect(&self.options.connect).await?;
         if control.standby {
             return Err(on_standby());
         }
-        control.set(PLANNER).await?;
-        self.shown.send_modify(|shown| shown.server_version = Some(control.version_text.clone()));
+        control.set(PLANNER_SETTINGS).await?;
+        self.source_state.send_modify(|source_state| source_state.server_version = Some(control.version_text.clone()));
         Ok(control)
     }
 
-    /// Returns whether the connection of the lease may call the functions of the WAL.
+    /// Returns whether the lease connection may call the WAL functions.
     pub(super) async fn wal_functions(&self) -> Result<WalFunctions, Fault> {
-        let control = self.of_lease.turn(self.connect()).await?;
+        let control = self.lease_connection.acquire(self.connect()).await?;
         let wal = control.wal;
-        control.keep();
+        control.keep_open();
         Ok(wal)
     }
 
     /// Runs statements on the connection of the lease, as one transaction.
     pub(crate) async fn lease_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        let control = self.of_lease.turn(self.connect()).await?;
+        let control = self.lease_connection.acquire(self.connect()).await?;
         let rows = control.rows(context, sql).await?;
-        control.keep();
+        control.keep_open();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_secs());
-        self.shown.send_modify(|shown| (shown.refreshed, shown.refreshed_unix_seconds) = (Some(Instant::now()), now));
+        self.source_state.send_modify(|source_state| {
+            (source_state.refreshed, source_state.refreshed_unix_seconds) = (Some(Instant::now()), now)
+        });
         Ok(rows)
     }
 
     /// Begins a request on the connection for the tables.
-    pub(super) async fn request(&self) -> Result<Request<'_>, Fault> {
-        let limit = self.state().limit;
+    pub(super) async fn request(&self) -> Result<TableRequest<'_>, Fault> {
+        let timeout = self.state().timeout;
         let open = async {
             let control = self.connect().await?;
-            control.set(&[("statement_timeout", &limit.as_millis().to_string())]).await.map(|()| control)
+            control.set(&[("statement_timeout", &timeout.as_millis().to_string())]).await.map(|()| control)
         };
-        let control = self.of_tables.turn(open).await?;
+        let control = self.table_connection.acquire(open).await?;
         // The server's own error should arrive first.
-        Ok(Request { control, limit: limit + Duration::from_secs(2), began: Instant::now() })
+        Ok(TableRequest { control, timeout: timeout + Duration::from_secs(2), began: Instant::now() })
     }
 
-    /// Ends a request.
-    pub(super) fn finish<T>(&self, request: Request<'_>, result: Result<T, Fault>) -> Result<T, Fault> {
+    /// Ends a request. Keeps the connection on success, and doubles the statement timeout if the request timed out.
+    pub(super) fn finish<T>(&self, request: TableRequest<'_>, result: Result<T, Fault>) -> Result<T, Fault> {
         let mut state = self.state();
         if result.is_ok() {
-            request.control.keep();
-        } else if request.began.elapsed() >= state.limit {
-            state.limit = (state.limit * 2).min(LAST_LIMIT);
+            request.control.keep_open();
+        } else if request.began.elapsed() >= state.timeout {
+            state.timeout = (state.timeout * 2).min(MAX_STATEMENT_TIMEOUT);
         }
         result
     }
@@ -179,17 +183,17 @@ impl PolledDatabase {
     /// Runs statements on the connection for the tables, as one transaction.
     pub(super) async fn table_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
         let request = self.request().await?;
-        let rows = request.control.rows_within(context, sql, request.limit).await;
+        let rows = request.control.rows_within(context, sql, request.timeout).await;
         self.finish(request, rows)
     }
 
-    /// Checks the conditions of the tables, if it is time for that.
+    /// Checks that the tables can be polled safely, if that check is due.
     ///
-    /// A relay does not start unless they are met. Later it is only not ready: rows that wait are in more danger than
-    /// published ones.
+    /// A relay does not start if the first check fails. After a later failure it keeps polling and only reports that it
+    /// is not ready, because unpublished rows are at greater risk than published ones.
     pub(super) async fn check_conditions(&self) -> Result<(), Fault> {
         let checked_at = self.state().checked_at;
-        if checked_at.is_some_and(|at| at.elapsed() < CHECK_AGAIN) {
+        if checked_at.is_some_and(|at| at.elapsed() < CONDITION_CHECK_INTERVAL) {
             return Ok(());
         }
         let request = self.request().await?;
@@ -199,7 +203,7 @@ impl PolledDatabase {
             fault => PublicationState::of(fault),
         };
         self.state().checked_at = Some(Instant::now());
-        if checked_at.is_some() && self.shown.borrow().publication != now {
+        if checked_at.is_some() && self.source_state.borrow().publication != now {
             match &now {
                 PublicationState::Fault { code, message, hint } => {
                     warn!(
@@ -212,7 +216,7 @@ impl PolledDatabase {
                 PublicationState::Good | PublicationState::Unread => info!("the tables can be polled safely again"),
             }
         }
-        self.shown.send_modify(|shown| shown.publication = now);
+        self.source_state.send_modify(|source_state| source_state.publication = now);
         Ok(())
     }
 }

@@ -1,8 +1,9 @@
-//! Partitions that leave a polled table before a round has counted all their rows.
+//! Detects partitions that are detached from a polled table before a polling round has counted all their rows.
 //!
-//! The checkpoint lists the partitions, so that a relay also notices one that was detached while no relay ran. Rows of
-//! a round that is recorded need no check here: the reader misses them by itself. Of a dropped partition,
-//! nothing shows whether it had unread rows. Tools drop old ones every day, so that is a warning and no gap.
+//! The checkpoint lists the partitions, so that a relay also notices a partition that was detached while no relay was
+//! running. Rows of an already recorded round need no check here, because the reader of the round notices that they are
+//! missing. For a dropped partition, there is no way to tell whether it had unread rows. Maintenance tools drop old
+//! partitions every day, so a drop is logged as a warning and is not treated as a gap.
 
 use futures_util::future::BoxFuture;
 use tokio_postgres::SimpleQueryRow;
@@ -17,9 +18,9 @@ use waljet_pipeline::poll::Round;
 use super::database::PolledDatabase;
 use super::lease::is_owned;
 use super::rows::snapshot;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, text};
-use crate::outbox::writer::Snapshot;
+use crate::outbox::writer::SqlSnapshot;
 use crate::sql::quote_literal;
 
 /// Returns a row if the checkpoint lists partitions, which version 3 of the schema has added, and this role may change
@@ -27,9 +28,9 @@ use crate::sql::quote_literal;
 const HAS_LIST: &str = "SELECT FROM pg_attribute WHERE attrelid = 'waljet.checkpoint'::regclass \
                         AND attname = 'partitions' AND has_column_privilege(attrelid, attnum, 'UPDATE')";
 
-/// Tells the relay of a checkpoint that a partition has no unread rows, in the transaction that removes it. `quoted` is
-/// its name as SQL.
-pub(crate) async fn release_partition(control: &Control, slot: &str, quoted: &str) -> Result<(), Fault> {
+/// Removes a partition without unread rows from the checkpoint's list. Call this in the transaction that detaches or
+/// drops the partition. `quoted` is the partition's name as SQL.
+pub(crate) async fn release_partition(control: &ControlConnection, slot: &str, quoted: &str) -> Result<(), Fault> {
     let context = format!("remove partition {quoted} from the checkpoint");
     if control.rows(&context, HAS_LIST).await?.is_empty() {
         return Ok(());
@@ -45,8 +46,8 @@ pub(crate) async fn release_partition(control: &Control, slot: &str, quoted: &st
 }
 
 impl PolledDatabase {
-    /// Stores the present partitions in the checkpoint. If a former one has rows that are later than the `last` round,
-    /// stores a gap, too, and returns it.
+    /// Stores the current partitions in the checkpoint. If a detached partition has rows from after the `last` round,
+    /// also stores a gap, and returns the gap as a fault.
     pub(super) async fn check_detached(&self, last: &Round) -> Result<(), Fault> {
         let trees = self.trees();
         if self.state().compared == trees {
@@ -72,7 +73,8 @@ impl PolledDatabase {
         for row in self.own_rows("look for dropped partitions", &sql).await? {
             let (oid, last_round) = (text(&row, "listed"), commit_time(last.at).unwrap_or_default());
             let hint = hint!(
-                "if services wrote to it after the last round, rebuild these events from your own tables; {} cannot \
+                "if services wrote to the partition after the last poll, rebuild these events from your own \
+                 tables; {} cannot \
                  find them",
                 command("verify")
             );
@@ -87,10 +89,10 @@ impl PolledDatabase {
         Ok(())
     }
 
-    /// `present` is an array of SQL.
+    /// Replaces the checkpoint's partition list with `present`, an SQL array.
     fn replace_partitions<'a>(&'a self, present: &'a str, last: &'a Round) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move {
-            // A partition whose link is old has not moved: its table is not configured any more.
+            // A partition with an old `pg_inherits` row was not detached: its parent is just no longer configured.
             let sql = format!(
                 "SELECT format('%s.%I', relnamespace::regnamespace, relname) AS name, attname AS xid, \
                  has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') AS readable \
@@ -99,7 +101,7 @@ impl PolledDatabase {
                  JOIN pg_attribute ON attrelid = c.oid AND atttypid = 'xid8'::regtype WHERE {mine} \
                  AND NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid AND NOT {is_new}) ORDER BY 1",
                 mine = self.is_mine(),
-                is_new = Snapshot::new(&last.snapshot).written_since(),
+                is_new = SqlSnapshot::new(&last.snapshot).written_since(),
             );
             let mut unread = Vec::new();
             for partition in self.own_rows("look for detached partitions", &sql).await? {
@@ -111,8 +113,8 @@ impl PolledDatabase {
                 .then(|| format!("a partition was detached before its last rows were read: {}", unread.join(", ")));
             let noted =
                 gap.as_ref().map_or_else(|| "NULL".to_owned(), |gap| quote_literal(&format!("{gap} [{POLL_ROWS}]")));
-            // The cleanup may be dropping one that it has released, which must not return to the list. The first
-            // statement waits for that.
+            // The cleanup may be dropping a partition that it has released, which must not return to the list. The
+            // first statement waits for the cleanup's transaction.
             let differs = format!("{} AND coalesce(partitions::oid[], '{{}}') <> ({present})", self.is_mine());
             let sql = format!(
                 "SELECT FROM waljet.checkpoint WHERE {differs} FOR NO KEY UPDATE; \
@@ -122,20 +124,26 @@ impl PolledDatabase {
                  WHERE {differs}"
             );
             self.own_rows("store the partitions", &sql).await?;
-            let hint =
-                || hint!("attach it again, then {} publishes the rows; {} continues without them", CatchUp, AcceptGap);
+            let hint = || {
+                hint!(
+                    "reattach the partition, then publish its rows with {}; or continue without these rows with {}",
+                    CatchUp,
+                    AcceptGap
+                )
+            };
             gap.map_or(Ok(()), |gap| Err(Fault::new(POLL_ROWS, gap).hint(hint())))
         })
     }
 
-    /// Only warns if the role may not read the partition: privileges on its former table do not count any more.
+    /// Returns whether a detached partition has rows from after the `last` round. Only logs a warning if the role may
+    /// not read the partition: privileges on its former parent no longer apply.
     async fn has_unread_rows(&self, partition: &SimpleQueryRow, last: &Round) -> Result<bool, Fault> {
         let name = text(partition, "name");
         let table = self.state().tables.iter().find(|open| open.table.xid == text(partition, "xid")).cloned();
         let Some(table) = table else { return Ok(false) };
         if !flag(partition, "readable") {
             let hint = hint!(
-                "as a role that may read it, {} with outbox.table set to it finds missing events",
+                "to find missing events, set outbox.table to the partition and run {} as a role that may read it",
                 command("verify")
             );
             let what = "a detached partition may have unpublished rows: this role may not read it";

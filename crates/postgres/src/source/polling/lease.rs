@@ -1,4 +1,5 @@
-//! The lease in the checkpoint's row, and the statements that only its owner may run.
+//! Leader election for polling relays: a lease in the checkpoint's row, and the statements that only the lease owner
+//! may run. Each statement checks the owner's token, which fences off a relay that has lost the lease.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use waljet_pipeline::poll::{Claim, LEASE, Lease, POLLED, Round, never_started};
 use waljet_pipeline::{Checkpoint, Confirmed, StreamMark};
 
 use super::database::PolledDatabase;
-use super::replaced::warn_of_left;
-use crate::connect::control::Control;
+use super::replaced::warn_of_unpolled_table;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::identify::{SYSTEM_ID, TIMELINE};
 use crate::connect::row::{flag, if_present, parsed, text};
 use crate::error::{self, CATCH_UP, PRIVILEGE, SLOT_ACTIVE};
@@ -25,8 +26,8 @@ use crate::setup::slot::waits::session_name;
 use crate::sql::{quote_literal, timestamptz};
 use crate::store::checkpoint::checkpoint;
 
-/// How often a relay that stands by tries to take the lease.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+/// How often a standby relay tries to acquire the lease.
+const CLAIM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The columns for [`checkpoint`].
 const CHECKPOINT: &str = "c.*, (extract(epoch FROM updated_at) * 1000000)::bigint AS at";
@@ -34,8 +35,8 @@ const CHECKPOINT: &str = "c.*, (extract(epoch FROM updated_at) * 1000000)::bigin
 /// The columns for [`round`].
 pub(super) const ROUND: &str = "lsn, (extract(epoch FROM found_at) * 1000000)::bigint AS at, snapshot, counts";
 
-/// Returns the condition that a relay has the lease. It ends early with its server process, and if the server's clock
-/// is set back.
+/// Returns the SQL condition that some relay holds the lease. The lease expires early if the owner's backend process
+/// ends, or if the server's clock is set back.
 pub(crate) fn is_owned() -> String {
     format!(
         "coalesce(owner IS NOT NULL AND abs(extract(epoch FROM clock_timestamp() - renewed_at)) < {} \
@@ -44,9 +45,10 @@ pub(crate) fn is_owned() -> String {
     )
 }
 
-/// Returns the statement that stores a gap if the checkpoint comes from a dump of a cluster with the same system
-/// identifier, as clusters from one disk image have. Its snapshot would hide new rows. It is known by being written
-/// (`xmin`) before its own snapshot or position, which the next update would conceal.
+/// Returns the statement that stores a gap if the checkpoint was restored from a dump of a cluster with the same system
+/// identifier, as clusters made from one disk image have. The restored snapshot would hide new rows. A restored row is
+/// recognized by having been written (`xmin`) before its own snapshot or position. The next update of the row would
+/// erase this evidence.
 fn note_if_copied(name: &str, position: &str) -> String {
     format!(
         "UPDATE waljet.checkpoint SET snapshot = NULL, confirmed_lsn = '0/0', \
@@ -59,7 +61,7 @@ fn note_if_copied(name: &str, position: &str) -> String {
 }
 
 /// Fails if a polling relay has the lease of the checkpoint that a relay with this slot would use.
-pub(crate) async fn check_not_polled(control: &Control, slot: &str) -> Result<(), Fault> {
+pub(crate) async fn check_not_polled(control: &ControlConnection, slot: &str) -> Result<(), Fault> {
     if control.standby || !is_migrated(control).await? {
         return Ok(());
     }
@@ -67,7 +69,7 @@ pub(crate) async fn check_not_polled(control: &Control, slot: &str) -> Result<()
     match control.rows("look for a polling relay", &sql).await {
         Ok(rows) if rows.is_empty() => Ok(()),
         Ok(_) => Err(Fault::new(SLOT_ACTIVE, format!("a polling relay owns checkpoint {slot:?}"))
-            .hint("stop it, or give all relays the same postgres.source")),
+            .hint("stop the polling relay, or give all relays the same postgres.source")),
         // This role keeps its checkpoint elsewhere.
         Err(fault) if fault.code == PRIVILEGE => Ok(()),
         Err(fault) => Err(fault),
@@ -102,19 +104,19 @@ impl PolledDatabase {
         format!("slot = {} AND owner = {}", self.name, self.token)
     }
 
-    /// Returns the call that lets a new owner wait for a round that is being recorded. A row lock would write WAL for
-    /// each round.
+    /// Returns the advisory lock call that makes a new owner wait for a round that is being recorded. A row lock would
+    /// write WAL for each round.
     pub(super) fn lock_rounds(&self) -> String {
         format!("pg_advisory_xact_lock(hashtextextended('waljet.round of ' || {}, 0))", self.name)
     }
 
-    fn taken(&self) -> Fault {
+    fn owned_by_other_fault(&self) -> Fault {
         Fault::new(SLOT_ACTIVE, format!("another relay owns checkpoint {:?}", self.options.slot))
             .hint(format!(
                 "this relay stands by, and takes over at most {} s after the other one has ended",
                 LEASE.as_secs() + 1
             ))
-            .retry_within(TRY_AGAIN)
+            .retry_within(CLAIM_RETRY_INTERVAL)
     }
 
     pub(super) async fn own_rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
@@ -159,13 +161,13 @@ impl Lease for PolledDatabase {
             [] => return Err(never_started(&self.options.slot)),
             [updated, _locked, row, rounds @ ..] if if_present(updated, "slot").is_some() => (row, rounds),
             [row, ..] => {
-                let mut fault = self.taken();
+                let mut fault = self.owned_by_other_fault();
                 fault.message.extend(if_present(row, "holder").map(|holder| format!(": {holder}")));
                 return Err(fault);
             }
         };
-        // Behind a pooler, this may already run in another server process. Then the end of the first one must not end
-        // the lease.
+        // Behind a pooler, the renewal may already run in another backend process. It then clears `owner_pid`, so that
+        // the lease outlives the first process.
         self.renew().await?;
         let mut checkpoint = checkpoint(row)?;
         Box::pin(self.cover_tables(&mut checkpoint)).await?;
@@ -186,7 +188,10 @@ impl Lease for PolledDatabase {
              owner_pid = CASE WHEN owner_pid = pg_backend_pid() THEN owner_pid END WHERE {} RETURNING confirmed_lsn",
             self.is_mine()
         );
-        parsed(self.own_rows("renew the lease", &sql).await?.first().ok_or_else(|| self.taken())?, "confirmed_lsn")
+        parsed(
+            self.own_rows("renew the lease", &sql).await?.first().ok_or_else(|| self.owned_by_other_fault())?,
+            "confirmed_lsn",
+        )
     }
 
     async fn release(&self) -> Result<(), Fault> {
@@ -222,11 +227,11 @@ impl Lease for PolledDatabase {
     async fn replace(&self, checkpoint: &Checkpoint, rounds: &[Round]) -> Result<(), Fault> {
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
         let (mine, visible) = (self.is_mine(), checkpoint.visible.as_ref());
-        // Without a gap, a catch-up has read all tables, or the operator does without their rows.
+        // Without a gap, either a catch-up has read all tables, or the operator has accepted the loss of their rows.
         let tables =
             if checkpoint.gap.is_none() { table_array(self.options.polled_tables()) } else { "tables".to_owned() };
         if checkpoint.gap.is_none() {
-            self.state().replaced.iter().for_each(|old| warn_of_left(&old.table.name.to_string()));
+            self.state().replaced.iter().for_each(|old| warn_of_unpolled_table(&old.table.name.to_string()));
         }
         let mut sql = format!(
             "UPDATE waljet.checkpoint SET system_id = {system_id}, timeline = {timeline}, \
@@ -251,7 +256,11 @@ impl Lease for PolledDatabase {
                 counts.join(" ")
             ));
         }
-        if self.own_rows("store the checkpoint", &sql).await?.is_empty() { Err(self.taken()) } else { Ok(()) }
+        if self.own_rows("store the checkpoint", &sql).await?.is_empty() {
+            Err(self.owned_by_other_fault())
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -1,8 +1,8 @@
-//! Tables that the checkpoint lists and the configuration does not name any more.
+//! Handles tables that the checkpoint lists but the configuration no longer names.
 //!
-//! If a migration has renamed a table and given its name to a new one, the old table is polled, before the new one,
-//! until its last rows are stored. Meanwhile the checkpoint lists the configured tables, a 0, and for each configured
-//! table the one that it replaced, or 0.
+//! If a migration has renamed a table and given its name to a new one, the old table is polled before the new one until
+//! its last rows are stored. Meanwhile the checkpoint's list contains the OIDs of the configured tables, then a 0 as
+//! separator, then for each configured table the OID of the table that it replaced, or 0.
 
 use tracing::warn;
 use waljet_fault::hint::command;
@@ -13,7 +13,7 @@ use super::database::{PolledDatabase, ReplacedTable};
 use super::rows::snapshot;
 use crate::connect::row::{flag, text};
 use crate::options::{PolledTable, TableName};
-use crate::outbox::writer::Snapshot;
+use crate::outbox::writer::SqlSnapshot;
 use crate::sql::{quote_ident, quote_literal};
 
 /// The OID of no table.
@@ -33,17 +33,17 @@ pub(super) struct TableChange<'a> {
 
 /// How polling continues after a [`TableChange`].
 pub(super) struct Succession<'a> {
-    /// The OIDs of the tables of which no round has passed a row.
+    /// The OIDs of the tables in which no round has skipped a row.
     pub(super) covered: Vec<&'a str>,
     /// The OIDs for the checkpoint.
     pub(super) listed: Vec<&'a str>,
     pub(super) replaced: Vec<ReplacedTable>,
 }
 
-/// Says that the last rows of a table may stay unpublished.
-pub(super) fn warn_of_left(table: &str) {
+/// Warns that the last rows of a table may remain unpublished.
+pub(super) fn warn_of_unpolled_table(table: &str) {
     let hint = hint!(
-        "if it still exists, {} with outbox.table set to it finds missing events, and {} publishes them",
+        "if the table still exists, set outbox.table to it, find missing events with {}, and publish them with {}",
         command("verify"),
         command("replay")
     );
@@ -62,17 +62,20 @@ impl PolledDatabase {
         let is_known = stored.starts_with(wanted) && stored.get(wanted.len()) == Some(&NONE);
         let old = stored.iter().skip(if is_known { wanted.len() + 1 } else { 0 });
         let (mut covered, mut before, mut replaced) = (stored.clone(), Vec::new(), Vec::new());
-        for (place, &oid) in old.enumerate() {
+        for (index, &oid) in old.enumerate() {
             before.push(NONE);
             if oid == NONE || wanted.contains(&oid) {
                 continue;
             }
-            let successor = self.options.polled_tables().get(place).zip(wanted.get(place));
+            let successor = self.options.polled_tables().get(index).zip(wanted.get(index));
             let successor = successor.filter(|(_, new)| is_known || !stored.contains(new));
-            let (name, is_readable, is_changed) = self.find(oid, successor.map(|(table, _)| table), confirmed).await?;
+            let (name, is_readable, is_changed) =
+                self.inspect_table(oid, successor.map(|(table, _)| table), confirmed).await?;
             let (Some(name), Some((new, &new_oid)), true) = (&name, successor, is_readable && (is_known || is_changed))
             else {
-                warn_of_left(&name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()));
+                warn_of_unpolled_table(
+                    &name.map_or_else(|| format!("OID {oid}, which was dropped"), |name| name.to_string()),
+                );
                 continue;
             };
             let (xid, id) = (quote_ident(&new.xid), quote_ident(&new.columns.id));
@@ -108,7 +111,7 @@ impl PolledDatabase {
 
     /// Returns the name of a table, whether it can be read like its successor, and whether it was altered after a
     /// snapshot.
-    async fn find(
+    async fn inspect_table(
         &self,
         oid: &str,
         successor: Option<&PolledTable>,
@@ -121,7 +124,7 @@ impl PolledDatabase {
              has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(relnamespace, 'USAGE') \
              AND ARRAY[{}]::name[] <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = c.oid) AS readable \
              FROM pg_class c WHERE oid = {}",
-            Snapshot::new(since).written_since(),
+            SqlSnapshot::new(since).written_since(),
             needed.join(", "),
             quote_literal(oid)
         );

@@ -1,4 +1,5 @@
-//! Records rounds and reads them.
+//! Records polling rounds in `waljet.round`, and reads their rows. A round consists of the rows whose transactions
+//! ended between two snapshots.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use waljet_pipeline::poll::{Lease, POLLED, Page, Range, Record, Round, Section, 
 use super::database::{OpenTable, PolledDatabase};
 use super::lease::{ROUND, round};
 use super::rows::snapshot;
-use super::tree::Tree;
+use super::tree::InheritanceTree;
 use crate::connect::row::{flag, parsed, text};
 use crate::connect::wal_functions::WalFunctions;
 use crate::error::{self, CONNECTION_LOST};
@@ -28,7 +29,7 @@ impl PolledDatabase {
                 let (name, new) = (&table.table.name, table.ended_between(&snapshot(after), &snapshot(up_to)));
                 let sql = format!("SELECT FROM {} WHERE {new} LIMIT 1", name.quoted());
                 let request = self.request().await?;
-                let rows = request.control.rows_within("look for rows that are not confirmed", &sql, request.limit);
+                let rows = request.control.rows_within("look for rows that are not confirmed", &sql, request.timeout);
                 let rows = rows.await.map_err(|fault| name.hint_select(fault, &request.control.role));
                 if !self.finish(request, rows)?.is_empty() {
                     return Ok(true);
@@ -60,12 +61,12 @@ impl PolledDatabase {
         Ok(())
     }
 
-    pub(super) fn trees(&self) -> Vec<Tree> {
+    pub(super) fn trees(&self) -> Vec<InheritanceTree> {
         self.state().tables.iter().map(|table| table.tree.clone()).collect()
     }
 
     /// Stops polling replaced tables whose rows are all confirmed, so that they can be dropped.
-    async fn leave_replaced(&self) -> Result<(), Fault> {
+    async fn stop_polling_replaced_tables(&self) -> Result<(), Fault> {
         if self.state().replaced.is_empty() {
             return Ok(());
         }
@@ -73,9 +74,10 @@ impl PolledDatabase {
         self.cover_tables(&mut checkpoint).await
     }
 
-    /// Returns the statements of a round. The last one sees exactly what its snapshot shows. It takes its own
-    /// transaction id and the end of the WAL after that snapshot, so its commit is after everything that the snapshot
-    /// knows. Those before it lock the tables, because a table that is rewritten after a snapshot seems empty in it.
+    /// Returns the statements that record a round. The last statement sees exactly the rows that are visible in its
+    /// snapshot. It gets its own transaction id and reads the end of the WAL after taking the snapshot, so it commits
+    /// after every transaction in the snapshot. The earlier statements lock the tables, because a table that is
+    /// rewritten after a snapshot appears empty in that snapshot.
     fn record_sql(&self, history: History, after: &Round, when: Record, wal: WalFunctions) -> Vec<String> {
         let mut statements = vec![format!("SELECT FROM {}", self.lock_rounds())];
         let (mut counts, mut same_tables, mut oids) = (String::new(), String::new(), Vec::new());
@@ -113,7 +115,7 @@ impl PolledDatabase {
 impl Tables for PolledDatabase {
     async fn open(&self) -> Result<(), Fault> {
         // The old connection may lead to a server that was replaced.
-        self.of_tables.close().await;
+        self.table_connection.close().await;
         self.state().compared.clear();
         self.read_layouts().await?;
         self.check_conditions().await
@@ -122,19 +124,19 @@ impl Tables for PolledDatabase {
     async fn snapshot(&self) -> Result<String, Fault> {
         let request = self.request().await?;
         let sql = "SELECT pg_catalog.pg_current_snapshot() AS snapshot";
-        let rows = request.control.alone("look for new transactions", sql, request.limit).await;
+        let rows = request.control.run_standalone("look for new transactions", sql, request.timeout).await;
         Ok(self.finish(request, rows)?.iter().map(|row| text(row, "snapshot")).collect())
     }
 
     async fn record(&self, history: History, after: &Round, when: Record) -> Result<Option<Round>, Fault> {
         self.check_conditions().await?;
-        Box::pin(self.leave_replaced()).await?;
+        Box::pin(self.stop_polling_replaced_tables()).await?;
         loop {
             self.check_detached(after).await?;
             let request = self.request().await?;
             let statements = self.record_sql(history, after, when, request.control.wal);
             let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
-            let rows = request.control.repeated_within("look for new rows", ("", &statements), request.limit).await;
+            let rows = request.control.repeated_within("look for new rows", ("", &statements), request.timeout).await;
             match self.finish(request, rows)?.get(1) {
                 Some(row) if text(row, "lsn").is_empty() => return Ok(None),
                 Some(row) if flag(row, "is_later") => return round(row).map(Some),
@@ -147,9 +149,9 @@ impl Tables for PolledDatabase {
                 break;
             }
         }
-        // The next connection finds out which of these it is.
+        // The checks on the next connection determine which of these causes applies.
         let what = format!(
-            "could not continue after the round at {}: the owner, the server or a table has changed",
+            "could not continue polling after {}: the lease owner, the server or a table has changed",
             after.end
         );
         Err(Fault::new(CONNECTION_LOST, what))
@@ -172,8 +174,8 @@ impl Tables for PolledDatabase {
     async fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> Result<Page, Fault> {
         while let Some(table) = self.table(range.table) {
             let (request, context) = (self.request().await?, format!("read the new rows of {}", table.table.name));
-            let rows = timeout(request.limit, table.rows(&request.control, &context, range, wanted)).await;
-            let rows = rows.unwrap_or_else(|_| Err(error::timed_out(&context, request.limit)));
+            let rows = timeout(request.timeout, table.rows(&request.control, &context, range, wanted)).await;
+            let rows = rows.unwrap_or_else(|_| Err(error::timed_out(&context, request.timeout)));
             match self.finish(request, rows)? {
                 Some(rows) => return Ok(Page { layout: Some(table.layout.clone()), rows }),
                 None => self.read_layouts().await?,

@@ -1,4 +1,4 @@
-//! The queries for the rows of a round.
+//! The queries that read the rows of a polling round: the rows whose transactions ended between two snapshots.
 
 use futures_util::StreamExt;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
@@ -9,8 +9,8 @@ use waljet_pipeline::ColumnLayout;
 use waljet_pipeline::poll::{Range, Section, Wanted};
 
 use super::database::OpenTable;
-use super::tree::Tree;
-use crate::connect::control::Control;
+use super::tree::InheritanceTree;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{parsed, text};
 use crate::domains::resolved_atttypid;
 use crate::error::{self, COLUMN_MISSING, TABLE_MISSING};
@@ -38,9 +38,13 @@ fn fingerprint(table: &PolledTable) -> String {
 }
 
 impl OpenTable {
-    /// Reads the columns of a table from the catalogue. An optional column that it had `before` may be dropped, but not
+    /// Reads the columns of a table from the catalog. An optional column that it had `before` may be dropped, but not
     /// renamed.
-    pub(super) async fn read(control: &Control, table: &PolledTable, before: Option<&Self>) -> Result<Self, Fault> {
+    pub(super) async fn read(
+        control: &ControlConnection,
+        table: &PolledTable,
+        before: Option<&Self>,
+    ) -> Result<Self, Fault> {
         let name = &table.name;
         let sql = format!(
             "SELECT attrelid, attnum, attname, {}, ({}) {} ORDER BY attnum",
@@ -85,7 +89,7 @@ impl OpenTable {
             });
         }
         let layout = layout::table(oid, name, columns);
-        let (fingerprint, tree) = (parsed(first, "fingerprint")?, Tree::read(control, name, oid).await?);
+        let (fingerprint, tree) = (parsed(first, "fingerprint")?, InheritanceTree::read(control, name, oid).await?);
         Ok(Self { table: table.clone(), layout, numbers, fingerprint, tree })
     }
 
@@ -102,9 +106,9 @@ impl OpenTable {
 
     /// Returns the condition that a snapshot shows the transaction of a row.
     ///
-    /// A row from a dump of another cluster may have an id that this cluster only reaches later. It is not new then.
-    /// Such a row was written here (`xmin`) before its id was used, which is impossible for all others. The difference
-    /// is taken modulo 2^32.
+    /// A row restored from another cluster's dump may have a transaction id that this cluster only reaches later, and
+    /// must not count as new at that point. Only a restored row can have been written here (`xmin`) before its id was
+    /// assigned. The difference is taken modulo 2^32.
     fn is_visible(&self, snapshot: &str) -> String {
         let xid = quote_ident(&self.table.xid);
         format!("pg_visible_in_snapshot({xid}, {snapshot}) AND (age({xid}::xid)::bigint - age(xmin)) & 2147483648 = 0")
@@ -154,10 +158,10 @@ impl OpenTable {
         )
     }
 
-    /// Reads a page. `None` if the table has other columns now.
+    /// Reads a page of rows. Returns `None` if the table's columns have changed.
     pub(super) async fn rows(
         &self,
-        control: &Control,
+        control: &ControlConnection,
         context: &str,
         range: Range<'_>,
         wanted: Wanted<'_>,

@@ -1,31 +1,31 @@
 //! The partitions of a polled table, and the tables that inherit from it.
 //!
 //! A statement is planned before it takes its snapshot, and attaching a table does not wait for readers of the parent.
-//! So the snapshot of a round can show rows of a table that its plan lacks. A round is therefore only recorded if its
-//! snapshot shows the tree that was known before the statement began.
+//! So the snapshot of a polling round can include rows of a table that is missing from the query plan. A round is
+//! therefore only recorded if its snapshot shows the same inheritance tree as was read before the statement began.
 
 use waljet_fault::Fault;
 use waljet_pgoutput::Oid;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// A table with all tables below it.
+/// A table with all of its partitions and child tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tree {
-    /// Their OIDs, as the text of an array.
+pub(super) struct InheritanceTree {
+    /// The OIDs of all tables in the tree, as an array literal.
     members: String,
-    /// The OIDs of those that are below the table and are not being detached, as the text of an array.
+    /// The OIDs of the descendants that are not being detached, as an array literal.
     pub(super) partitions: String,
-    /// A text that changes when a table is attached or detached.
-    links: String,
+    /// A fingerprint that changes when a table is attached or detached.
+    fingerprint: String,
 }
 
-impl Tree {
+impl InheritanceTree {
     /// Reads the tree. Every statement that begins afterwards is planned with it, or with a later one.
-    pub(super) async fn read(control: &Control, name: &TableName, oid: Oid) -> Result<Self, Fault> {
+    pub(super) async fn read(control: &ControlConnection, name: &TableName, oid: Oid) -> Result<Self, Fault> {
         let context = format!("read the partitions of {name}");
         let sql = format!(
             "WITH RECURSIVE tree \
@@ -33,14 +33,15 @@ impl Tree {
              SELECT ARRAY(SELECT oid FROM tree ORDER BY 1) AS members, {} AS links, \
              ARRAY(SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid \
                WHERE NOT inhdetachpending ORDER BY 1) AS partitions",
-            links("ARRAY(TABLE tree)")
+            fingerprint("ARRAY(TABLE tree)")
         );
         let row = control.row(&context, &sql).await?;
-        let [members, partitions, links] = ["members", "partitions", "links"].map(|name| text(&row, name).to_owned());
-        let tree = Self { members, partitions, links };
-        if tree.links != "{}" {
-            // A commit is visible a moment before other sessions are told to renew their caches. Its locks last until
-            // then.
+        let [members, partitions, fingerprint] =
+            ["members", "partitions", "links"].map(|name| text(&row, name).to_owned());
+        let tree = Self { members, partitions, fingerprint };
+        if tree.fingerprint != "{}" {
+            // A commit becomes visible a moment before other sessions are told to invalidate their caches. The
+            // committing transaction holds its locks until then, so wait for them.
             control.rows(&context, &format!("SELECT; LOCK {} IN ACCESS SHARE MODE", name.quoted())).await?;
         }
         Ok(tree)
@@ -48,11 +49,15 @@ impl Tree {
 
     /// Returns the condition that the snapshot of a statement shows this tree.
     pub(super) fn is_unchanged(&self) -> String {
-        format!("{} = {}", links(&format!("{}::oid[]", quote_literal(&self.members))), quote_literal(&self.links))
+        format!(
+            "{} = {}",
+            fingerprint(&format!("{}::oid[]", quote_literal(&self.members))),
+            quote_literal(&self.fingerprint)
+        )
     }
 }
 
-fn links(parents: &str) -> String {
+fn fingerprint(parents: &str) -> String {
     format!(
         "ARRAY(SELECT concat(inhrelid, ':', xmin) FROM pg_inherits \
            WHERE inhparent = ANY ({parents}) ORDER BY inhrelid, inhparent)::text"

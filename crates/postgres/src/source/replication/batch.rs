@@ -1,4 +1,5 @@
-//! The queue between the reader and the consumer, and its limit in bytes.
+//! The bounded queue between the socket reader and the pipeline. Its limit in bytes provides backpressure: while the
+//! queue is full, the reader stops reading from the socket.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,14 +13,14 @@ pub(crate) const FRAME_OVERHEAD: usize = 64;
 
 /// Frames that were read together.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
+pub(crate) struct FrameBatch {
     /// The frames.
     pub(crate) frames: Vec<Received>,
-    /// Their size, which counts towards the budget.
+    /// The size of the frames in bytes, which counts towards the [`Budget`].
     pub(crate) bytes: usize,
 }
 
-impl Batch {
+impl FrameBatch {
     /// Returns the commit time of the last transaction that begins here.
     pub(crate) fn last_commit_time(&self) -> Option<Timestamp> {
         let begin = self.frames.iter().rev().find_map(|frame| match frame {
@@ -31,7 +32,7 @@ impl Batch {
     }
 }
 
-/// A message of the server.
+/// A message received from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Received {
     /// One message of `pgoutput`, not decoded yet.
@@ -43,8 +44,8 @@ pub(crate) enum Received {
     },
     /// The number of changes of other tables that were dropped from a streamed transaction at this point.
     Unrelated { count: u64 },
-    /// The server has sent everything that was committed before this position. The catalogue proves that it skipped
-    /// nothing.
+    /// The server has sent everything that was committed before this position, and the publication watcher has verified
+    /// that no rows were skipped.
     Keepalive {
         /// The position.
         wal_end: Lsn,
@@ -61,7 +62,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Makes an empty budget.
+    /// Creates an empty budget.
     pub(crate) fn new(limit: usize) -> Self {
         Self { used: AtomicUsize::new(0), freed: Notify::new(), limit }
     }
@@ -72,13 +73,13 @@ impl Budget {
         self.freed.notify_one();
     }
 
-    /// Reserves bytes.
-    pub(crate) fn take(&self, bytes: usize) {
+    /// Reserves bytes, even beyond the limit.
+    pub(crate) fn reserve(&self, bytes: usize) {
         self.used.fetch_add(bytes, Ordering::AcqRel);
     }
 
     /// Whether more may be read.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.used.load(Ordering::Acquire) < self.limit
     }
 

@@ -1,4 +1,4 @@
-//! From `pgoutput` messages to the typed changes of a [`Source`](waljet_pipeline::Source).
+//! Decodes `pgoutput` messages into the typed changes of a [`Source`](waljet_pipeline::Source).
 //!
 //! Messages are decoded when the consumer takes them, not when they arrive. So the decoded values are still in the
 //! CPU's cache when they are used. Rows are slices of the received buffer.
@@ -11,17 +11,17 @@ use waljet_pipeline::error::UNDECODABLE;
 use waljet_pipeline::{Frame, SourceChange};
 
 use crate::domains::Domains;
-use crate::source::replication::in_progress::{Fallback, InProgress, Outcome};
+use crate::source::replication::in_progress::{Fallback, InProgress, StreamingOutcome};
 use crate::source::replication::relations::Relations;
 
 /// Decodes the messages of one session.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct ChangeDecoder {
     relations: Relations,
     domains: Domains,
     /// The commit LSN of the current transaction.
     commit_lsn: Lsn,
-    /// All transactions that were committed before this position were returned.
+    /// A watermark: all transactions that were committed before this position have been returned to the pipeline.
     pub(crate) returned: Lsn,
     /// `None` without streaming.
     pub(crate) in_progress: Option<InProgress>,
@@ -29,8 +29,8 @@ pub(crate) struct Changes {
     pub(crate) fallback: Option<Fallback>,
 }
 
-impl Changes {
-    /// Makes a decoder for a stream that begins at `start`.
+impl ChangeDecoder {
+    /// Creates a decoder for a stream that begins at `start`.
     pub(crate) fn new(relations: Relations, start: Lsn) -> Self {
         Self { relations, returned: start, ..Self::default() }
     }
@@ -40,15 +40,15 @@ impl Changes {
         self.commit_lsn >= self.returned
     }
 
-    /// Takes a message if it belongs to a transaction in progress.
+    /// Processes a message of a streamed, in-progress transaction. Returns `None` for any other message.
     #[inline]
-    pub(crate) fn take_streamed(&mut self, wal_end: Lsn, data: &Bytes) -> Option<Result<Outcome, Fault>> {
+    pub(crate) fn process_streamed(&mut self, wal_end: Lsn, data: &Bytes) -> Option<Result<StreamingOutcome, Fault>> {
         let Some(in_progress) = &mut self.in_progress else {
             // Even without streaming, PostgreSQL 18 sends a Stream Abort for the savepoints of a large transaction that
             // was rolled back. It has sent none of their changes.
-            return (data.first() == Some(&b'A')).then_some(Outcome::Nothing).map(Ok);
+            return (data.first() == Some(&b'A')).then_some(StreamingOutcome::Nothing).map(Ok);
         };
-        if !in_progress.takes(data) {
+        if !in_progress.accepts(data) {
             return None;
         }
         // The base type of a domain never changes, so a Type message holds even if its transaction is rolled back.
@@ -57,7 +57,7 @@ impl Changes {
         {
             self.domains.record(&message);
         }
-        Some(in_progress.take(wal_end, data.clone(), &self.relations).map_err(undecodable))
+        Some(in_progress.process(wal_end, data.clone(), &self.relations).map_err(undecodable))
     }
 
     /// Decodes a message of a committed transaction. Returns `None` if it does not change rows or tables.
@@ -66,7 +66,7 @@ impl Changes {
     ///
     /// The message cannot be decoded, or is about an outbox table that was renamed. Do not read further messages then.
     #[inline]
-    pub(crate) fn take(&mut self, wal_end: Lsn, data: Bytes) -> Option<Result<Frame, Fault>> {
+    pub(crate) fn decode(&mut self, wal_end: Lsn, data: Bytes) -> Option<Result<Frame, Fault>> {
         let size = data.len();
         let change = match Message::decode(data) {
             // Nearly all messages are new rows. Returning this one directly saves a copy.
@@ -74,14 +74,14 @@ impl Changes {
                 let change = SourceChange::Insert { table: relation, row: new };
                 return Some(Ok(Frame::Change { wal_end, size, change }));
             }
-            Ok(message) => self.other(message),
+            Ok(message) => self.convert_message(message),
             Err(error) => Err(undecodable(error)),
         };
         Some(change.transpose()?.map(|change| Frame::Change { wal_end, size, change }))
     }
 
     /// Converts all messages except new rows.
-    fn other(&mut self, message: Message) -> Result<Option<SourceChange>, Fault> {
+    fn convert_message(&mut self, message: Message) -> Result<Option<SourceChange>, Fault> {
         Ok(Some(match message {
             Message::Insert(insert) => SourceChange::Insert { table: insert.relation, row: insert.new },
             Message::Begin(begin) => {
@@ -97,7 +97,7 @@ impl Changes {
             }
             Message::Relation(relation) => {
                 if let Some(in_progress) = &mut self.in_progress {
-                    in_progress.described(&relation);
+                    in_progress.record_relation(&relation);
                 }
                 SourceChange::Layout(Box::new(self.domains.resolve(self.relations.layout(&relation, self.commit_lsn)?)))
             }
@@ -121,12 +121,12 @@ impl Changes {
     }
 }
 
-const REPORT: &str =
+const BUG_HINT: &str =
     "report this bug with the version of PostgreSQL; waljet confirms no later position until it is fixed";
 
 #[cold]
 fn undecodable(error: DecodeError) -> Fault {
-    Fault::new(UNDECODABLE, "a message of the replication stream could not be decoded").hint(REPORT).cause(error)
+    Fault::new(UNDECODABLE, "a message of the replication stream could not be decoded").hint(BUG_HINT).cause(error)
 }
 
 #[cfg(test)]
@@ -138,13 +138,13 @@ mod tests {
     use super::*;
 
     fn decoded(data: Bytes) -> Result<Option<SourceChange>, Fault> {
-        match Changes::default().take(Lsn(1), data).transpose()? {
+        match ChangeDecoder::default().decode(Lsn(1), data).transpose()? {
             Some(Frame::Change { change, .. }) => Ok(Some(change)),
             _ => Ok(None),
         }
     }
 
-    fn taken(message: &Message) -> Result<Option<SourceChange>, Fault> {
+    fn round_trip(message: &Message) -> Result<Option<SourceChange>, Fault> {
         decoded(message.to_bytes().unwrap())
     }
 
@@ -163,9 +163,9 @@ mod tests {
     fn what_says_nothing_of_rows_is_ignored_and_what_is_not_committed_is_refused() {
         let begin = Begin { final_lsn: Lsn(9), commit_time: Timestamp(3), xid: Xid(1) };
         let begun = SourceChange::Begin { commit_lsn: Lsn(9), commit_time: Timestamp(3), xid: Xid(1) };
-        assert_eq!(taken(&Message::Begin(begin)).unwrap(), Some(begun));
+        assert_eq!(round_trip(&Message::Begin(begin)).unwrap(), Some(begun));
         let origin = Origin { commit_lsn: Lsn(1), name: "other".into() };
-        assert_eq!(taken(&Message::Origin(origin)).unwrap(), None);
+        assert_eq!(round_trip(&Message::Origin(origin)).unwrap(), None);
         // A prepared transaction, which only version 3 sends.
         assert_eq!(decoded(Bytes::from_static(b"P")).unwrap_err().code, UNDECODABLE);
         assert_eq!(decoded(Bytes::from_static(b"?")).unwrap_err().code, UNDECODABLE);

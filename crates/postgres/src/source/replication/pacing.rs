@@ -1,16 +1,16 @@
-//! Reads fast data in large blocks, which saves CPU time on both sides.
+//! Adaptive read batching: at high data rates, reads the socket in large blocks, which saves CPU time on both sides.
 //!
-//! The server writes each message to the socket at once. For small messages, a packet costs it more than making the
-//! message. But while the receive buffer is full, its kernel collects messages and then sends them together. So the
-//! receive buffer is hardly larger than the round trip requires, and while data arrives fast, the reader pauses
-//! whenever no message waits at the server any more.
+//! The server writes each message to the socket at once. For small messages, sending a packet costs the server more
+//! than producing the message. But while our receive buffer is full, TCP flow control makes the server's kernel collect
+//! messages and send them together. So the receive buffer is kept barely larger than the round trip requires, and at
+//! high data rates the reader pauses whenever no message is queued at the server.
 //!
 //! With large messages, or without a small buffer, the kernel wakes the reader only when a whole block is in the buffer
-//! (`SO_RCVLOWAT`, `socket(7)`). If no block arrives in a few milliseconds, the reader takes what is there.
+//! (`SO_RCVLOWAT`, `socket(7)`). If no block arrives within a few milliseconds, the reader reads what is there.
 //!
 //! If the reader cannot read for a longer time, the buffer must become large again. Linux drops packets that do not fit
-//! into a full buffer. These packets also acknowledge our statuses. Without them no status arrives, and the server ends
-//! the session after `wal_sender_timeout`.
+//! into a full buffer, and those packets also carry the TCP acknowledgements of our status updates. Without the
+//! acknowledgements, no status update reaches the server, which then ends the session after `wal_sender_timeout`.
 
 mod length;
 mod queue;
@@ -24,38 +24,39 @@ use self::length::PauseLength;
 use self::queue::{QueueState, ServerQueue};
 use super::receive_buffer::{ReceiveBuffer, SMALL_BUFFER};
 
-/// Data is fast from this many bytes per second: about 15,000 transactions with one small row.
-const FAST: f64 = 8.0 * 1024.0 * 1024.0;
-/// The same for a backlog. A slow server reaches more only after it has begun to collect messages.
-const FAST_BACKLOG: f64 = FAST / 4.0;
-/// Data must be fast for this time before the reader waits.
-const FAST_AFTER: Duration = Duration::from_millis(5);
-/// Data must be slow for this time before the reader stops waiting. It is longer, since on a busy machine either side
-/// may pause for some milliseconds.
-const SLOW_AFTER: Duration = Duration::from_millis(25);
+/// The rate, in bytes per second, from which reads are batched: about 15,000 transactions with one small row.
+const FAST_RATE: f64 = 8.0 * 1024.0 * 1024.0;
+/// The rate from which reads are batched during a backlog. A slow server only exceeds this rate after it has begun to
+/// collect messages.
+const FAST_BACKLOG_RATE: f64 = FAST_RATE / 4.0;
+/// The rate must be high for this long before batching starts.
+const FAST_RATE_WINDOW: Duration = Duration::from_millis(5);
+/// The rate must be low for this long before batching stops. This window is longer, since on a busy machine either side
+/// may stall for some milliseconds.
+const SLOW_RATE_WINDOW: Duration = Duration::from_millis(25);
 /// The size of a block.
 const BLOCK: usize = 32 * 1024;
 /// The longest wait for a block, and the longest pause without a backlog.
-const LONGEST_WAIT: Duration = Duration::from_millis(5);
+const MAX_BLOCK_DELAY: Duration = Duration::from_millis(5);
 /// There is a backlog if the server sends transactions this long after their commit.
-const BACKLOG: Duration = Duration::from_millis(500);
+const BACKLOG_THRESHOLD: Duration = Duration::from_millis(500);
 /// The longest pause with a backlog.
-const LONGEST_PAUSE: Duration = Duration::from_millis(150);
+const MAX_BACKLOG_DELAY: Duration = Duration::from_millis(150);
 /// The reader waits at most until this many buffers or blocks have been written. The server's socket usually has room
 /// for that.
 const COLLECTED: usize = 4;
 /// Messages are large from this average size. For large messages, a small buffer costs more than it saves.
 const LARGE: usize = 1024;
-/// If the reader cannot read for this time, the buffer becomes large. This is longer than a delay of the broker's disk,
-/// and much shorter than any useful `wal_sender_timeout`.
-const BLOCKED_LIMIT: Duration = Duration::from_millis(500);
+/// If the reader cannot read for this long, the buffer becomes large. This is longer than a stall of nats-server's
+/// disk, and much shorter than any useful `wal_sender_timeout`.
+const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
 /// If messages wait at the server for this time although the reader is ready for them, the buffer is too small for the
 /// network.
-const STARVED_LIMIT: Duration = Duration::from_secs(2);
+const STARVED_THRESHOLD: Duration = Duration::from_secs(2);
 /// Passing on a batch takes less than this, unless the consumer is slow.
-const HAND_OVER: Duration = Duration::from_millis(1);
-/// A server with a shorter round trip is on this machine. Its socket has room for the messages of two pauses.
-const LOCAL: Duration = Duration::from_micros(50);
+const HANDOVER_THRESHOLD: Duration = Duration::from_millis(1);
+/// A server with a shorter round trip is on this machine. Its socket can hold the messages of two pauses.
+const LOCAL_ROUND_TRIP_THRESHOLD: Duration = Duration::from_micros(50);
 /// The small buffer allows this many bytes per second. A server decodes fewer small messages.
 const CAPACITY: f64 = 128.0 * 1024.0 * 1024.0;
 /// A larger buffer than this would not fill during a pause.
@@ -71,7 +72,7 @@ pub(crate) struct Read {
     pub(crate) committed: Option<Timestamp>,
 }
 
-/// Decides when to read, by the speed of the data.
+/// Decides when to read from the socket, based on the data rate.
 #[derive(Debug)]
 pub(crate) struct ReadPacing {
     since: Instant,
@@ -111,8 +112,8 @@ impl ReadPacing {
             messages: 0,
             fast: false,
             backlog: false,
-            is_local: round_trip.is_some_and(|round_trip| round_trip < LOCAL),
-            wait: LONGEST_WAIT,
+            is_local: round_trip.is_some_and(|round_trip| round_trip < LOCAL_ROUND_TRIP_THRESHOLD),
+            wait: MAX_BLOCK_DELAY,
             small_buffer: size.filter(|size| *size <= LARGEST_SMALL_BUFFER && stream.set_size(*size)),
             collects: false,
             queue: ServerQueue::new(now, round_trip.unwrap_or_default()),
@@ -139,14 +140,14 @@ impl ReadPacing {
         self.bytes += read.bytes;
         self.messages += read.messages;
         if let (Some(written), Some(committed)) = (written, read.committed) {
-            self.backlog = written.0.saturating_sub(committed.0) >= BACKLOG.as_micros() as i64;
+            self.backlog = written.0.saturating_sub(committed.0) >= BACKLOG_THRESHOLD.as_micros() as i64;
         }
         // The speed is an average over several pauses.
-        if now - self.since >= if self.fast { SLOW_AFTER.max(4 * self.wait) } else { FAST_AFTER } {
+        if now - self.since >= if self.fast { SLOW_RATE_WINDOW.max(4 * self.wait) } else { FAST_RATE_WINDOW } {
             self.adapt(now, stream);
         }
         if !self.backlog {
-            self.wait = self.wait.min(LONGEST_WAIT);
+            self.wait = self.wait.min(MAX_BLOCK_DELAY);
         }
         // Messages that are left at the server fill the buffer at once, so that none is sent alone at the start of a
         // pause.
@@ -156,7 +157,7 @@ impl ReadPacing {
             (Some(QueueState::Waiting) | None, Some(size)) => {
                 let (since, bytes) = self.starved.get_or_insert((now, 0));
                 *bytes += read.bytes;
-                if *since + STARVED_LIMIT <= now && *bytes > COLLECTED * size {
+                if *since + STARVED_THRESHOLD <= now && *bytes > COLLECTED * size {
                     self.remove_limit(stream);
                 }
             }
@@ -174,18 +175,19 @@ impl ReadPacing {
     /// Chooses how to wait, by the data since the last call.
     fn adapt(&mut self, now: Instant, stream: &impl ReceiveBuffer) {
         let rate = self.bytes as f64 / (now - self.since).as_secs_f64();
-        let (fast, longest) = if self.backlog { (FAST_BACKLOG, LONGEST_PAUSE) } else { (FAST, LONGEST_WAIT) };
+        let (fast, max_pause) =
+            if self.backlog { (FAST_BACKLOG_RATE, MAX_BACKLOG_DELAY) } else { (FAST_RATE, MAX_BLOCK_DELAY) };
         let time_for = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate.max(fast));
         self.fast = rate >= fast;
         if self.fast && self.bytes >= self.messages * LARGE {
             self.remove_limit(stream);
         }
-        let filled = self.small_buffer.filter(|size| self.fast && time_for(*size) < longest);
+        let filled = self.small_buffer.filter(|size| self.fast && time_for(*size) < max_pause);
         self.collects = filled.is_some();
         self.wait = match filled {
             // A low rate may be the result of long pauses, and must not make them ever longer.
-            Some(size) => Duration::from_secs_f64((COLLECTED * size) as f64 / rate.max(2.0 * FAST)).min(longest),
-            None => time_for(COLLECTED * BLOCK).min(LONGEST_WAIT),
+            Some(size) => Duration::from_secs_f64((COLLECTED * size) as f64 / rate.max(2.0 * FAST_RATE)).min(max_pause),
+            None => time_for(COLLECTED * BLOCK).min(MAX_BLOCK_DELAY),
         };
         (self.since, self.bytes, self.messages) = (now, 0, 0);
     }
@@ -197,8 +199,8 @@ impl ReadPacing {
 
     /// Returns when to call [`update`](Self::update).
     pub(crate) fn next_update(&self) -> Option<Instant> {
-        let still = self.blocked_since.map(|since| since + BLOCKED_LIMIT);
-        self.waits_until.into_iter().chain(still).min()
+        let blocked_deadline = self.blocked_since.map(|since| since + BLOCKED_THRESHOLD);
+        self.waits_until.into_iter().chain(blocked_deadline).min()
     }
 
     /// Ends a wait after its time. Makes the receive buffer large if the reader was not allowed to read (`may_read`)
@@ -207,17 +209,17 @@ impl ReadPacing {
         if self.waits_until.is_some_and(|until| until <= now) {
             self.stop(stream);
         }
-        // Messages wait because of the consumer then.
-        if self.blocked_since.is_some_and(|since| since + HAND_OVER <= now) {
+        // The messages are queued because the consumer is slow, not because the buffer is too small.
+        if self.blocked_since.is_some_and(|since| since + HANDOVER_THRESHOLD <= now) {
             self.starved = None;
         }
         self.blocked_since = (self.small_buffer.is_some() && !may_read).then(|| self.blocked_since.unwrap_or(now));
-        if self.blocked_since.is_some_and(|since| since + BLOCKED_LIMIT <= now) {
+        if self.blocked_since.is_some_and(|since| since + BLOCKED_THRESHOLD <= now) {
             self.remove_limit(stream);
         }
     }
 
-    /// Reads every byte at once again, because the last answers of a server are short.
+    /// Stops batching, because the server's final responses are too short to fill a block.
     pub(crate) fn stop(&mut self, stream: &impl ReceiveBuffer) {
         (self.pauses, self.waits_until) = (false, None);
         self.set_wake_threshold(1, stream);
@@ -227,7 +229,7 @@ impl ReadPacing {
     fn remove_limit(&mut self, stream: &impl ReceiveBuffer) {
         if self.small_buffer.take().is_some() {
             stream.remove_limit();
-            (self.collects, self.blocked_since, self.wait) = (false, None, self.wait.min(LONGEST_WAIT));
+            (self.collects, self.blocked_since, self.wait) = (false, None, self.wait.min(MAX_BLOCK_DELAY));
         }
     }
 

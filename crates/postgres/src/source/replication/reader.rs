@@ -1,7 +1,8 @@
-//! The task that owns the socket of the stream.
+//! The task that owns the socket of the replication connection: it reads `CopyData` frames and sends standby status
+//! updates.
 //!
-//! It stops reading while the consumer is slow and the queue is full. It always continues to send statuses, so that the
-//! server keeps the session.
+//! The task applies backpressure: it stops reading while the queue to the consumer (the pipeline) is full. It keeps
+//! sending status updates even then, so that the server does not end the session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,21 +26,21 @@ use crate::connect::frames::{Frame, Frames, send, unwritten};
 use crate::connect::server_error::ServerError;
 use crate::error;
 use crate::error::{CONNECTION_LOST, PUBLICATION_MISSING, SILENT, UNAVAILABLE};
-use crate::source::replication::batch::{Batch, Budget, FRAME_OVERHEAD, Received};
+use crate::source::replication::batch::{Budget, FRAME_OVERHEAD, FrameBatch, Received};
 use crate::source::replication::pacing::{Read, ReadPacing};
+use crate::source::replication::publication_watch::VerificationStatus;
 use crate::source::replication::receive_buffer::ReceiveBuffer;
-use crate::source::replication::watch::Proof;
 
-/// The shortest time between two statuses that report a new position.
-const PROGRESS_GAP: Duration = Duration::from_millis(100);
-/// The shortest time between two answers to reply requests. A server that shuts down repeats its request at once.
-const REPLY_GAP: Duration = Duration::from_millis(20);
+/// The shortest time between two status updates that report a new position.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest time between two replies to keepalives. A server that is shutting down repeats its request at once.
+const MIN_REPLY_INTERVAL: Duration = Duration::from_millis(20);
 /// This many reply requests in a second mean that the server is shutting down.
 const SHUTDOWN_REQUESTS: u32 = 10;
 /// How long a server that shuts down may still send data.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 /// The shortest time before an unchanged keepalive is forwarded again.
-const REPEAT_GAP: Duration = Duration::from_secs(1);
+const KEEPALIVE_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long writing a status may take.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long each of the two steps of closing may take.
@@ -52,7 +53,7 @@ pub(crate) struct ReaderOptions {
     pub(crate) start: Lsn,
     /// The longest time between two statuses.
     pub(crate) feedback_interval: Duration,
-    /// If nothing arrives for this time, waljet requests an answer.
+    /// If nothing arrives for this long, the next status update requests a reply.
     pub(crate) ping_after: Duration,
     /// If nothing arrives for this time, the connection ends.
     pub(crate) dead_after: Duration,
@@ -60,27 +61,27 @@ pub(crate) struct ReaderOptions {
 
 /// The request to report a last position and to close the connection.
 #[derive(Debug)]
-pub(crate) struct Closing {
+pub(crate) struct CloseRequest {
     /// The position.
     pub(crate) flushed: Lsn,
     /// Gets the result when the connection is closed.
     pub(crate) done: oneshot::Sender<Result<(), Fault>>,
 }
 
-/// The task.
-pub(crate) struct Reader<S> {
+/// Reads the replication stream from the socket, and sends status updates.
+pub(crate) struct SocketReader<S> {
     stream: S,
     frames: Frames,
     options: ReaderOptions,
     budget: Arc<Budget>,
-    batches: mpsc::Sender<Result<Batch, Fault>>,
+    batches: mpsc::Sender<Result<FrameBatch, Fault>>,
     flushed: watch::Receiver<Lsn>,
-    proof: watch::Receiver<Proof>,
-    closing: oneshot::Receiver<Closing>,
-    pending: Batch,
+    verification: watch::Receiver<VerificationStatus>,
+    closing: oneshot::Receiver<CloseRequest>,
+    pending: FrameBatch,
     ended: Option<Fault>,
     positions: Positions,
-    clock: Clock,
+    clock: ReaderTimers,
     pacing: ReadPacing,
 }
 
@@ -97,28 +98,28 @@ struct Positions {
     reply_wanted: bool,
 }
 
-/// The times of the last events.
+/// The timestamps from which status updates, pings and timeouts are scheduled.
 #[derive(Debug)]
-struct Clock {
+struct ReaderTimers {
     last_received: Instant,
     last_status: Instant,
     last_ping: Option<Instant>,
     forwarded: Instant,
     requests_since: Instant,
     requests: u32,
-    give_up_at: Option<Instant>,
+    disconnect_at: Option<Instant>,
 }
 
 /// The channels to and from the consumer.
 pub(crate) struct ReaderChannels {
-    pub(crate) batches: mpsc::Sender<Result<Batch, Fault>>,
+    pub(crate) batches: mpsc::Sender<Result<FrameBatch, Fault>>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) flushed: watch::Receiver<Lsn>,
-    pub(crate) proof: watch::Receiver<Proof>,
-    pub(crate) closing: oneshot::Receiver<Closing>,
+    pub(crate) verification: watch::Receiver<VerificationStatus>,
+    pub(crate) closing: oneshot::Receiver<CloseRequest>,
 }
 
-impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
+impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> SocketReader<S> {
     pub(crate) fn new(stream: S, frames: Frames, options: ReaderOptions, channels: ReaderChannels) -> Self {
         let now = Instant::now();
         let pacing = ReadPacing::new(now, &stream);
@@ -128,12 +129,12 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
             budget: channels.budget,
             batches: channels.batches,
             flushed: channels.flushed,
-            proof: channels.proof,
+            verification: channels.verification,
             closing: channels.closing,
-            pending: Batch::default(),
+            pending: FrameBatch::default(),
             ended: None,
             positions: Positions { received: options.start, ..Positions::default() },
-            clock: Clock {
+            clock: ReaderTimers {
                 last_received: now,
                 // The first status is sent at once.
                 last_status: now.checked_sub(options.feedback_interval).unwrap_or(now),
@@ -141,7 +142,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
                 forwarded: now,
                 requests_since: now,
                 requests: 0,
-                give_up_at: None,
+                disconnect_at: None,
             },
             pacing,
             options,
@@ -153,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         match self.stream_frames().await {
             Ok(Some(closing)) => {
                 let result = self.close(closing.flushed).await;
-                // The receiver may be gone, which is no error.
+                // The receiver may be gone, which is not an error.
                 let _ = closing.done.send(result);
             }
             Ok(None) => {}
@@ -164,8 +165,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
     }
 
     /// Returns on a request to close (`Some`), if the consumer is gone (`None`), or with a fault.
-    async fn stream_frames(&mut self) -> Result<Option<Closing>, Fault> {
-        // The first messages may have arrived together with the answer to START_REPLICATION.
+    async fn stream_frames(&mut self) -> Result<Option<CloseRequest>, Fault> {
+        // The first messages may have arrived together with the response to START_REPLICATION.
         self.process_frames();
         let batches = self.batches.clone();
         loop {
@@ -177,18 +178,18 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
             if self.ended.is_none() {
                 self.send_due_status().await?;
             }
-            let full = !self.budget.has_room();
+            let full = !self.budget.has_capacity();
             let may_read = self.pending.frames.is_empty() && !full && self.ended.is_none();
             self.pacing.update(Instant::now(), may_read, &self.stream);
-            let (wake, pauses) = (self.next_wake(may_read), self.pacing.pauses());
+            let (wake, pauses) = (self.next_wake_time(may_read), self.pacing.pauses());
             tokio::select! {
                 biased;
                 // 1. Closing is first: the caller does not take frames any more.
                 closing = &mut self.closing => return Ok(closing.ok()),
                 // 2. Reporting a position must not wait for a busy stream.
                 changed = self.flushed.changed() => if changed.is_err() { return Ok(None) },
-                // 3. A new proof may allow forwarding an earlier keepalive.
-                changed = self.proof.changed() => match changed {
+                // 3. A newly verified LSN may allow forwarding an earlier keepalive.
+                changed = self.verification.changed() => match changed {
                     Ok(()) => self.forward_keepalive(),
                     Err(_) => return Ok(None),
                 },
@@ -196,14 +197,14 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
                 permit = batches.reserve(), if !self.pending.frames.is_empty() => match permit {
                     Ok(permit) => {
                         let batch = std::mem::take(&mut self.pending);
-                        self.budget.take(batch.bytes);
+                        self.budget.reserve(batch.bytes);
                         permit.send(Ok(batch));
                     }
                     Err(_) => return Ok(None),
                 },
                 // 5. The socket, while the queue is not full.
                 read = self.frames.fill(&mut self.stream), if may_read && !pauses => self.process_read(read),
-                // 6. The queue has room again. While nothing was read, the server was not silent.
+                // 6. The queue has capacity again. Time spent not reading does not count as server silence.
                 () = self.budget.freed(), if full => self.clock.last_received = Instant::now(),
                 // 7. The timer. The start of the loop does the work.
                 () = sleep_until(wake) => {}
@@ -216,8 +217,8 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
 
     fn process_read(&mut self, read: std::io::Result<usize>) {
         match read {
-            Ok(0) => self.end(error::lost("read from the server", std::io::ErrorKind::UnexpectedEof.into())),
-            Err(fault) => self.end(error::lost("read from the server", fault)),
+            Ok(0) => self.end_with_fault(error::lost("read from the server", std::io::ErrorKind::UnexpectedEof.into())),
+            Err(fault) => self.end_with_fault(error::lost("read from the server", fault)),
             Ok(bytes) => {
                 self.clock.last_received = Instant::now();
                 self.clock.last_ping = None;
@@ -236,11 +237,11 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
             match self.frames.next() {
                 Ok(Some(message)) => {
                     if let Err(fault) = self.process_message(message) {
-                        self.end(fault);
+                        self.end_with_fault(fault);
                     }
                 }
                 Ok(None) => return,
-                Err(fault) => self.end(fault),
+                Err(fault) => self.end_with_fault(fault),
             }
         }
     }
@@ -303,14 +304,14 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         self.positions.keepalive = self.positions.keepalive.max(keepalive.wal_end);
         if keepalive.reply_requested {
             self.positions.reply_wanted = true;
-            self.count_request(moved);
+            self.count_reply_request(moved);
         }
         self.forward_keepalive();
     }
 
     /// Counts reply requests. A server that shuts down repeats them until everything is confirmed, which may never
     /// happen.
-    fn count_request(&mut self, moved: bool) {
+    fn count_reply_request(&mut self, moved: bool) {
         let now = Instant::now();
         if moved || now.duration_since(self.clock.requests_since) > Duration::from_secs(1) {
             self.clock.requests_since = now;
@@ -318,25 +319,26 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         }
         self.clock.requests += 1;
         if self.clock.requests >= SHUTDOWN_REQUESTS && self.positions.reported < self.positions.keepalive {
-            self.give_up_soon(now);
+            self.schedule_disconnect(now);
         }
     }
 
-    fn give_up_soon(&mut self, now: Instant) {
-        self.clock.give_up_at.get_or_insert(now + SHUTDOWN_GRACE);
+    fn schedule_disconnect(&mut self, now: Instant) {
+        self.clock.disconnect_at.get_or_insert(now + SHUTDOWN_GRACE);
     }
 
-    /// Forwards the last keepalive after all earlier frames. Its position is limited to the proven one.
+    /// Queues the last keepalive behind all earlier frames, with its position capped at the verified LSN.
     fn forward_keepalive(&mut self) {
-        let proof = *self.proof.borrow_and_update();
+        let verification = *self.verification.borrow_and_update();
         let now = Instant::now();
-        if proof.stopping {
-            self.give_up_soon(now);
+        if verification.stopping {
+            self.schedule_disconnect(now);
         } else if self.clock.requests < SHUTDOWN_REQUESTS {
-            self.clock.give_up_at = None;
+            self.clock.disconnect_at = None;
         }
-        let wal_end = self.positions.keepalive.min(proof.proven);
-        let again = wal_end == self.positions.forwarded && now.duration_since(self.clock.forwarded) >= REPEAT_GAP;
+        let wal_end = self.positions.keepalive.min(verification.verified_lsn);
+        let again = wal_end == self.positions.forwarded
+            && now.duration_since(self.clock.forwarded) >= KEEPALIVE_REPEAT_INTERVAL;
         if wal_end == Lsn::ZERO || !(wal_end > self.positions.forwarded || again) {
             return;
         }
@@ -350,35 +352,36 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         self.pending.frames.push(Received::Keepalive { wal_end });
     }
 
-    fn end(&mut self, fault: Fault) {
+    /// Records the first fault, which ends the stream once the pending frames are forwarded.
+    fn end_with_fault(&mut self, fault: Fault) {
         self.ended.get_or_insert(fault);
     }
 
     /// Returns the position to report as flushed. It is never after the received position.
-    fn flushed(&mut self) -> Lsn {
+    fn flushed_position(&mut self) -> Lsn {
         (*self.flushed.borrow_and_update()).min(self.positions.received)
     }
 
     /// Sends a status if one is due. Ends the connection if the server is silent or shuts down.
     async fn send_due_status(&mut self) -> Result<(), Fault> {
         let now = Instant::now();
-        if self.clock.give_up_at.is_some_and(|give_up_at| now >= give_up_at) {
-            // Tell the server, so that it does not wait for a time-out.
-            let _ = timeout(PROGRESS_GAP, self.end_stream()).await;
+        if self.clock.disconnect_at.is_some_and(|disconnect_at| now >= disconnect_at) {
+            // Tell the server, so that it does not wait for a timeout.
+            let _ = timeout(MIN_PROGRESS_INTERVAL, self.end_stream()).await;
             return Err(Fault::new(UNAVAILABLE, "the server is shutting down"));
         }
         let silent = now.duration_since(self.clock.last_received);
-        if silent >= self.options.dead_after && self.proof.borrow().is_decoding {
+        if silent >= self.options.dead_after && self.verification.borrow().is_decoding {
             self.clock.last_received = now;
         } else if silent >= self.options.dead_after {
             let message = format!("the server sent nothing for {} s", silent.as_secs_f32());
             return Err(Fault::new(SILENT, message));
         }
         let since = now.duration_since(self.clock.last_status);
-        let progress = self.flushed() > self.positions.reported;
+        let progress = self.flushed_position() > self.positions.reported;
         let due = since >= self.options.feedback_interval
-            || (progress && since >= PROGRESS_GAP)
-            || (self.positions.reply_wanted && (progress || since >= REPLY_GAP));
+            || (progress && since >= MIN_PROGRESS_INTERVAL)
+            || (self.positions.reply_wanted && (progress || since >= MIN_REPLY_INTERVAL));
         if !due {
             return Ok(());
         }
@@ -391,7 +394,7 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
     }
 
     async fn send_status(&mut self, reply_requested: bool) -> Result<(), Fault> {
-        let flushed = self.flushed();
+        let flushed = self.flushed_position();
         debug_assert!(flushed <= self.positions.received);
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         let status = StandbyStatusUpdate {
@@ -414,18 +417,18 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         Ok(())
     }
 
-    fn next_wake(&mut self, may_read: bool) -> Instant {
+    fn next_wake_time(&mut self, may_read: bool) -> Instant {
         let clock = &self.clock;
         let mut wake = clock.last_status + self.options.feedback_interval;
         if self.positions.reply_wanted {
-            wake = wake.min(clock.last_status + REPLY_GAP);
+            wake = wake.min(clock.last_status + MIN_REPLY_INTERVAL);
         }
         if may_read {
             wake = wake.min(clock.last_received + self.options.dead_after);
         }
-        wake = [clock.give_up_at, self.pacing.next_update()].into_iter().flatten().fold(wake, Instant::min);
-        let progress_at = clock.last_status + PROGRESS_GAP;
-        if self.flushed() > self.positions.reported { wake.min(progress_at) } else { wake }
+        wake = [clock.disconnect_at, self.pacing.next_update()].into_iter().flatten().fold(wake, Instant::min);
+        let progress_at = clock.last_status + MIN_PROGRESS_INTERVAL;
+        if self.flushed_position() > self.positions.reported { wake.min(progress_at) } else { wake }
     }
 
     /// Reports the last position, waits until the server has processed it, and ends the stream.
@@ -437,11 +440,11 @@ impl<S: AsyncRead + AsyncWrite + ReceiveBuffer + Unpin> Reader<S> {
         let last = flushed.max(*self.flushed.borrow());
         self.flushed = watch::channel(last).1;
         self.send_status(true).await?;
-        let answer = timeout(CLOSE_TIMEOUT, self.skip_until(b'k')).await;
+        let reply = timeout(CLOSE_TIMEOUT, self.skip_until(b'k')).await;
         let _ = timeout(CLOSE_TIMEOUT, self.end_stream()).await;
-        match answer {
+        match reply {
             Ok(result) => result,
-            Err(_) => Err(error::timed_out("get an answer to the last position", CLOSE_TIMEOUT)),
+            Err(_) => Err(error::timed_out("get a reply to the final status update", CLOSE_TIMEOUT)),
         }
     }
 

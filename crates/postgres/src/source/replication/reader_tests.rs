@@ -25,36 +25,36 @@ impl ReceiveBuffer for DuplexStream {
 }
 
 /// The server's side and the consumer's side.
-struct Rig {
+struct ReaderFixture {
     server: DuplexStream,
-    batches: mpsc::Receiver<Result<Batch, Fault>>,
+    batches: mpsc::Receiver<Result<FrameBatch, Fault>>,
     budget: Arc<Budget>,
     flushed: watch::Sender<Lsn>,
-    proof: watch::Sender<Proof>,
-    closing: Option<oneshot::Sender<Closing>>,
+    verification: watch::Sender<VerificationStatus>,
+    closing: Option<oneshot::Sender<CloseRequest>>,
 }
 
-fn rig(limit: usize) -> Rig {
+fn rig(limit: usize) -> ReaderFixture {
     let (client, server) = tokio::io::duplex(1 << 20);
     let (batch_sender, batches) = mpsc::channel(4);
     let (flushed, flushed_receiver) = watch::channel(Lsn::ZERO);
-    let (proof, proof_receiver) = watch::channel(Proof::default());
+    let (verification, verification_receiver) = watch::channel(VerificationStatus::default());
     let (closing, closing_receiver) = oneshot::channel();
     let budget = Arc::new(Budget::new(limit));
     let channels = ReaderChannels {
         batches: batch_sender,
         budget: budget.clone(),
         flushed: flushed_receiver,
-        proof: proof_receiver,
+        verification: verification_receiver,
         closing: closing_receiver,
     };
     let options =
         ReaderOptions { start: Lsn(1), feedback_interval: SECOND, ping_after: SECOND * 5, dead_after: SECOND * 10 };
-    tokio::spawn(Reader::new(client, Frames::default(), options, channels).run());
-    Rig { server, batches, budget, flushed, proof, closing: Some(closing) }
+    tokio::spawn(SocketReader::new(client, Frames::default(), options, channels).run());
+    ReaderFixture { server, batches, budget, flushed, verification, closing: Some(closing) }
 }
 
-impl Rig {
+impl ReaderFixture {
     async fn send(&mut self, tag: u8, payload: &[u8]) {
         let mut message = BytesMut::new();
         message.put_u8(tag);
@@ -110,8 +110,12 @@ impl Rig {
         }
     }
 
-    fn prove(&self, proven: u64) {
-        self.proof.send_replace(Proof { proven: Lsn(proven), stopping: false, is_decoding: false });
+    fn verify_up_to(&self, verified_lsn: u64) {
+        self.verification.send_replace(VerificationStatus {
+            verified_lsn: Lsn(verified_lsn),
+            stopping: false,
+            is_decoding: false,
+        });
     }
 }
 
@@ -129,11 +133,11 @@ async fn a_keepalive_is_given_out_as_far_as_it_is_proven_and_behind_what_came_be
     rig.send_change(10, b"a").await;
     rig.send_keepalive(50, false).await;
     assert_eq!(rig.frames().await, [change(10, b"a")]);
-    rig.prove(30);
+    rig.verify_up_to(30);
     assert_eq!(rig.frames().await, [keepalive(30)]);
     rig.send_change(60, b"b").await;
     assert_eq!(rig.frames().await, [change(60, b"b")]);
-    rig.prove(70);
+    rig.verify_up_to(70);
     assert_eq!(rig.frames().await, [keepalive(50)]);
 }
 
@@ -182,7 +186,7 @@ async fn a_reply_request_is_answered_at_once_and_a_storm_of_them_is_not() {
         rig.send_keepalive(20, true).await;
         rig.status().await;
     }
-    assert!(asked.elapsed() >= REPLY_GAP * 5, "{:?}", asked.elapsed());
+    assert!(asked.elapsed() >= MIN_REPLY_INTERVAL * 5, "{:?}", asked.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -190,7 +194,7 @@ async fn a_server_that_insists_on_what_cannot_be_confirmed_is_left_within_a_seco
     let mut rig = rig(1 << 20);
     let start = Instant::now();
     rig.send_keepalive(20, true).await;
-    // It repeats its request after each answer, until the client sends CopyDone.
+    // The server repeats its request after each reply, until the client sends CopyDone.
     while rig.message().await.0 == b'd' {
         rig.send_keepalive(20, true).await;
     }
@@ -203,7 +207,7 @@ async fn a_server_that_insists_on_what_cannot_be_confirmed_is_left_within_a_seco
 async fn a_server_on_its_way_down_is_left_after_a_grace() {
     let mut rig = rig(1 << 20);
     let start = Instant::now();
-    rig.proof.send_replace(Proof { proven: Lsn::ZERO, stopping: true, is_decoding: false });
+    rig.verification.send_replace(VerificationStatus { verified_lsn: Lsn::ZERO, stopping: true, is_decoding: false });
     let fault = rig.fault().await;
     assert_eq!((fault.code, fault.action), (UNAVAILABLE, Action::Retry));
     assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
@@ -226,7 +230,7 @@ async fn frames_before_an_error_are_given_out_first_and_none_after_it() {
     rig.send_change(10, b"a").await;
     rig.send(b'N', b"SWARNING\0C55000\0Mskipped loading publication \"p\"\0RLoadPublications\0\0").await;
     rig.send_keepalive(90, false).await;
-    rig.prove(90);
+    rig.verify_up_to(90);
     assert_eq!(rig.frames().await, [change(10, b"a")]);
     let fault = rig.fault().await;
     assert_eq!((fault.code, fault.action), (PUBLICATION_MISSING, Action::Gap));
@@ -239,7 +243,7 @@ async fn closing_reports_the_last_position_and_waits_for_an_answer() {
     rig.send_change(10, b"a").await;
     rig.frames().await;
     let (done, mut completed) = oneshot::channel();
-    rig.closing.take().unwrap().send(Closing { flushed: Lsn(10), done }).unwrap();
+    rig.closing.take().unwrap().send(CloseRequest { flushed: Lsn(10), done }).unwrap();
     while !rig.status().await.reply_requested {}
     advance(Duration::from_millis(100)).await;
     assert!(completed.try_recv().is_err());

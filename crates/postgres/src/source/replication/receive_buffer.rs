@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
 
-use crate::connect::dial::Stream;
+use crate::connect::dial::ServerSocket;
 #[cfg(target_os = "linux")]
 use crate::connect::dial::set_option;
 
@@ -31,7 +31,7 @@ pub(crate) trait ReceiveBuffer {
 }
 
 /// The kernel ignores these options for Unix sockets.
-impl ReceiveBuffer for Stream {
+impl ReceiveBuffer for ServerSocket {
     fn set_wake_threshold(&self, bytes: usize) {
         if let Some(stream) = self.tcp() {
             set_wake_threshold(stream, bytes);
@@ -151,7 +151,7 @@ mod tests {
     #[tokio::test]
     async fn the_round_trip_is_known_and_a_size_beyond_the_kernels_limit_is_not_set() -> std::io::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let stream = Stream::Tcp(TcpStream::connect(listener.local_addr()?).await?);
+        let stream = ServerSocket::Tcp(TcpStream::connect(listener.local_addr()?).await?);
         assert!(stream.round_trip().is_some());
         assert!(!stream.set_size(i32::MAX as usize));
         assert!(stream.set_size(32 * 1024));

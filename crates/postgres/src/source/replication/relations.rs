@@ -1,6 +1,6 @@
 //! Finds the relations that belong to the outbox tables, even if the tables were renamed.
 //!
-//! The server decodes a row with the catalogue as it was when the row was written, and sends the relation's name and
+//! The server decodes a row with the catalog as it was when the row was written, and sends the relation's name and
 //! columns of that time. A rename does not change the OID of a relation. So a relation with the OID of an outbox table
 //! belongs to it, whatever its name was. A relation that had the name of an outbox table belongs to it as well: a
 //! migration may have replaced the table by a new one.
@@ -14,23 +14,23 @@ use waljet_pipeline::error::OUTBOX_RENAMED;
 use waljet_pipeline::{ColumnLayout, Moves, TableLayout};
 
 pub(crate) use self::columns::Attribute;
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, if_present, text};
 use crate::error;
 use crate::options::SourceOptions;
 use crate::sql::quote_literal;
 
-/// The outbox tables in the catalogue.
+/// The outbox tables in the catalog.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Relations {
-    /// The end of the WAL before the catalogue was read. Later renames are not known.
+    /// The end of the WAL before the catalog was read. Later renames are not known.
     at: Lsn,
-    tables: Vec<Outbox>,
+    tables: Vec<OutboxRelation>,
 }
 
 /// One outbox table.
 #[derive(Clone, Debug, Default)]
-struct Outbox {
+struct OutboxRelation {
     /// The configured schema and name.
     name: String,
     /// `None` if the table does not exist.
@@ -42,10 +42,13 @@ struct Outbox {
 }
 
 impl Relations {
-    /// Reads the catalogue, without locks.
-    pub(crate) async fn read(control: &Control, options: &SourceOptions) -> Result<Self, Fault> {
-        let mut tables: Vec<Outbox> =
-            options.tables.iter().map(|table| Outbox { name: table.name.to_string(), ..Outbox::default() }).collect();
+    /// Reads the catalog, without locks.
+    pub(crate) async fn read(control: &ControlConnection, options: &SourceOptions) -> Result<Self, Fault> {
+        let mut tables: Vec<OutboxRelation> = options
+            .tables
+            .iter()
+            .map(|table| OutboxRelation { name: table.name.to_string(), ..OutboxRelation::default() })
+            .collect();
         if tables.is_empty() {
             return Ok(Self::default());
         }
@@ -97,8 +100,7 @@ impl Relations {
         Ok(Self { at, tables })
     }
 
-    /// Lets mapped columns that were renamed keep the names that they had `before`, since the configuration still uses
-    /// those.
+    /// Keeps the names that renamed mapped columns had `before`, since the configuration still uses the old names.
     pub(crate) fn with_mapped_names_of(mut self, before: &Self, options: &SourceOptions) -> Self {
         let tables = self.tables.iter_mut().zip(&before.tables).zip(&options.tables);
         for ((now, before), table) in tables.filter(|((now, before), _)| now.oid == before.oid) {
@@ -117,7 +119,11 @@ impl Relations {
     }
 
     /// Returns the fault for a table that existed `before` and now has another name.
-    pub(crate) async fn renamed_since(&self, before: &Self, control: &Control) -> Result<Option<Fault>, Fault> {
+    pub(crate) async fn renamed_since(
+        &self,
+        before: &Self,
+        control: &ControlConnection,
+    ) -> Result<Option<Fault>, Fault> {
         for (now, before) in self.tables.iter().zip(&before.tables) {
             let (None, Some(oid)) = (now.oid, before.oid) else { continue };
             let sql = format!(
@@ -146,8 +152,8 @@ impl Relations {
     ///
     /// # Errors
     ///
-    /// [`OUTBOX_RENAMED`]: it is an outbox table that was renamed after the catalogue was read. A new connection reads
-    /// the catalogue again.
+    /// [`OUTBOX_RENAMED`]: it is an outbox table that was renamed after the catalog was read. A new connection reads
+    /// the catalog again.
     pub(crate) fn layout(&self, relation: &Relation, commit_lsn: Lsn) -> Result<TableLayout, Fault> {
         let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
         let name = format!("{}.{}", text(relation.schema_name()), text(&relation.name));
@@ -199,17 +205,17 @@ mod tests {
 
     impl Relations {
         pub(crate) fn of_table(oid: Oid) -> Self {
-            Self { at: AFTER, tables: vec![Outbox { oid: Some(oid), ..Outbox::default() }] }
+            Self { at: AFTER, tables: vec![OutboxRelation { oid: Some(oid), ..OutboxRelation::default() }] }
         }
     }
 
     fn relations() -> Relations {
-        let table = |name: &str, oid, partitions: &[u32]| Outbox {
+        let table = |name: &str, oid, partitions: &[u32]| OutboxRelation {
             name: name.into(),
             oid: Some(Oid(oid)),
             partitions: partitions.iter().copied().map(Oid).collect(),
             attributes: vec![Attribute { name: Some("id".into()), type_oid: Oid(25), generated: false }],
-            ..Outbox::default()
+            ..OutboxRelation::default()
         };
         Relations { at: AFTER, tables: vec![table("public.events", 1, &[]), table("app.log", 2, &[2, 3])] }
     }

@@ -1,4 +1,4 @@
-//! Asks the server whether the savepoints of a streamed transaction were committed with it.
+//! Checks with `pg_xact_status` whether the subtransactions (savepoints) of a streamed transaction were committed.
 //!
 //! A rollback is in the commit log before the transaction writes its commit record. So once Stream Commit has arrived,
 //! a subtransaction that is `in progress` is committed, too. It is only not visible yet, for example because the commit
@@ -10,50 +10,51 @@ use tokio::task::JoinSet;
 use waljet_pgoutput::Xid;
 
 use crate::connect::row::flag;
-use crate::source::replication::in_progress::Reason;
+use crate::source::replication::in_progress::FallbackReason;
 use crate::source::replication::walsender::Walsender;
 use crate::sql::quote_literal;
 
-const NO_ANSWER: Reason = "the server did not say whether its savepoints were committed";
+const NO_RESPONSE: FallbackReason = "the server did not say whether its savepoints were committed";
 
-/// A running query. It has a task of its own, because an answer that a paused relay does not read could block the
-/// shared control connection.
+/// A running status query. It runs in its own task, because a response that a paused relay does not read could block
+/// the shared control connection.
 #[derive(Debug)]
-pub(crate) struct SavepointCheck(JoinSet<Result<(), Reason>>);
+pub(crate) struct SavepointCheck(JoinSet<Result<(), FallbackReason>>);
 
 impl SavepointCheck {
     /// Asks about subtransactions of a transaction whose commit `walsender` has sent.
     pub(crate) fn start(walsender: Option<Walsender>, subxids: BTreeSet<Xid>) -> Self {
         let mut task = JoinSet::new();
-        task.spawn(async move { ask(&walsender.ok_or(NO_ANSWER)?, &subxids).await });
+        task.spawn(async move { check_committed(&walsender.ok_or(NO_RESPONSE)?, &subxids).await });
         Self(task)
     }
 
-    /// Waits for the answer, and succeeds if all of them are committed.
+    /// Waits for the response, and succeeds if all of the subtransactions are committed.
     ///
     /// # Cancel safety
     ///
-    /// After a cancelled call, the next one gets the answer.
-    pub(crate) async fn answer(&mut self) -> Result<(), Reason> {
-        self.0.join_next().await.and_then(Result::ok).unwrap_or(Err(NO_ANSWER))
+    /// After a cancelled call, the next call gets the response.
+    pub(crate) async fn wait_for_result(&mut self) -> Result<(), FallbackReason> {
+        self.0.join_next().await.and_then(Result::ok).unwrap_or(Err(NO_RESPONSE))
     }
 }
 
-async fn ask(walsender: &Walsender, subxids: &BTreeSet<Xid>) -> Result<(), Reason> {
-    let (control, started) = walsender.control.current().zip(walsender.server_started()).ok_or(NO_ANSWER)?;
+async fn check_committed(walsender: &Walsender, subxids: &BTreeSet<Xid>) -> Result<(), FallbackReason> {
+    let (control, started) = walsender.control.current().zip(walsender.server_started()).ok_or(NO_RESPONSE)?;
     let row = control.row("read the status of savepoints", &query(&started, subxids)).await.map_err(|fault| {
         tracing::warn!(code = %fault.code, error = fault.summary(), "could not call pg_xact_status");
-        NO_ANSWER
+        NO_RESPONSE
     })?;
     // A standby that lags has not seen the rollback, and a promoted one gives the same ids to other transactions.
     if !flag(&row, "is_same_server") {
-        return Err("the question about its savepoints has reached another server");
+        return Err("the query for the status of its savepoints reached a different server");
     }
     if flag(&row, "are_committed") { Ok(()) } else { Err("one of its savepoints is not committed") }
 }
 
-/// The stream has only the low 32 bits of an id. The slot's `catalog_xmin` keeps it within 2^31 of the snapshot's
-/// `xmax`, on either side, so their difference as a signed 32-bit number gives the whole id.
+/// Returns the status query. The stream has only the low 32 bits of an id. The slot's `catalog_xmin` keeps the id
+/// within 2^31 of the snapshot's `xmax`, on either side, so their difference as a signed 32-bit number gives the whole
+/// id.
 ///
 /// The same statement identifies the server, because a pooler may send each statement to another one.
 fn query(server_started: &str, subxids: &BTreeSet<Xid>) -> String {

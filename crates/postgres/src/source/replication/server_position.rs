@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::text;
 use crate::error;
 use crate::options::SourceOptions;
@@ -29,7 +29,7 @@ pub(crate) struct ServerPosition {
 impl ServerPosition {
     /// Reads the snapshot, and then the WAL position and the slot.
     pub(crate) async fn read(
-        control: &Control,
+        control: &ControlConnection,
         options: &SourceOptions,
         state: &watch::Sender<SourceState>,
     ) -> Result<Self, Fault> {

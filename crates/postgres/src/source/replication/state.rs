@@ -25,34 +25,36 @@ pub struct SourceState {
     pub held_back: Vec<WalHolder>,
     /// Whether the publication sends the table's rows.
     pub publication: PublicationState,
-    /// The server skipped nothing before this position, as the catalogue proves.
+    /// The position before which the server skipped no rows, as verified against the catalog.
     #[serde(serialize_with = "as_text")]
     pub proven: Option<Lsn>,
     /// The transaction whose events have been waiting for several seconds, because other sessions cannot see it yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invisible_transaction: Option<InvisibleTransaction>,
-    /// `synchronous_standby_names`, if it matches the relay and so keeps it from waiting until transactions are visible.
+    /// `synchronous_standby_names`, if it matches the relay and so keeps it from waiting until transactions are
+    /// visible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub matching_standby_names: Option<String>,
     /// Why there is no control connection.
     pub control_fault: Option<String>,
     /// When this was read, in seconds since 1970.
     pub refreshed_unix_seconds: Option<u64>,
-    /// The same time on the monotonic clock.
+    /// When the state was read, on the monotonic clock.
     #[serde(skip)]
     pub refreshed: Option<Instant>,
 }
 
-/// The state of the publication in the catalogue.
+/// The state of the publication in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "state")]
 pub enum PublicationState {
-    /// It was not read yet.
+    /// The publication has not been read yet.
     #[default]
     Unread,
-    /// It sends the table's rows.
+    /// The publication includes the outbox table's rows.
     Good,
-    /// It does not send them. The server skips rows that are written now, and never sends them later.
+    /// The publication does not include the outbox table's rows. The server skips rows that are written now, and never
+    /// sends them later.
     Fault {
         /// The fault's code.
         code: String,

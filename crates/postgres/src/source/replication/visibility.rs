@@ -4,8 +4,8 @@
 //! microseconds, but with synchronous replication only when the standby has confirmed it. A consumer that got the event
 //! in between would not find the rows that were committed with it.
 //!
-//! The source keeps the last snapshot that it has read, and queries the server only for a transaction that this snapshot
-//! does not show. So one query covers a whole backlog.
+//! The source caches the last snapshot that it has read, and queries the server only for a transaction that is not
+//! visible in that snapshot. So one query covers a whole backlog.
 
 mod snapshot;
 
@@ -25,11 +25,11 @@ use waljet_fault::{Action, Fault};
 use waljet_pgoutput::{Oid, Xid};
 use waljet_pipeline::SourceChange;
 
-use self::snapshot::Snapshot;
-use crate::connect::control::Control;
+use self::snapshot::VisibilitySnapshot;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::options::Endpoint;
 use crate::connect::row::{parsed, text};
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::error::{self, CONNECTION_LOST};
 use crate::options::{Messages, SourceOptions};
 use crate::source::replication::standby_names;
@@ -46,39 +46,39 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// sent over a connection of its own.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Follows the changes of one session, and decides which of them must wait.
+/// Inspects the changes of one session, and holds back the first event of a transaction that is not visible yet.
 #[derive(Debug)]
-pub(crate) struct VisibilityGate {
+pub(crate) struct VisibilityBarrier {
     probe: Arc<VisibilityProbe>,
-    snapshot: Snapshot,
+    snapshot: VisibilitySnapshot,
     /// The current transaction, unless it is known to be visible.
     unchecked: Option<InvisibleTransaction>,
-    /// Published tables that are no outbox. A transaction without events costs no query and delays nothing.
+    /// Published tables other than the outbox. A transaction without events costs no query and delays nothing.
     unrelated_tables: HashSet<Oid>,
 }
 
-impl VisibilityGate {
+impl VisibilityBarrier {
     pub(crate) fn new(probe: VisibilityProbe) -> Self {
-        let (snapshot, unrelated_tables) = (Snapshot::default(), HashSet::new());
+        let (snapshot, unrelated_tables) = (VisibilitySnapshot::default(), HashSet::new());
         Self { probe: Arc::new(probe), snapshot, unchecked: None, unrelated_tables }
     }
 
     /// Starts a wait if this change is the first event of a transaction that may still be invisible.
     #[inline]
-    pub(crate) fn check(&mut self, change: &SourceChange) -> Option<VisibilityWait> {
+    pub(crate) fn start_wait_if_needed(&mut self, change: &SourceChange) -> Option<VisibilityWait> {
         match change {
             &SourceChange::Begin { xid: Xid(xid), commit_lsn, .. } => {
                 let transaction = InvisibleTransaction { xid, commit_lsn };
                 // If the commit is waiting for the relay, even one query would delay it.
-                let must_wait =
-                    !self.snapshot.shows(transaction) && self.probe.state.borrow().matching_standby_names.is_none();
+                let must_wait = !self.snapshot.is_visible(transaction)
+                    && self.probe.state.borrow().matching_standby_names.is_none();
                 self.unchecked = must_wait.then_some(transaction);
             }
             SourceChange::Layout(layout) if layout.outbox.is_none() => _ = self.unrelated_tables.insert(layout.table),
             SourceChange::Layout(layout) => _ = self.unrelated_tables.remove(&layout.table),
             _ if self.unchecked.is_some() && self.is_event(change) => {
                 let mut task = JoinSet::new();
-                task.spawn(Arc::clone(&self.probe).wait_for(self.unchecked.take()?));
+                task.spawn(Arc::clone(&self.probe).wait_until_visible(self.unchecked.take()?));
                 return Some(VisibilityWait(task));
             }
             _ => {}
@@ -105,7 +105,7 @@ impl VisibilityGate {
     /// # Cancel safety
     ///
     /// After a cancelled call, the next one gets the result.
-    pub(crate) async fn finish(&mut self, wait: &mut VisibilityWait) -> Result<(), Fault> {
+    pub(crate) async fn finish_wait(&mut self, wait: &mut VisibilityWait) -> Result<(), Fault> {
         let ended = || Fault::new(CONNECTION_LOST, "the task that waits for a transaction has ended");
         self.snapshot = wait.0.join_next().await.and_then(Result::ok).ok_or_else(ended)??;
         Ok(())
@@ -115,13 +115,13 @@ impl VisibilityGate {
 /// A running wait. It has a task of its own, because a response that the pipeline does not read would block the shared
 /// control connection.
 #[derive(Debug)]
-pub(crate) struct VisibilityWait(JoinSet<Result<Snapshot, Fault>>);
+pub(crate) struct VisibilityWait(JoinSet<Result<VisibilitySnapshot, Fault>>);
 
 /// Reads snapshots from the server of one session.
 #[derive(Debug)]
 pub(crate) struct VisibilityProbe {
     pub(crate) options: Arc<SourceOptions>,
-    pub(crate) control: SharedControl,
+    pub(crate) control: SharedControlConnection,
     pub(crate) endpoint: Endpoint,
     /// When the server was started. Another server may have used the same ids for other transactions.
     pub(crate) server_started: String,
@@ -132,7 +132,7 @@ pub(crate) struct VisibilityProbe {
 
 /// The response to one query.
 struct ProbeResult {
-    snapshot: Snapshot,
+    snapshot: VisibilitySnapshot,
     /// Whether commits may be waiting for the relay itself.
     may_be_synchronous_standby: bool,
 }
@@ -140,12 +140,17 @@ struct ProbeResult {
 impl VisibilityProbe {
     /// Polls until the transaction is visible, or until its commit may be waiting for the relay, which would be a
     /// deadlock. Each query reads the setting again, because it can change during the wait.
-    async fn wait_for(self: Arc<Self>, transaction: InvisibleTransaction) -> Result<Snapshot, Fault> {
+    async fn wait_until_visible(
+        self: Arc<Self>,
+        transaction: InvisibleTransaction,
+    ) -> Result<VisibilitySnapshot, Fault> {
         let (began, mut attempts, mut report) = (Instant::now(), 0_u32, None);
         loop {
-            let ProbeResult { snapshot, may_be_synchronous_standby } = match self.read().await {
+            let ProbeResult { snapshot, may_be_synchronous_standby } = match self.read_snapshot().await {
                 Ok(result) => result,
-                Err(_) if self.state.borrow().matching_standby_names.is_some() => return Ok(Snapshot::default()),
+                Err(_) if self.state.borrow().matching_standby_names.is_some() => {
+                    return Ok(VisibilitySnapshot::default());
+                }
                 Err(fault) => {
                     let message = format!("transaction {} may not be visible yet: {}", transaction.xid, fault.message);
                     // The checks of the next connection decide how serious it is.
@@ -153,7 +158,7 @@ impl VisibilityProbe {
                 }
             };
             let waited = began.elapsed();
-            if snapshot.shows(transaction) || may_be_synchronous_standby {
+            if snapshot.is_visible(transaction) || may_be_synchronous_standby {
                 if report.is_some() {
                     tracing::info!(xid = transaction.xid, seconds = waited.as_secs(), "events are no longer waiting");
                 }
@@ -169,13 +174,16 @@ impl VisibilityProbe {
         }
     }
 
-    /// Queries the server over the control connection. If that is lost or busy, a temporary one steps in.
-    async fn read(&self) -> Result<ProbeResult, Fault> {
+    /// Queries the server over the control connection. If that connection is lost or busy, also uses a temporary one (a
+    /// hedged request).
+    async fn read_snapshot(&self) -> Result<ProbeResult, Fault> {
         let mut shared = pin!(async {
             let closed = || error::lost("read a snapshot", io::ErrorKind::NotConnected.into());
-            self.query(&*self.control.current().ok_or_else(closed)?).await
+            self.query_snapshot(&*self.control.current().ok_or_else(closed)?).await
         });
-        let temporary = async { self.query(&Control::connect_to(&self.options.connect, &self.endpoint).await?).await };
+        let temporary = async {
+            self.query_snapshot(&ControlConnection::connect_to(&self.options.connect, &self.endpoint).await?).await
+        };
         match timeout(BUSY_TIMEOUT, &mut shared).await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(_)) => temporary.await,
@@ -183,7 +191,7 @@ impl VisibilityProbe {
         }
     }
 
-    async fn query(&self, control: &Control) -> Result<ProbeResult, Fault> {
+    async fn query_snapshot(&self, control: &ControlConnection) -> Result<ProbeResult, Fault> {
         // The snapshot is that of the statement, so it is older than the WAL position.
         const SQL: &str = "SELECT pg_current_snapshot() AS snapshot, \
             CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END AS lsn, \
@@ -193,7 +201,7 @@ impl VisibilityProbe {
         }
         let row = control.repeated("read a snapshot", "", &[SQL]).await?.pop();
         let row = row.ok_or_else(|| error::protocol("it sent no snapshot"))?;
-        let snapshot = Snapshot::parse(text(&row, "snapshot"), parsed(&row, "lsn")?);
+        let snapshot = VisibilitySnapshot::parse(text(&row, "snapshot"), parsed(&row, "lsn")?);
         Ok(ProbeResult {
             snapshot: snapshot.ok_or_else(|| error::protocol("it sent an invalid snapshot"))?,
             may_be_synchronous_standby: standby_names::matches(text(&row, "names"), &self.application_name),
@@ -220,7 +228,7 @@ impl Drop for LongWaitReport<'_> {
     }
 }
 
-/// Notes the current `synchronous_standby_names`, and logs when it suspends or resumes the waiting.
+/// Records the current `synchronous_standby_names`, and logs when it suspends or resumes the waiting.
 pub(crate) fn note_standby_names(state: &watch::Sender<SourceState>, names: &str, application_name: &str) {
     let matching = standby_names::matches(names, application_name).then(|| names.to_owned());
     if state.borrow().matching_standby_names == matching {

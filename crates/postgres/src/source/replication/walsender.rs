@@ -1,7 +1,7 @@
 //! Opens the replication connection, and replaces it to turn streaming off or on.
 //!
-//! The pipeline does not notice a replacement. That is only right if the slot passes directly from the old connection
-//! to the new one. Anything else is a lost connection, after which the pipeline checks the server as usual.
+//! The pipeline does not notice a replacement, which is only safe if the slot passes directly from the old connection
+//! to the new one. Any other outcome counts as a lost connection, after which the pipeline checks the server as usual.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 
 use crate::connect::commands::{self, Values};
-use crate::connect::dial::Stream;
+use crate::connect::dial::ServerSocket;
 use crate::connect::options::{DEFAULT_TCP_USER_TIMEOUT, Endpoint};
-use crate::connect::shared_control::SharedControl;
+use crate::connect::shared_connection::SharedControlConnection;
 use crate::connect::wire::{QUERY_TIMEOUT, TextRow, Wire};
 use crate::error::{self, CONNECTION_LOST, SLOT_MISSING};
 use crate::options::SourceOptions;
 use crate::setup::slot;
 use crate::sql::quote_literal;
 
-/// How often to ask whether the slot is free. A relay that stands by asks less often, and has not logged in yet.
+/// How often to check whether the slot is free. A standby relay checks less often, and has not logged in yet.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 /// Distinguishes servers, and the runs of one server.
 const STARTED: &str = "pg_catalog.pg_postmaster_start_time()";
 
-/// The server's process that reads the slot for a session, and how to get another one.
+/// The walsender process that reads the slot for a session, with the settings needed to start another one.
 #[derive(Clone, Debug)]
 pub(crate) struct Walsender {
     pub(crate) options: Arc<SourceOptions>,
     pub(crate) endpoint: Endpoint,
-    pub(crate) control: SharedControl,
+    pub(crate) control: SharedControlConnection,
     pub(crate) values: Values,
     /// The `wal_sender_timeout` to set.
     pub(crate) timeout: Option<Duration>,
@@ -41,9 +41,9 @@ pub(crate) struct Walsender {
 
 impl Walsender {
     /// Logs in.
-    pub(crate) async fn connect(&self) -> Result<Wire<Stream>, Fault> {
+    pub(crate) async fn connect(&self) -> Result<Wire<ServerSocket>, Fault> {
         let mut connect = self.options.connect.clone();
-        // After that time without a status, the server has ended the session, or its own machine has vanished.
+        // After `wal_sender_timeout` without a status update, the server has ended the session or its machine is gone.
         if let Some(limit) = self.timeout.filter(|_| connect.tcp_user_timeout == DEFAULT_TCP_USER_TIMEOUT) {
             connect.tcp_user_timeout = limit;
         }
@@ -56,8 +56,9 @@ impl Walsender {
         Ok(wire)
     }
 
-    /// Starts the stream. If the slot was dropped since it was checked, the next attempt finds out whether that is a gap.
-    pub(crate) async fn start(&self, wire: &mut Wire<Stream>, from: Lsn) -> Result<(), Fault> {
+    /// Starts the stream. If the slot was dropped since it was checked, the next attempt finds out whether that is a
+    /// gap.
+    pub(crate) async fn start(&self, wire: &mut Wire<ServerSocket>, from: Lsn) -> Result<(), Fault> {
         match commands::start(wire, &self.options.slot, &self.options.publication, self.values, from).await {
             Err(fault) if fault.code == SLOT_MISSING => Err(Fault { action: Action::Retry, ..fault }),
             started => started,
@@ -70,7 +71,7 @@ impl Walsender {
     }
 
     /// Continues at `from` over a new connection. `close_old` closes the old one.
-    pub(crate) async fn replace(self, from: Lsn, close_old: impl FnOnce()) -> Result<Wire<Stream>, Fault> {
+    pub(crate) async fn replace(self, from: Lsn, close_old: impl FnOnce()) -> Result<Wire<ServerSocket>, Fault> {
         let name = &self.options.slot;
         let context = format!("pass slot {name:?} to a new connection");
         let lost = || Fault::new(CONNECTION_LOST, format!("could not {context}"));

@@ -3,7 +3,9 @@
 use waljet_fault::Fault;
 use waljet_pipeline::Identity;
 
-use super::{ConnectOptions, Control, Purpose, REPEATABLE_READ, TableRows, TableSource, identify_with_end, parts};
+use super::{
+    ConnectOptions, ControlConnection, REPEATABLE_READ, ReadPurpose, TableRows, TableSource, identify_with_end, parts,
+};
 
 impl TableSource {
     /// Starts to read the rows that are committed now. It changes nothing.
@@ -12,12 +14,12 @@ impl TableSource {
     ///
     /// A column is missing, or the role may not read a table.
     pub async fn preview(connect: &ConnectOptions, tables: &[TableRows]) -> Result<Self, Fault> {
-        let control = Control::connect(connect).await?;
+        let control = ControlConnection::connect(connect).await?;
         let parts = parts(&control, tables).await?;
         let (history, at) = identify_with_end(connect, &control).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         control.begin("start to read", REPEATABLE_READ).await?;
         let identity = Identity { slot_confirmed: at, ..Identity::new(history, at) };
-        Ok(Self::new(Purpose::Replay, identity, control, connect.user().to_owned(), parts))
+        Ok(Self::new(ReadPurpose::Replay, identity, control, connect.user().to_owned(), parts))
     }
 }

@@ -2,14 +2,14 @@
 
 use waljet_fault::{Code, Fault};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::options::TableName;
 use crate::sql::quote_literal;
 
-/// Fails with `code` if this has happened. The transaction must have read the table already: its lock prevents a later
-/// rewrite.
-pub(super) async fn check(control: &Control, table: &TableName, code: Code) -> Result<(), Fault> {
-    // The rows of the catalogue are those of the snapshot, but its functions return the present state.
+/// Fails with `code` if the table was rewritten or replaced after the transaction's snapshot. The transaction must have
+/// read the table already, so that its lock prevents a later rewrite.
+pub(super) async fn check(control: &ControlConnection, table: &TableName, code: Code) -> Result<(), Fault> {
+    // The rows of the catalog are those of the snapshot, but its functions return the present state.
     let sql = format!(
         "WITH RECURSIVE tree(oid) \
          AS (SELECT {then} UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid) \
@@ -22,5 +22,5 @@ pub(super) async fn check(control: &Control, table: &TableName, code: Code) -> R
         return Ok(());
     }
     Err(Fault::new(code, format!("table {table} was rewritten or replaced just before its rows were read"))
-        .hint("the relay tries again by itself; repeat any other command"))
+        .hint("the relay retries automatically; if you ran another command, run it again"))
 }

@@ -1,4 +1,4 @@
-//! The times in the rows of a replay. Producers may write any time, also one in the future.
+//! Checks the timestamps of the rows to replay. Producers may write any timestamp, even one in the future.
 
 use waljet_fault::Fault;
 
@@ -6,7 +6,7 @@ use super::{COUNT_TIMEOUT, ReplayTable, TableSource};
 use crate::sql::{quote_ident, quote_literal};
 
 impl TableSource {
-    /// Returns whether all rows of a replay that has not begun have a time before this one.
+    /// Returns whether all rows to replay have a timestamp before `time`. Call this before reading any row.
     pub async fn is_before(&self, tables: &[ReplayTable], time: &str) -> Result<bool, Fault> {
         for (part, table) in self.remaining.iter().zip(tables) {
             let Some(column) = table.created_at.as_deref().map(quote_ident) else { return Ok(false) };

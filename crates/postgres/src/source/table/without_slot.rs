@@ -6,8 +6,8 @@ use waljet_pipeline::poll::Lease;
 use waljet_pipeline::recovery::Snapshot;
 use waljet_pipeline::{Confirmed, Identity, Visible};
 
-use super::{Purpose, TableRows, TableSource, count, parts, stored_before};
-use crate::connect::control::{Control, REPEATABLE_READ};
+use super::{ReadPurpose, TableRows, TableSource, count, parts, stored_before};
+use crate::connect::control_connection::{ControlConnection, REPEATABLE_READ};
 use crate::connect::options::ConnectOptions;
 use crate::connect::row::parsed;
 use crate::error::CATCH_UP;
@@ -24,7 +24,7 @@ impl TableSource {
         lease: &impl Lease,
         server: &Identity,
     ) -> Result<(Self, Snapshot), Fault> {
-        let control = Control::connect(connect).await?;
+        let control = ControlConnection::connect(connect).await?;
         let remaining = parts(&control, tables).await?;
         control.set(&[("statement_timeout", "0")]).await?;
         // A table that is rewritten after the snapshot would seem to be empty.
@@ -44,6 +44,6 @@ impl TableSource {
         };
         let slot_confirmed = stored_before(tables, at);
         let identity = Identity { wal_end: at, slot_confirmed, publication: None, ..server.clone() };
-        Ok((Self::new(Purpose::CatchUp, identity, control, role, remaining), about))
+        Ok((Self::new(ReadPurpose::CatchUp, identity, control, role, remaining), about))
     }
 }

@@ -1,4 +1,4 @@
-//! The commands of an operator for dead letters. They work while the relay runs.
+//! The operator's commands for dead letters: list, read, retry, discard and edit. They work while the relay runs.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -7,13 +7,13 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, DeadLetterState, Decision, Edit, HistoryEntry, Scope};
 
-use super::{DeadLetterTable, Failed, payloads, put_payload, row};
-use crate::connect::control::Control;
+use super::{DeadLetterTable, StepError, payloads, put_payload, row};
+use crate::connect::control_connection::ControlConnection;
 
 impl DeadLetterTable {
     /// Reads dead letters of the slot without their payloads, in the order of their numbers.
     pub async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
-        let read = async |session: &mut Control| {
+        let read = async |session: &mut ControlConnection| {
             let filter = match scope {
                 Scope::Open => " AND open".to_owned(),
                 Scope::All => String::new(),
@@ -40,7 +40,7 @@ impl DeadLetterTable {
 
     /// Reads the current payload of a dead letter. `None` if it is NULL or was deleted.
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
-        let read = async |session: &mut Control| {
+        let read = async |session: &mut ControlConnection| {
             let transaction = session.transaction().await?;
             transaction.batch_execute("SET LOCAL statement_timeout = 0").await?;
             let number = row::signed(number);
@@ -62,7 +62,7 @@ impl DeadLetterTable {
         let to = if decision == Decision::Retry { DeadLetterState::Retry } else { DeadLetterState::Discarded };
         let sql = "UPDATE waljet.dead_letter SET state = $2, last_at = now(), history = history || $3::text::jsonb \
                    WHERE number = $1 AND state = ANY ($4)";
-        let update = async |session: &mut Control| {
+        let update = async |session: &mut ControlConnection| {
             let transaction = session.transaction().await?;
             let changed =
                 transaction.execute(sql, &[&row::signed(number), &to.name(), &entry.to_json(), &from]).await?;
@@ -78,7 +78,12 @@ impl DeadLetterTable {
     }
 }
 
-async fn change(session: &mut Control, number: u64, edit: &Edit, entry: HistoryEntry) -> Result<bool, Failed> {
+async fn change(
+    session: &mut ControlConnection,
+    number: u64,
+    edit: &Edit,
+    entry: HistoryEntry,
+) -> Result<bool, StepError> {
     let (columns, encoding) = (row::all(session.encoding), session.encoding);
     let number = row::signed(number);
     let transaction = session.transaction().await?;

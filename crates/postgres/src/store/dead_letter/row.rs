@@ -130,7 +130,7 @@ pub(super) fn unsigned(number: i64) -> u64 {
 }
 
 /// Reads `commit_lsn`, `ordinal` and `commit_time`.
-pub(super) fn place(row: &Row) -> Option<(Lsn, u64, Timestamp)> {
+pub(super) fn position(row: &Row) -> Option<(Lsn, u64, Timestamp)> {
     let time = Timestamp::from_unix_micros(row.get(2));
     Some((row.get::<_, &str>(0).parse().ok()?, row.get::<_, &str>(1).parse().ok()?, time))
 }

@@ -1,4 +1,5 @@
-//! What the readers of a stream may know about its empty sequences, and about the stream that it continues.
+//! Journal queries for stream readers: why a sequence has no message, and which earlier stream the current one
+//! continues.
 
 use waljet_fault::Fault;
 use waljet_pipeline::journal::Head;
@@ -40,8 +41,9 @@ impl JournalTable {
         Ok(Some(Head { floor: parsed(&row, "floor")?, deleted, holes, copies: copies(&row)?, ..Head::default() }))
     }
 
-    /// Reads the creation time, the history, the end and `refilled_to` of the journal for streams with this name. It
-    /// prefers that of the stream with this creation time. `None` if there is none, or the role may not read it.
+    /// Reads the creation time, the history, the end and `refilled_to` of a journal for streams with this name,
+    /// preferring the journal of the stream with this creation time. Returns `None` if there is no journal, or the role
+    /// may not read it.
     ///
     /// # Errors
     ///

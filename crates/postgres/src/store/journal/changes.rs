@@ -1,4 +1,4 @@
-//! The statements that change a journal. `slot` is its name, as SQL.
+//! Builds the SQL statements that change a journal. In all functions, `slot` is the journal's name as an SQL literal.
 
 use std::ops::RangeInclusive;
 
@@ -9,7 +9,7 @@ use super::{of_record, time};
 use crate::accepted_gaps::add_given_up;
 use crate::sql::{bytea, quote_literal};
 
-/// Returns those for the pages, and for the columns that each version of the table has.
+/// Returns the statements for the pages, and for the columns that exist in every schema version.
 pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
     let set = |columns: String| update(slot, &columns);
     let set_plan = |plan: &Option<Page>| {
@@ -85,7 +85,7 @@ pub(super) fn of_first_columns(slot: &str, change: &Change) -> Vec<String> {
     }
 }
 
-/// Returns those for the columns of version 5.
+/// Returns the statements for the columns that schema version 5 added.
 pub(super) fn of_later_columns(slot: &str, change: &Change) -> Vec<String> {
     let set = |columns: String| vec![update(slot, &columns)];
     match change {
@@ -145,7 +145,8 @@ fn keep_copies(slot: &str, range: &str) -> String {
     format!("{} AND copies <> '{{}}'", update(slot, &kept))
 }
 
-/// The last page takes the place of all. If that one is gone or is another by now, nothing changes.
+/// Returns the statement that merges a range of pages into the last of them. It changes nothing if the last page has
+/// been deleted or replaced meanwhile.
 fn compact(slot: &str, page: &Page) -> String {
     let (first, last) = (page.first(), page.last());
     let [oldest_row_at, stored_at] = [page.oldest_row_at, page.stored_at].map(time);

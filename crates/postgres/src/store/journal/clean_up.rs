@@ -1,4 +1,5 @@
-//! What the journal keeps for the cleanup: the ids of expired events, and how far the daily walk has come.
+//! The journal's support for the outbox cleanup: it keeps the ids of expired events, and the progress of the daily full
+//! scan of the table (the walk).
 
 use waljet_fault::Fault;
 
@@ -7,13 +8,14 @@ use crate::connect::row::{flag, parsed};
 
 /// Each request fails with any fault of the connection.
 impl JournalTable {
-    /// Says whether the cleanup finds rows by the pages of expired events, which then wait for it.
+    /// Sets whether the cleanup finds rows through the journal pages of expired events. If so, those pages are kept
+    /// until the cleanup releases them.
     #[must_use]
     pub fn swept(self, is_swept: bool) -> Self {
         Self { is_swept, ..self }
     }
 
-    /// Removes such pages up to a sequence.
+    /// Deletes the pages of expired events up to a sequence.
     pub async fn release_pages(&self, last: u64) -> Result<(), Fault> {
         self.rows("change the journal", &changes::remove_settled(&self.slot, last)).await.map(drop)
     }
@@ -29,13 +31,14 @@ impl JournalTable {
         )
     }
 
-    /// Returns whether the daily walk is due, and at which page it continues. `None` if the table cannot store that.
+    /// Returns whether the daily scan is due, and at which table page it resumes. Returns `None` if the schema is too
+    /// old to store this.
     pub async fn walk(&self) -> Result<Option<(bool, u64)>, Fault> {
         let rows = self.rows("read the journal", &self.walk_query()).await?;
         rows.first().map(|row| Ok((flag(row, "is_due"), parsed(row, "page")?))).transpose()
     }
 
-    /// Notes the next page of the walk, or that it has ended.
+    /// Records the table page at which the daily scan resumes. `None` means that the scan has finished.
     pub async fn note_walk(&self, next: Option<u64>) -> Result<(), Fault> {
         let time = if next.is_none() { ", walked_at = now()" } else { "" };
         let sql =

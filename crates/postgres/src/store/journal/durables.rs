@@ -30,7 +30,7 @@ impl JournalTable {
         }
     }
 
-    /// Replaces the record with that of the stream that was created at `stream_created`.
+    /// Replaces the record with the consumers of the stream that was created at `stream_created`.
     ///
     /// Returns `false`, and keeps the old record, if the checkpoint has a gap or belongs to another stream. A rebuild
     /// is then pending, and needs the old record.

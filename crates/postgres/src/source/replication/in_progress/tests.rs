@@ -8,18 +8,18 @@ use super::*;
 const OUTBOX: u32 = 1;
 const OTHER: u32 = 2;
 
-/// A connection, with the messages that a server would send.
-struct Connection(InProgress);
+/// A simulated replication connection, which feeds in the messages that a server would send.
+struct FakeConnection(InProgress);
 
-impl Connection {
+impl FakeConnection {
     fn new() -> Self {
         Self(InProgress::new(Messages::On("ours".into())))
     }
 
-    fn send(&mut self, kind: u8, xid: u32, rest: &[u8]) -> Outcome {
+    fn send(&mut self, kind: u8, xid: u32, rest: &[u8]) -> StreamingOutcome {
         let data = if kind == b'E' { vec![kind] } else { [&[kind][..], &xid.to_be_bytes(), rest].concat() };
-        assert!(self.0.takes(&data));
-        self.0.take(Lsn(5), data.into(), &Relations::of_table(Oid(OUTBOX))).unwrap()
+        assert!(self.0.accepts(&data));
+        self.0.process(Lsn(5), data.into(), &Relations::of_table(Oid(OUTBOX))).unwrap()
     }
 
     /// Sends a block that describes both tables first. Returns whether it needs no fallback.
@@ -28,7 +28,7 @@ impl Connection {
         let tables = [OUTBOX, OTHER].map(|oid| (xid, Message::Relation(relation(oid, "t"))));
         let is_taken = tables.iter().chain(changes).all(|(subxid, message)| {
             let data = message.to_bytes().unwrap();
-            self.send(data[0], *subxid, &data[1..]) == Outcome::Nothing
+            self.send(data[0], *subxid, &data[1..]) == StreamingOutcome::Nothing
         });
         self.send(b'E', xid, &[]);
         is_taken
@@ -40,11 +40,11 @@ impl Connection {
         let commit = Commit { flags: 0, commit_lsn: Lsn(8), end_lsn: Lsn(9), commit_time: Timestamp(1) };
         let data = Message::Commit(commit).to_bytes().unwrap();
         let (frames, condition) = match self.send(b'c', xid, &data[1..]) {
-            Outcome::Committed(frames) => (frames, String::new()),
-            Outcome::CommittedIf(subxids, Unverified { frames, .. }) => {
+            StreamingOutcome::Committed(frames) => (frames, String::new()),
+            StreamingOutcome::CommittedIf(subxids, Unverified { frames, .. }) => {
                 (frames, format!(" if {:?}", Vec::from_iter(subxids.iter().map(|subxid| subxid.0))))
             }
-            Outcome::Nothing | Outcome::Fallback(_) => return None,
+            StreamingOutcome::Nothing | StreamingOutcome::Fallback(_) => return None,
         };
         let show = |frame| match frame {
             Received::Message { data, .. } => char::from(Message::decode(data).unwrap().kind().byte()).to_string(),
@@ -70,7 +70,7 @@ fn logical(prefix: &'static str) -> Message {
 
 #[test]
 fn outbox_rows_wait_for_their_commit_and_other_rows_are_counted() {
-    let mut connection = Connection::new();
+    let mut connection = FakeConnection::new();
     assert!(connection.block(7, &[(7, row(OUTBOX, 1)), (7, row(OTHER, 2 * MAX_KEPT))]));
     assert!(connection.block(8, &[(9, row(OTHER, 1)), (8, logical("theirs"))]));
     assert!(connection.block(7, &[(7, row(OTHER, 1)), (7, row(OUTBOX, 1)), (10, row(OTHER, 1))]));
@@ -87,7 +87,7 @@ fn a_commit_names_each_savepoint_up_to_the_last_change_of_the_outbox() {
         (vec![event(8), other(9), event(8)], "BRRI1IC if [8, 9]"),
         (vec![(8, Message::Relation(relation(OUTBOX, "t"))), event(7)], "BRRIC if [8]"),
     ] {
-        let mut connection = Connection::new();
+        let mut connection = FakeConnection::new();
         assert!(connection.block(7, &changes));
         assert_eq!(connection.commit(7).unwrap(), expected);
     }
@@ -96,22 +96,22 @@ fn a_commit_names_each_savepoint_up_to_the_last_change_of_the_outbox() {
 #[test]
 fn a_rolled_back_event_causes_a_fallback_only_if_its_transaction_goes_on() {
     let after_abort_of = |subxid: u32| {
-        let mut connection = Connection::new();
+        let mut connection = FakeConnection::new();
         assert!(connection.block(7, &[(8, row(OUTBOX, 1)), (9, row(OTHER, 1))]));
-        assert_eq!(connection.send(b'A', 7, &subxid.to_be_bytes()), Outcome::Nothing);
+        assert_eq!(connection.send(b'A', 7, &subxid.to_be_bytes()), StreamingOutcome::Nothing);
         connection
     };
     assert_eq!(after_abort_of(8).commit(7), None);
-    assert!(matches!(after_abort_of(8).send(b'S', 7, &[0]), Outcome::Fallback(_)));
-    assert_eq!(after_abort_of(8).send(b'A', 7, &7_u32.to_be_bytes()), Outcome::Nothing);
+    assert!(matches!(after_abort_of(8).send(b'S', 7, &[0]), StreamingOutcome::Fallback(_)));
+    assert_eq!(after_abort_of(8).send(b'A', 7, &7_u32.to_be_bytes()), StreamingOutcome::Nothing);
     assert_eq!(after_abort_of(9).commit(7).unwrap(), "BRRIC if [8]");
 }
 
 #[test]
 fn too_many_savepoints_keep_no_memory_and_matter_only_before_an_event() {
-    let mut connection = Connection::new();
-    let most = Vec::from_iter((100..).take(MAX_SAVEPOINTS - 1).map(|subxid| (subxid, row(OTHER, 1))));
-    assert!(connection.block(7, &most));
+    let mut connection = FakeConnection::new();
+    let savepoints = Vec::from_iter((100..).take(MAX_SAVEPOINTS - 1).map(|subxid| (subxid, row(OTHER, 1))));
+    assert!(connection.block(7, &savepoints));
     assert!(connection.block(8, &[(9, row(OTHER, 1)), (9, row(OUTBOX, 1)), (9, row(OUTBOX, 1))]));
     assert!(connection.block(7, &[(10, row(OTHER, 1)), (11, row(OTHER, 1))]));
     assert!(connection.0.open[&Xid(7)].later_savepoints.is_empty());
@@ -121,25 +121,25 @@ fn too_many_savepoints_keep_no_memory_and_matter_only_before_an_event() {
 
 #[test]
 fn an_event_is_never_kept_if_the_status_of_savepoints_cannot_prove_it() {
-    assert!(!Connection::new().block(7, &[(7, logical("ours"))]));
-    assert!(!Connection::new().block(7, &[(7, logical("theirs")), (7, row(OUTBOX, 1))]));
-    let mut connection = Connection::new();
+    assert!(!FakeConnection::new().block(7, &[(7, logical("ours"))]));
+    assert!(!FakeConnection::new().block(7, &[(7, logical("theirs")), (7, row(OUTBOX, 1))]));
+    let mut connection = FakeConnection::new();
     connection.send(b'S', 7, &[1]);
     connection.send(b'E', 7, &[]);
-    assert_eq!(connection.send(b'A', 7, &8_u32.to_be_bytes()), Outcome::Nothing);
+    assert_eq!(connection.send(b'A', 7, &8_u32.to_be_bytes()), StreamingOutcome::Nothing);
     assert!(!connection.block(7, &[(7, row(OUTBOX, 1))]));
 }
 
 #[test]
 fn the_abort_of_a_savepoint_that_was_never_streamed_keeps_no_memory() {
-    let mut connection = Connection::new();
-    assert_eq!(connection.send(b'A', 7, &8_u32.to_be_bytes()), Outcome::Nothing);
+    let mut connection = FakeConnection::new();
+    assert_eq!(connection.send(b'A', 7, &8_u32.to_be_bytes()), StreamingOutcome::Nothing);
     assert!(connection.0.open.is_empty());
 }
 
 #[test]
 fn the_limit_is_for_all_open_transactions_together() {
-    let (mut connection, half) = (Connection::new(), |xid| [(xid, row(OUTBOX, MAX_KEPT / 2))]);
+    let (mut connection, half) = (FakeConnection::new(), |xid| [(xid, row(OUTBOX, MAX_KEPT / 2))]);
     assert!(connection.block(7, &half(7)));
     connection.send(b'A', 7, &7_u32.to_be_bytes());
     assert!(connection.block(8, &half(8)));
@@ -150,7 +150,7 @@ fn the_limit_is_for_all_open_transactions_together() {
 
 #[test]
 fn a_transaction_gets_no_rows_of_an_earlier_one_with_its_id() {
-    let mut connection = Connection::new();
+    let mut connection = FakeConnection::new();
     assert!(connection.block(7, &[(7, row(OUTBOX, 1))]));
     connection.send(b'S', 7, &[1]);
     assert_eq!(connection.0.interrupted().unwrap().xid, Xid(7));
@@ -161,9 +161,9 @@ fn a_transaction_gets_no_rows_of_an_earlier_one_with_its_id() {
 #[test]
 fn a_commit_does_not_bring_back_an_older_description_of_a_table() {
     for (name, is_committed) in [("t", true), ("renamed", false)] {
-        let mut connection = Connection::new();
+        let mut connection = FakeConnection::new();
         assert!(connection.block(7, &[]));
-        connection.0.described(&relation(OTHER, name));
+        connection.0.record_relation(&relation(OTHER, name));
         assert_eq!(connection.commit(7).is_some(), is_committed);
     }
 }
@@ -181,25 +181,25 @@ fn updates_deletes_and_truncates_are_kept_only_for_the_outbox() {
             }),
             row(OUTBOX, 1),
         ];
-        let mut connection = Connection::new();
+        let mut connection = FakeConnection::new();
         assert!(connection.block(7, &changes.map(|change| (7, change))));
         assert_eq!(connection.commit(7).unwrap(), expected);
-        assert!(!connection.0.takes(b"B"), "between blocks, the messages of version 1 pass");
+        assert!(!connection.0.accepts(b"B"), "between blocks, the messages of version 1 pass");
     }
 }
 
 #[test]
 fn a_second_description_does_not_undo_the_first() {
-    let mut connection = Connection::new();
+    let mut connection = FakeConnection::new();
     assert!(connection.block(7, &[]));
-    connection.0.described(&relation(OTHER, "renamed"));
-    connection.0.described(&relation(OTHER, "again"));
+    connection.0.record_relation(&relation(OTHER, "renamed"));
+    connection.0.record_relation(&relation(OTHER, "again"));
     assert_eq!(connection.commit(7), None);
 }
 
 #[test]
 fn each_kept_message_counts_with_its_overhead() {
-    let mut connection = Connection::new();
+    let mut connection = FakeConnection::new();
     assert!(connection.block(7, &[]));
     let description = Message::Relation(relation(OUTBOX, "t")).to_bytes().unwrap().len();
     assert_eq!(connection.0.open[&Xid(7)].bytes, 2 * (description + 2 * FRAME_OVERHEAD));
@@ -207,8 +207,8 @@ fn each_kept_message_counts_with_its_overhead() {
 
 #[test]
 fn the_description_of_a_type_is_neither_kept_nor_counted() {
-    let (mut connection, described) =
-        (Connection::new(), Message::decode(Bytes::from_static(b"Y\0\0\0\x09s\0t\0")).unwrap());
-    assert!(connection.block(7, &[(7, described), (7, row(OUTBOX, 1))]));
+    let (mut connection, type_message) =
+        (FakeConnection::new(), Message::decode(Bytes::from_static(b"Y\0\0\0\x09s\0t\0")).unwrap());
+    assert!(connection.block(7, &[(7, type_message), (7, row(OUTBOX, 1))]));
     assert_eq!(connection.commit(7).unwrap(), "BRRIC");
 }

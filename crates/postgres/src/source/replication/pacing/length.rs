@@ -1,7 +1,7 @@
-//! Shortens pauses that stop the server.
+//! Shortens the reader's pauses if they block the server (multiplicative decrease, with a slow increase).
 //!
-//! A pause must end before the server's socket is full. Its size is unknown here. But if it was full, the server wrote
-//! nothing at the end of the pause, which the times in its messages show.
+//! A pause must end before the server's send buffer is full. The size of that buffer is unknown. But if it was full,
+//! the server wrote nothing at the end of the pause, which the timestamps in its messages show.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use waljet_event::Timestamp;
 
 /// A pause at whose end the server was idle adds this many points, and any other takes one away. One such pause means
 /// little: now and then the server waits for a core, or reads a transaction.
-const IDLE: u32 = 3;
+const IDLE_POINTS: u32 = 3;
 /// With this many points, pauses are too long.
-const TOO_LONG: u32 = 4 * IDLE;
+const MAX_IDLE_POINTS: u32 = 4 * IDLE_POINTS;
 /// The factors by which pauses then become shorter, and by which they grow again otherwise.
 const SHORTER: f64 = 0.75;
 const LONGER: f64 = 1.01;
-/// With this share of a pause, not even the receive buffer fills.
-const LEAST: f64 = 0.1;
+/// The smallest share of a pause. With a shorter pause, not even the receive buffer fills.
+const MIN_SHARE: f64 = 0.1;
 
 /// The share of the wanted pause that the server can use.
 #[derive(Debug)]
@@ -54,19 +54,19 @@ impl PauseLength {
             && written.0 >= from
         {
             self.ends.pop_front();
-            self.judge(written, end);
+            self.adjust_share(written, end);
         }
     }
 
-    /// Judges a pause by the first message from its last tenth or later.
+    /// Adjusts the share after a pause, based on the first message written in the pause's last tenth or later.
     #[cold]
-    fn judge(&mut self, written: Timestamp, end: i64) {
+    fn adjust_share(&mut self, written: Timestamp, end: i64) {
         if written.0 <= end {
             (self.share, self.idle) = ((self.share * LONGER).min(1.0), self.idle.saturating_sub(1));
-        } else if self.idle + IDLE < TOO_LONG {
-            self.idle += IDLE;
+        } else if self.idle + IDLE_POINTS < MAX_IDLE_POINTS {
+            self.idle += IDLE_POINTS;
         } else {
-            (self.share, self.idle) = ((self.share * SHORTER).max(LEAST), 0);
+            (self.share, self.idle) = ((self.share * SHORTER).max(MIN_SHARE), 0);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Finds out whether messages wait in the server's socket.
+//! Estimates from queueing delay whether messages are waiting in the server's send buffer.
 //!
-//! Each message states when the server has written it. The shortest time until one arrived is the way over the network
-//! plus the difference between the two clocks. A message that took longer has waited. The size of a read would not show
-//! this: a network delivers a long queue in small pieces, too.
+//! Each message carries the time at which the server wrote it. The smallest observed delay is the network latency plus
+//! the offset between the two clocks. A message with a larger delay was queued. The size of a read would not show this,
+//! because a network also delivers a long queue in small pieces.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ const DRIFT: f64 = 0.0005;
 const JITTER: Duration = Duration::from_micros(500);
 /// How often the shortest time is measured without pauses. Otherwise a slowly growing queue would look like the drift
 /// of a clock.
-const MEASURE_EVERY: Duration = Duration::from_secs(1);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a message says about the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueState {
-    /// It has waited, so later ones probably wait, too.
+    /// The message was queued, so later messages are probably queued, too.
     Waiting,
-    /// It has waited no longer than was allowed.
+    /// The message was queued no longer than allowed.
     Short,
-    /// The same, but the reader must continue, so that the shortest time is measured.
+    /// The queue is short, but the reader must not pause, so that the smallest delay can be measured.
     Measuring,
 }
 
@@ -51,10 +51,10 @@ impl ServerQueue {
         if waited > allowed.as_secs_f64() {
             return QueueState::Waiting;
         }
-        if waited <= 0.0 && now >= self.measured + MEASURE_EVERY {
+        if waited <= 0.0 && now >= self.measured + MEASURE_INTERVAL {
             self.measured = now;
         }
-        if (4 * self.tolerance..MEASURE_EVERY).contains(&(now - self.measured)) {
+        if (4 * self.tolerance..MEASURE_INTERVAL).contains(&(now - self.measured)) {
             QueueState::Short
         } else {
             QueueState::Measuring
@@ -66,7 +66,7 @@ impl ServerQueue {
         Timestamp(((self.seconds(now) - self.shortest) * 1e6) as i64)
     }
 
-    /// Reads our clock as if it were as slow as it can be.
+    /// Returns the seconds on our clock, reduced by the largest possible drift.
     fn seconds(&self, now: Instant) -> f64 {
         (now - self.began).as_secs_f64() * (1.0 - DRIFT)
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::*;
 
-const STEP: Duration = Duration::from_micros(20);
+const STEP_INTERVAL: Duration = Duration::from_micros(20);
 const MILLI: Duration = Duration::from_millis(1);
 
 /// The last values that were set.
@@ -50,7 +50,7 @@ struct Load {
     /// The speed of the server's clock.
     clock: f64,
     /// The bytes that can wait in the server's socket.
-    room: usize,
+    capacity: usize,
 }
 
 /// 25 MB per second from the same data center.
@@ -62,7 +62,7 @@ const LOAD: Load = Load {
     first_round_trip: None,
     lag: Duration::ZERO,
     clock: 1.0,
-    room: usize::MAX,
+    capacity: usize::MAX,
 };
 
 #[derive(Debug, Default)]
@@ -78,17 +78,18 @@ struct Measurement {
 }
 
 fn simulate(load: Load) -> Measurement {
-    let socket = Socket { round_trip: load.first_round_trip.or(Some(STEP * 2 * load.one_way)), ..Socket::default() };
+    let socket =
+        Socket { round_trip: load.first_round_trip.or(Some(STEP_INTERVAL * 2 * load.one_way)), ..Socket::default() };
     let (begin, mut seen) = (Instant::now(), Measurement::default());
     let mut pacing = ReadPacing::new(begin, &socket);
     // Messages are known by the step in which they were written. `freed` has the steps in which the server learns that
     // one was read.
     let (mut queue, mut sent, mut freed) = (VecDeque::new(), VecDeque::<(u32, u32)>::new(), VecDeque::new());
     for step in 0..load.steps {
-        let now = begin + STEP * step;
-        let has_room = queue.len() * load.size < load.room;
-        seen.stopped += u32::from(!has_room);
-        queue.extend((has_room && step % load.every == 0).then_some(step));
+        let now = begin + STEP_INTERVAL * step;
+        let has_capacity = queue.len() * load.size < load.capacity;
+        seen.stopped += u32::from(!has_capacity);
+        queue.extend((has_capacity && step % load.every == 0).then_some(step));
         freed.drain(..freed.partition_point(|at| *at <= step));
         while socket.size.get().is_none_or(|size| (sent.len() + freed.len()) * load.size < size)
             && let Some(written) = queue.pop_front()
@@ -102,10 +103,10 @@ fn simulate(load: Load) -> Measurement {
             continue;
         }
         if step > load.steps / 2 {
-            seen.delay = seen.delay.max(STEP * (step - sent[0].0 - load.one_way));
+            seen.delay = seen.delay.max(STEP_INTERVAL * (step - sent[0].0 - load.one_way));
         }
         // The clocks differ by years.
-        let time = |step: u32| Timestamp((1 << 49) + (STEP * step).mul_f64(load.clock).as_micros() as i64);
+        let time = |step: u32| Timestamp((1 << 49) + (STEP_INTERVAL * step).mul_f64(load.clock).as_micros() as i64);
         sent.range(..messages).for_each(|(written, _)| pacing.message(time(*written)));
         let committed = Some(Timestamp(time(sent[messages - 1].0).0 - load.lag.as_micros() as i64));
         pacing.read(Read { bytes: messages * load.size, messages, committed }, now, &socket);
@@ -126,9 +127,9 @@ fn at_a_low_rate_each_message_is_read_at_once() {
 #[test]
 fn a_backlog_of_small_messages_is_sent_together_and_the_reader_keeps_up() {
     for (one_way, alone) in [(1, 0.05), (12, 0.4), (125, 0.4)] {
-        let seen = simulate(Load { one_way, lag: BACKLOG, ..LOAD });
+        let seen = simulate(Load { one_way, lag: BACKLOG_THRESHOLD, ..LOAD });
         assert!(
-            seen.alone < alone && seen.delay < LONGEST_PAUSE + 10 * MILLI && seen.small_buffer,
+            seen.alone < alone && seen.delay < MAX_BACKLOG_DELAY + 10 * MILLI && seen.small_buffer,
             "{one_way}: {seen:?}"
         );
     }
@@ -138,14 +139,14 @@ fn a_backlog_of_small_messages_is_sent_together_and_the_reader_keeps_up() {
 fn without_a_backlog_fast_data_is_delayed_by_one_short_wait() {
     for one_way in [1, 12, 125] {
         let seen = simulate(Load { one_way, ..LOAD });
-        assert!(seen.delay <= LONGEST_WAIT + MILLI && seen.reads < LOAD.steps / 10, "{one_way}: {seen:?}");
+        assert!(seen.delay <= MAX_BLOCK_DELAY + MILLI && seen.reads < LOAD.steps / 10, "{one_way}: {seen:?}");
     }
 }
 
 #[test]
 fn pauses_hardly_stop_a_server_whose_socket_is_small() {
     for one_way in [1, 12] {
-        let seen = simulate(Load { one_way, room: 64 * 1024, lag: BACKLOG, ..LOAD });
+        let seen = simulate(Load { one_way, capacity: 64 * 1024, lag: BACKLOG_THRESHOLD, ..LOAD });
         assert!(seen.stopped < LOAD.steps / 6, "{one_way}: {seen:?}");
     }
 }
@@ -154,14 +155,17 @@ fn pauses_hardly_stop_a_server_whose_socket_is_small() {
 fn clocks_that_drift_neither_end_the_pauses_nor_add_to_the_delay() {
     for clock in [0.9996, 1.0004] {
         let seen = simulate(Load { steps: 1_000_000, one_way: 4, clock, ..LOAD });
-        assert!(seen.alone < 0.6 && seen.delay <= LONGEST_WAIT + 2 * MILLI && seen.small_buffer, "{clock}: {seen:?}");
+        assert!(
+            seen.alone < 0.6 && seen.delay <= MAX_BLOCK_DELAY + 2 * MILLI && seen.small_buffer,
+            "{clock}: {seen:?}"
+        );
     }
 }
 
 #[test]
 fn a_network_that_has_become_slower_gets_a_large_buffer() {
-    let seen = simulate(Load { steps: 300_000, one_way: 250, first_round_trip: Some(STEP), ..LOAD });
-    assert!(!seen.small_buffer && seen.delay <= LONGEST_WAIT, "{seen:?}");
+    let seen = simulate(Load { steps: 300_000, one_way: 250, first_round_trip: Some(STEP_INTERVAL), ..LOAD });
+    assert!(!seen.small_buffer && seen.delay <= MAX_BLOCK_DELAY, "{seen:?}");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::ops::Range;
 use waljet_pgoutput::Oid;
 use waljet_pipeline::{ColumnLayout, TableLayout};
 
-/// A column of a table in the catalogue.
+/// A column of a table in the catalog.
 #[derive(Clone, Debug)]
 pub(crate) struct Attribute {
     /// `None` if the column was dropped.
@@ -24,7 +24,7 @@ pub(crate) struct Attribute {
 }
 
 /// Finds the current names of columns of the same table. `is_newer` means that the rows were written after the
-/// catalogue was read.
+/// catalog was read.
 pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newer: bool) {
     let columns = &mut layout.columns;
     let sent: Vec<&Attribute> = attributes.iter().filter(|one| !one.generated || is_named(columns, one)).collect();
@@ -45,7 +45,7 @@ pub(super) fn follow(layout: &mut TableLayout, attributes: &[Attribute], is_newe
 }
 
 /// Sets the current names of the columns between two unchanged names, if they are certain. `last` is set if no
-/// unchanged name follows; its value says whether the rows are newer than the catalogue.
+/// unchanged name follows; its value says whether the rows are newer than the catalog.
 fn pair(columns: &mut [ColumnLayout], unknown: Range<usize>, all: &[&Attribute], last: Option<bool>) {
     let unknown: Vec<usize> = unknown.collect();
     // A column with a known name was added later.

@@ -10,14 +10,14 @@ use crate::setup::slot::SlotState;
 /// Writes only a commit record to the WAL. Unlike a logical message, it is not sent to the readers of other slots.
 pub(crate) const HEARTBEAT: &str = "SELECT pg_current_xact_id()";
 
-/// If the server keeps more WAL than this, waljet looks for the reason.
-const MUCH_WAL: u64 = 64 * 1024 * 1024;
-/// The time between two such checks.
+/// If the slot retains more WAL than this, waljet looks for the cause.
+const RETAINED_WAL_THRESHOLD: u64 = 64 * 1024 * 1024;
+/// The time between two checks for what retains WAL.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The last known state of the slot.
 #[derive(Debug)]
-pub(crate) struct SlotMonitor {
+pub(crate) struct SlotTracker {
     /// How long the WAL may stay unchanged before a slot that standbys copy gets a heartbeat; zero for no heartbeats.
     heartbeat: Duration,
     /// The last `wal_status`.
@@ -30,7 +30,7 @@ pub(crate) struct SlotMonitor {
     holders: Vec<WalHolder>,
 }
 
-impl SlotMonitor {
+impl SlotTracker {
     pub(crate) fn new(heartbeat: Duration, now: Instant) -> Self {
         Self { heartbeat, status: None, wal_end_since: (Lsn::ZERO, now), last_check: None, holders: Vec::new() }
     }
@@ -78,7 +78,7 @@ impl SlotMonitor {
 
     /// Whether the server keeps so much WAL that the reason matters.
     pub(crate) fn is_much_kept(slot: &SlotState) -> bool {
-        slot.retained_bytes.is_some_and(|bytes| bytes >= MUCH_WAL)
+        slot.retained_bytes.is_some_and(|bytes| bytes >= RETAINED_WAL_THRESHOLD)
     }
 
     /// Logs what keeps WAL, each reason once.
@@ -116,14 +116,14 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let copied = SlotState { failover: Some(true), ..SlotState::default() };
-        let mut upkeep = SlotMonitor::new(Duration::from_secs(30), start);
-        assert!(!upkeep.needs_heartbeat(&copied, Lsn(1), at(0)) && !upkeep.needs_heartbeat(&copied, Lsn(1), at(29)));
-        assert!(upkeep.needs_heartbeat(&copied, Lsn(1), at(30)) && !upkeep.needs_heartbeat(&copied, Lsn(1), at(31)));
-        assert!(!upkeep.needs_heartbeat(&copied, Lsn(2), at(59)) && !upkeep.needs_heartbeat(&copied, Lsn(2), at(88)));
-        assert!(upkeep.needs_heartbeat(&copied, Lsn(2), at(89)));
+        let mut tracker = SlotTracker::new(Duration::from_secs(30), start);
+        assert!(!tracker.needs_heartbeat(&copied, Lsn(1), at(0)) && !tracker.needs_heartbeat(&copied, Lsn(1), at(29)));
+        assert!(tracker.needs_heartbeat(&copied, Lsn(1), at(30)) && !tracker.needs_heartbeat(&copied, Lsn(1), at(31)));
+        assert!(!tracker.needs_heartbeat(&copied, Lsn(2), at(59)) && !tracker.needs_heartbeat(&copied, Lsn(2), at(88)));
+        assert!(tracker.needs_heartbeat(&copied, Lsn(2), at(89)));
         for slot in [SlotState::default(), SlotState { synced: Some(true), ..copied.clone() }] {
-            assert!(!upkeep.needs_heartbeat(&slot, Lsn(2), at(500)), "{slot:?}");
+            assert!(!tracker.needs_heartbeat(&slot, Lsn(2), at(500)), "{slot:?}");
         }
-        assert!(!SlotMonitor::new(Duration::ZERO, start).needs_heartbeat(&copied, Lsn(0), at(500)));
+        assert!(!SlotTracker::new(Duration::ZERO, start).needs_heartbeat(&copied, Lsn(0), at(500)));
     }
 }

@@ -1,25 +1,26 @@
-//! Notices that events go to [child tables](ChildTables) of the outbox while the relay runs.
+//! Detects, while the relay runs, that events are inserted into [child tables](ChildTables) of the outbox, whose rows
+//! are not published.
 
 use waljet_fault::{Check, Fault, Finding, Hint};
 
 use crate::setup::risks::child_tables::ChildTables;
 
-/// The first and the last reading of a connection.
+/// The first and the latest sample of the child tables on one connection.
 #[derive(Debug, Default)]
-pub(crate) struct ChildMonitor {
+pub(crate) struct ChildTableTracker {
     first: Vec<ChildTables>,
     last: Vec<ChildTables>,
 }
 
-impl ChildMonitor {
-    /// Takes a reading, and logs what is new. Returns whether the [fault](Self::fault) has come or gone.
-    pub(crate) fn update(&mut self, reading: Vec<ChildTables>) -> bool {
+impl ChildTableTracker {
+    /// Records a sample, and logs new findings. Returns whether the [fault](Self::fault) has appeared or disappeared.
+    pub(crate) fn update(&mut self, sample: Vec<ChildTables>) -> bool {
         let had_children = self.last.iter().any(|children| children.fault().is_some());
         let had_fault = self.fault().is_some();
         if self.first.is_empty() {
-            self.first.clone_from(&reading);
+            self.first.clone_from(&sample);
         }
-        self.last = reading;
+        self.last = sample;
         match (self.fault(), self.last.iter().find_map(ChildTables::check)) {
             (Some(Fault { code, message, advice: hint, .. }), _) if !had_fault => {
                 tracing::error!(
@@ -41,10 +42,11 @@ impl ChildMonitor {
         had_fault != self.fault().is_some()
     }
 
-    /// Returns why the relay is not ready. Rows that a child had at the start may be an archive.
+    /// Returns why the relay is not ready. Rows that a child table already had at the start are ignored, because they
+    /// may be an archive.
     pub(crate) fn fault(&self) -> Option<Fault> {
-        let readings = self.first.iter().zip(&self.last);
-        readings
+        let samples = self.first.iter().zip(&self.last);
+        samples
             .filter(|(first, last)| last.are_routed || last.new_rows > first.new_rows)
             .find_map(|(_, last)| last.fault())
     }

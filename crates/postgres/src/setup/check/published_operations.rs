@@ -1,13 +1,13 @@
-//! What a publication sends besides inserts.
+//! Checks which operations a publication sends besides inserts.
 //!
-//! Deletions show that a row is not new, but was moved to another partition by an `UPDATE`. The relay needs nothing
-//! else. PostgreSQL refuses to change rows of a table whose changes are published, unless a primary key or another
-//! replica identity says which row it was.
+//! Published deletes let the relay recognize a row that is not new, but was moved to another partition by an `UPDATE`.
+//! The relay needs no other operation. Publishing more has a cost: PostgreSQL rejects published updates and deletes on
+//! a table without a primary key or another replica identity.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::{Check, Fault};
 
-use crate::connect::control::Control;
+use crate::connect::control_connection::ControlConnection;
 use crate::connect::row::{flag, optional};
 use crate::options::{SourceOptions, SourceTable};
 use crate::sql::{quote_ident, quote_literal};
@@ -18,41 +18,41 @@ const SCHEMAS: u32 = 150_000;
 /// A publication, and what it sends besides inserts.
 #[derive(Clone, Debug, Default)]
 struct Publication {
-    /// Its name in SQL.
+    /// The publication's name as SQL.
     quoted: String,
-    /// `update`, `delete` and `truncate`, as far as it sends them.
+    /// Which of `update`, `delete` and `truncate` the publication sends.
     also: Vec<String>,
-    /// Whether it holds tables that are not outbox tables: they may be for other subscribers.
+    /// Whether the publication also has tables other than the outbox, which may be for other subscribers.
     shared: bool,
 }
 
-/// What the catalogue says about a table whose rows may change.
+/// What the catalog says about a table whose rows may change.
 #[derive(Clone, Debug, Default)]
-struct Table {
-    /// Its name for people.
+struct PublishedTable {
+    /// The table's name for messages.
     name: String,
-    /// Its name in SQL.
+    /// The table's name as SQL.
     quoted: String,
     /// The column with the event id.
     id: String,
-    /// Whether each of its changes can be published: PostgreSQL refuses the others.
+    /// Whether the table has a replica identity. Without one, PostgreSQL rejects published updates and deletes.
     identified: bool,
     /// Whether a deletion includes the event id.
     by_id: bool,
-    /// Whether it has a primary key.
+    /// Whether the table has a primary key.
     has_key: bool,
     /// The partition key, if it has one.
     partition_key: Option<String>,
-    /// Whether the partition key is a time, which nobody changes.
+    /// Whether the partition key is a timestamp or a date, which is assumed never to be updated.
     by_time: bool,
     /// The columns of the partition key besides the id, as SQL; `None` if it has expressions, so that no primary key is
     /// possible.
     key_columns: Option<Vec<String>>,
 }
 
-/// Checks what the publication sends of these outbox tables besides inserts; `also` names it as the catalogue does.
+/// Checks what the publication sends of these outbox tables besides inserts; `also` names it as the catalog does.
 pub(super) async fn check(
-    control: &Control,
+    control: &ControlConnection,
     options: &SourceOptions,
     published: &[&SourceTable],
     also: &str,
@@ -60,7 +60,7 @@ pub(super) async fn check(
     let mut tables = Vec::new();
     for table in published {
         let row = control.row(&format!("see how changes of {} are published", table.name), &select(table)).await?;
-        tables.push(Table::from_row(&row, table));
+        tables.push(PublishedTable::from_row(&row, table));
     }
     let ours: Vec<String> = options.tables.iter().map(|table| format!("r.prrelid = {}", table.name.oid())).collect();
     let schemas = if control.version >= SCHEMAS {
@@ -93,10 +93,10 @@ pub(super) async fn check(
     Ok(checks)
 }
 
-/// Makes the query whose row [`Table::from_row`] reads.
+/// Returns the query whose row [`PublishedTable::from_row`] reads.
 fn select(table: &SourceTable) -> String {
-    // Of a partitioned table, the partitions decide: they have the rows. Without any, it says what the first one will
-    // be like.
+    // For a partitioned table, the partitions decide, because they hold the rows. If there are none yet, the parent
+    // shows what the first one will be like.
     format!(
         "WITH t AS (SELECT {oid} AS oid), \
          part AS (SELECT partrelid, partattrs::int2[] AS attrs FROM pg_partitioned_table, t WHERE partrelid = t.oid), \
@@ -120,7 +120,7 @@ fn select(table: &SourceTable) -> String {
     )
 }
 
-impl Table {
+impl PublishedTable {
     fn from_row(row: &SimpleQueryRow, table: &SourceTable) -> Self {
         let partition_key = optional(row, "partition_key");
         let columns = optional(row, "key_columns").unwrap_or_default();
@@ -138,7 +138,7 @@ impl Table {
         }
     }
 
-    /// Makes the statement that lets a deletion include the event id; `None` if there is none that always works.
+    /// Returns the statement that lets a deletion include the event id; `None` if there is none that always works.
     fn add_key(&self) -> Option<String> {
         let columns = self.key_columns.as_ref().filter(|_| !self.has_key)?;
         let all: Vec<String> = std::iter::once(quote_ident(&self.id)).chain(columns.iter().cloned()).collect();
@@ -151,46 +151,47 @@ impl Publication {
         self.also.iter().any(|one| one == what)
     }
 
-    /// Makes the statement that lets it send this and no more.
+    /// Returns the statement that limits the publication to these operations.
     fn set(&self, publish: &str) -> String {
-        let sure = if self.shared { "if no other subscriber needs more: " } else { "" };
-        format!("{sure}ALTER PUBLICATION {} SET (publish = '{publish}');", self.quoted)
+        let caveat = if self.shared { "if no other subscriber needs more: " } else { "" };
+        format!("{caveat}ALTER PUBLICATION {} SET (publish = '{publish}');", self.quoted)
     }
 
-    /// Reports what it sends unnecessarily, or which statements it makes fail.
-    fn more_than_needed(&self, tables: &[Table]) -> Option<(String, String)> {
-        let of_use = self.sends("delete") && tables.iter().any(|table| table.partition_key.is_some() && table.by_id);
-        let hint = self.set(if of_use { "insert, delete" } else { "insert" });
+    /// Reports operations that are published needlessly, or that fail for lack of a replica identity.
+    fn more_than_needed(&self, tables: &[PublishedTable]) -> Option<(String, String)> {
+        let needs_deletes =
+            self.sends("delete") && tables.iter().any(|table| table.partition_key.is_some() && table.by_id);
+        let hint = self.set(if needs_deletes { "insert, delete" } else { "insert" });
         let changes = [("update", "UPDATE"), ("delete", "DELETE")].into_iter();
-        let refused: Vec<&str> = changes.filter(|(what, _)| self.sends(what)).map(|(_, command)| command).collect();
-        if let Some(table) = tables.iter().find(|table| !table.identified && !refused.is_empty()) {
+        let rejected: Vec<&str> = changes.filter(|(what, _)| self.sends(what)).map(|(_, command)| command).collect();
+        if let Some(table) = tables.iter().find(|table| !table.identified && !rejected.is_empty()) {
             let what = format!(
-                "also publishes {}, and {} has no primary key: PostgreSQL refuses every {} of its rows",
+                "also publishes {}, and {} has no primary key: PostgreSQL rejects every {} of its rows",
                 self.also.join(", "),
                 table.name,
-                refused.join(" and ")
+                rejected.join(" and ")
             );
-            // Another table may need them.
-            return Some((what, table.add_key().filter(|_| of_use).unwrap_or(hint)));
+            // Another table may need its deletes published.
+            return Some((what, table.add_key().filter(|_| needs_deletes).unwrap_or(hint)));
         }
         let useless: Vec<&str> =
-            self.also.iter().map(String::as_str).filter(|what| !(of_use && *what == "delete")).collect();
+            self.also.iter().map(String::as_str).filter(|what| !(needs_deletes && *what == "delete")).collect();
         (!useless.is_empty()).then(|| (format!("also publishes {}, which the relay ignores", useless.join(", ")), hint))
     }
 
     /// Warns that moved rows would be treated as new ones, if rows of the table can move.
-    fn moves(&self, tables: &[Table], number: usize) -> Option<(String, String)> {
+    fn moves(&self, tables: &[PublishedTable], number: usize) -> Option<(String, String)> {
         let table = tables.get(number)?;
         let key = table.partition_key.as_ref().filter(|_| !table.by_time)?;
         if self.sends("delete") && table.by_id {
             return None;
         }
         let what = format!(
-            "partitioned by {key}: a row that an UPDATE moves to another partition comes as a new one, and its event \
-             is published once more"
+            "partitioned by {key}: a row that an UPDATE moves to another partition arrives as a new \
+             insert, and its event is published again"
         );
-        // Once deletions are published, each table needs to say which row it was.
-        let lacks = |(other, table): (usize, &Table)| !(table.by_id || other != number && table.identified);
+        // Once deletes are published, each table needs a replica identity.
+        let lacks = |(other, table): (usize, &PublishedTable)| !(table.by_id || other != number && table.identified);
         let lacking = tables.iter().enumerate().filter(|each| lacks(*each));
         let keys: Option<Vec<String>> = lacking.map(|(_, table)| table.add_key()).collect();
         let never = "never update these columns";
@@ -221,8 +222,8 @@ mod tests {
         Publication { quoted: "\"p\"".into(), also: also.iter().map(|&one| one.into()).collect(), shared: false }
     }
 
-    fn plain() -> Table {
-        Table {
+    fn plain() -> PublishedTable {
+        PublishedTable {
             name: "public.outbox".into(),
             quoted: "\"public\".\"outbox\"".into(),
             id: "id".into(),
@@ -230,21 +231,26 @@ mod tests {
             by_id: true,
             has_key: true,
             key_columns: Some(Vec::new()),
-            ..Table::default()
+            ..PublishedTable::default()
         }
     }
 
-    fn by_status() -> Table {
-        Table { partition_key: Some("LIST (status)".into()), key_columns: Some(vec!["status".into()]), ..plain() }
+    fn by_status() -> PublishedTable {
+        PublishedTable {
+            partition_key: Some("LIST (status)".into()),
+            key_columns: Some(vec!["status".into()]),
+            ..plain()
+        }
     }
 
-    fn without_key(table: Table) -> Table {
-        Table { identified: false, by_id: false, has_key: false, ..table }
+    fn without_key(table: PublishedTable) -> PublishedTable {
+        PublishedTable { identified: false, by_id: false, has_key: false, ..table }
     }
 
     #[test]
     fn deletions_are_of_use_only_where_rows_move() {
-        let hint = |also: &[&str], table: Table| publication(also).more_than_needed(&[table]).map(|(_, hint)| hint);
+        let hint =
+            |also: &[&str], table: PublishedTable| publication(also).more_than_needed(&[table]).map(|(_, hint)| hint);
         let only = "ALTER PUBLICATION \"p\" SET (publish = 'insert');";
         let both = "ALTER PUBLICATION \"p\" SET (publish = 'insert, delete');";
         assert_eq!(hint(&[], plain()), None);
@@ -257,16 +263,16 @@ mod tests {
         assert_eq!(publication(&["delete"]).more_than_needed(&[plain(), by_status()]), None);
         let (what, hint) = publication(&["delete"]).more_than_needed(&[without_key(plain()), by_status()]).unwrap();
         assert_eq!(hint, "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\");");
-        assert!(what.ends_with("PostgreSQL refuses every DELETE of its rows"), "{what}");
+        assert!(what.ends_with("PostgreSQL rejects every DELETE of its rows"), "{what}");
         let shared = Publication { shared: true, ..publication(&["update"]) };
         assert!(shared.more_than_needed(&[plain()]).unwrap().1.starts_with("if no other subscriber needs more: "));
     }
 
     #[test]
     fn what_identifies_moved_rows_is_named_where_people_may_move_them() {
-        let hint = |also: &[&str], tables: &[Table]| publication(also).moves(tables, 0).map(|(_, hint)| hint);
+        let hint = |also: &[&str], tables: &[PublishedTable]| publication(also).moves(tables, 0).map(|(_, hint)| hint);
         assert_eq!(hint(&[], &[plain()]), None);
-        assert_eq!(hint(&[], &[Table { by_time: true, ..by_status() }]), None);
+        assert_eq!(hint(&[], &[PublishedTable { by_time: true, ..by_status() }]), None);
         assert_eq!(hint(&["delete"], &[by_status()]), None);
         let publish = "ALTER PUBLICATION \"p\" SET (publish = 'insert, delete');";
         let key = "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\", status);";
@@ -277,7 +283,10 @@ mod tests {
         // The deletions of the other table are published, too.
         let other = "ALTER TABLE \"public\".\"outbox\" ADD PRIMARY KEY (\"id\");";
         assert_eq!(hint(&[], &[by_status(), without_key(plain())]).unwrap(), format!("{rows} {other} {publish}"));
-        for table in [Table { by_id: false, ..by_status() }, Table { key_columns: None, ..without_key(by_status()) }] {
+        for table in [
+            PublishedTable { by_id: false, ..by_status() },
+            PublishedTable { key_columns: None, ..without_key(by_status()) },
+        ] {
             assert!(hint(&[], &[table]).unwrap().starts_with("never update these columns: only a primary key"));
         }
     }

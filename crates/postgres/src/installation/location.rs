@@ -1,4 +1,5 @@
-//! Reads where `waljet serve` has run with a database, or with the one that it was copied from.
+//! Reads the location at which `waljet serve` last ran with a database or with its original. A changed location shows
+//! that the database may be a copy.
 
 use tokio_postgres::SimpleQueryRow;
 use waljet_fault::Fault;
@@ -7,32 +8,33 @@ use super::Installation;
 use crate::connect::row::{flag, optional, text};
 use crate::sql::quote_literal;
 
-/// These stay the same in a failover and in `pg_upgrade`. The restore of a dump gives others.
+/// The OIDs of the database and of `waljet.installation`. They survive a failover and `pg_upgrade`, but change when a
+/// dump is restored.
 pub(super) const OBJECT_IDS: &str = "(SELECT format('%s/%s', oid, 'waljet.installation'::regclass::oid) \
     FROM pg_database WHERE datname = current_database())";
 
-/// A row whose key is this text and a slot says that `waljet run` has taken that slot since `waljet serve` last started.
-/// No slot has such a name, and the row has no place, so release 0.4.0 ignores it.
+/// A key prefix. A row with this prefix and a slot name records that `waljet run` has taken over the slot since `waljet
+/// serve` last started. No slot has such a name, and the row's `place` is NULL, so release 0.4.0 ignores it.
 pub(super) const RUN: &str = "run ";
 
-/// A row whose key is this text and a slot says that `waljet repair` was told that the database is the original. The
-/// command may have another address than the service, so the row names the running server, by [`SERVER_START`]. It is
-/// removed when `waljet serve` next leads. Earlier releases ignore it, too.
+/// A key prefix. A row with this prefix and a slot name records that `waljet repair` was told that the database is the
+/// original. The command may use a different address than the service, so the row identifies the running server by
+/// [`SERVER_START`]. The row is removed when `waljet serve` next becomes the leader. Earlier releases ignore it, too.
 pub(super) const CONFIRMED: &str = "confirmed ";
 
-/// A copy of the files keeps the [`OBJECT_IDS`], but runs in a server with another start.
+/// The server's start time. A file-level copy keeps the [`OBJECT_IDS`], but its server has a different start time.
 const SERVER_START: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// What `waljet serve` has noted about an installation.
+/// What `waljet serve` has recorded about where an installation runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct InstallationLocation {
     /// `serve.name`, or else the address of the database. `None` after `waljet copy`.
     pub name: Option<String>,
-    /// Whether the note is that of the configured slot, and `waljet run` has not taken that slot.
+    /// Whether the record belongs to the configured slot, and `waljet run` has not taken over that slot.
     pub is_of_slot: bool,
     /// Whether `waljet run` has taken any slot.
     pub is_used_by_run: bool,
-    /// Whether the note has come with a restored dump.
+    /// Whether the record came with a restored dump.
     pub is_restored: bool,
     /// Whether a repair has confirmed that the original is in this running server, at whatever address.
     pub is_confirmed: bool,
@@ -42,9 +44,9 @@ pub struct Place {
 }
 
 impl Installation {
-    /// Reads the place of the configured slot, or else that of another one: a copy is often given a slot of its own,
+    /// Reads the location of the configured slot, or else of another slot: a copy is often given a slot of its own,
     /// but it still has the timers and the targets of the original.
-    pub async fn place(&self) -> Result<Option<Place>, Fault> {
+    pub async fn location(&self) -> Result<Option<InstallationLocation>, Fault> {
         if !self.has("installation") {
             return Ok(None);
         }
@@ -63,7 +65,7 @@ impl Installation {
                 && text(row, "object_ids") == text(row, "server_start")
         });
         let best = rows.iter().max_by_key(|row| (is_own(row), optional(row, "place").is_some(), !is_restored(row)));
-        Ok(best.map(|row| Place {
+        Ok(best.map(|row| InstallationLocation {
             name: optional(row, "place"),
             is_of_slot: is_own(row) && !of_run.contains(&self.slot.as_str()),
             is_used_by_run: !of_run.is_empty(),
@@ -82,7 +84,7 @@ impl Installation {
         Ok(flag(&self.control.row("read when the server has started", &sql).await?, "is_unused"))
     }
 
-    /// Lets the next `waljet serve` store its own place, unless the database is restarted or copied first.
+    /// Allows the next `waljet serve` to store its own location, unless the database is restarted or copied first.
     pub async fn note_confirmation(&self) -> Result<(), Fault> {
         let sql = format!(
             "INSERT INTO waljet.installation (slot, object_ids) VALUES ({}, {SERVER_START})
@@ -92,9 +94,9 @@ impl Installation {
         self.control.rows("store that the database is the original", &sql).await.map(drop)
     }
 
-    /// Notes that `waljet run` takes the configured slot, if `waljet serve` has ever used the database.
+    /// Records that `waljet run` takes the configured slot, if `waljet serve` has ever used the database.
     pub async fn note_run(&self) -> Result<(), Fault> {
-        if self.place().await?.is_none() {
+        if self.location().await?.is_none() {
             return Ok(());
         }
         let key = quote_literal(&format!("{RUN}{}", self.slot));

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow, SimpleQueryStream, Transaction};
 use waljet_fault::Fault;
 
-use super::{ANSWER_TIMEOUT, Control, HAS_CLIENT, READ_COMMITTED};
+use super::{ControlConnection, HAS_CLIENT, READ_COMMITTED, RESPONSE_TIMEOUT};
 use crate::connect::keepalives::NO_USER_TIMEOUT;
 use crate::connect::pooled;
 use crate::connect::row::flag;
@@ -24,7 +24,7 @@ use crate::sql::quote_literal;
 /// The SQLSTATE of a write on a read-only server.
 const READ_ONLY: &str = "25006";
 
-impl Control {
+impl ControlConnection {
     /// Puts the settings before statements that begin a transaction, unless the session has them.
     fn with_settings<'a>(&self, isolation: &str, sql: &'a str) -> Cow<'a, str> {
         match self.local().filter(|local| !local.in_transaction) {
@@ -62,7 +62,7 @@ impl Control {
         Ok(flag(&self.row(context, &format!("SELECT pg_try_advisory_lock({key}) AS taken")).await?, "taken"))
     }
 
-    /// Lets all later transactions only read.
+    /// Makes all later transactions read-only.
     pub(crate) async fn forbid_writes(&self) -> Result<(), Fault> {
         // A reset would return to the default of the role, which the first query has overridden.
         self.is_private.store(true, Ordering::Relaxed);
@@ -93,13 +93,13 @@ impl Control {
         if let Some(mut local) = self.local() {
             local.in_transaction = false;
         }
-        self.alone(context, "COMMIT", ANSWER_TIMEOUT).await.map(|_| self.note_ended())
+        self.run_standalone(context, "COMMIT", RESPONSE_TIMEOUT).await.map(|_| self.note_ended())
     }
 
     /// Begins a transaction for statements with parameters.
     ///
     /// Drop its prepared statements and their rows before it ends: afterwards, a pooler would close them in another
-    /// session. After the commit, [`note_idle`](Self::note_idle) lets the next step have the session.
+    /// session. After the commit, call [`note_idle`](Self::note_idle), so that the session can be reused.
     pub(crate) async fn transaction(&mut self) -> Result<Transaction<'_>, tokio_postgres::Error> {
         let settings = self.with_settings(READ_COMMITTED, "");
         self.note_begun();
@@ -127,17 +127,17 @@ impl Control {
         if fault.code == error::PRIVILEGE && self.only_reads {
             return error::hint_own_tables(fault, "SELECT", "ALL TABLES IN SCHEMA waljet", &self.role);
         }
-        if ServerError::is_behind(&fault, pooled::SERVER_REPLACED) {
+        if ServerError::has_sqlstate(&fault, pooled::SERVER_REPLACED) {
             self.is_outdated.store(true, Ordering::Relaxed);
         }
-        if self.standby && ServerError::is_behind(&fault, READ_ONLY) {
+        if self.standby && ServerError::has_sqlstate(&fault, READ_ONLY) {
             return Fault { code: STANDBY, action: STANDBY.action(), ..fault }.hint("connect to the primary");
         }
         fault
     }
 
-    /// Returns whether a table of schema `waljet` exists and takes up space. This needs no privilege, so a role that may
-    /// not read the table can still tell that nobody uses it.
+    /// Returns whether a table of schema `waljet` exists and takes up space. This needs no privilege, so a role that
+    /// may not read the table can still tell that nobody uses it.
     pub(crate) async fn has_had_rows(&self, table: &str) -> Result<bool, Fault> {
         let sql = format!("SELECT pg_relation_size({}) > 0 AS is_used", TableName::new("waljet", table).oid());
         Ok(flag(&self.row(&format!("read the size of waljet.{table}"), &sql).await?, "is_used"))
@@ -145,21 +145,21 @@ impl Control {
 
     /// Runs statements and returns the rows of all of them. `context` is a verb and its object.
     pub(crate) async fn rows(&self, context: &str, sql: &str) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.rows_within(context, sql, ANSWER_TIMEOUT).await
+        self.rows_within(context, sql, RESPONSE_TIMEOUT).await
     }
 
-    /// Like [`rows`](Self::rows), with another time limit. The statements must change the server's own limit.
+    /// Like [`rows`](Self::rows), with a different timeout. The statements must change the server's own limit.
     pub(crate) async fn rows_within(
         &self,
         context: &str,
         sql: &str,
         limit: Duration,
     ) -> Result<Vec<SimpleQueryRow>, Fault> {
-        self.alone(context, &self.with_settings(READ_COMMITTED, sql), limit).await
+        self.run_standalone(context, &self.with_settings(READ_COMMITTED, sql), limit).await
     }
 
     /// Runs a statement that needs no settings or must not be part of a transaction, such as VACUUM.
-    pub(crate) fn alone<'a>(
+    pub(crate) fn run_standalone<'a>(
         &'a self,
         context: &'a str,
         sql: &'a str,
@@ -172,8 +172,11 @@ impl Control {
                 .await
                 .map_err(|_| error::timed_out(context, limit))?
                 .map_err(|error| self.failed(context, error));
-            // A missing object or privilege says nothing against the session, unless it has aborted a transaction.
-            if messages.as_ref().err().is_none_or(|fault| ServerError::is_behind(fault, "42") && !sql.contains("BEGIN"))
+            // A missing object or privilege leaves the session reusable, unless the error has aborted a transaction.
+            if messages
+                .as_ref()
+                .err()
+                .is_none_or(|fault| ServerError::has_sqlstate(fault, "42") && !sql.contains("BEGIN"))
             {
                 self.note_ended();
             }

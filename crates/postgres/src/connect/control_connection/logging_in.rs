@@ -13,15 +13,15 @@ use tokio_postgres::config::{SslMode, SslNegotiation, TargetSessionAttrs};
 use tokio_postgres::{Client, SimpleQueryRow};
 use waljet_fault::{Action, Fault};
 
-use super::{ANSWER_TIMEOUT, Control};
+use super::{ControlConnection, RESPONSE_TIMEOUT};
 use crate::connect::client_stream::{ClientStream, Established};
-use crate::connect::dial::{HANDSHAKE_TIMEOUT, Stream, open_session, resolve};
+use crate::connect::dial::{HANDSHAKE_TIMEOUT, ServerSocket, open_session, resolve};
 use crate::connect::fence::INCARNATION;
-use crate::connect::keepalives::{self, Reading};
+use crate::connect::keepalives::{self, ReadPattern};
 use crate::connect::login::{Login, from_login};
 use crate::connect::options::{ConnectOptions, Endpoint};
 use crate::connect::pooled::{self, LocalSettings};
-use crate::connect::primary::{self, Access, Primary};
+use crate::connect::primary::{self, DefaultAccess, Primary};
 use crate::connect::row::{flag, optional, parsed, text};
 use crate::connect::server_error::ServerError;
 use crate::connect::session_cache::SessionCache;
@@ -32,8 +32,8 @@ use crate::connect::wal_functions::{PROBE, WalFunctions};
 use crate::error::{self, UNREACHABLE};
 use crate::sql::quote_ident;
 
-impl Control {
-    /// Takes the session of the last step if it fits, or else logs in.
+impl ControlConnection {
+    /// Reuses the idle session of the previous step if it is compatible, or else logs in.
     pub(crate) fn connect(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let fits = |idle: &Self| !idle.is_closed() && options.accepts(&idle.login, idle.has_settings);
@@ -50,8 +50,8 @@ impl Control {
         })
     }
 
-    /// Connects to the first address that answers and is the wanted kind of server. A read-only primary is taken only
-    /// if no later address has a writable one. No other step gets this session.
+    /// Connects to the first address that responds and is the wanted kind of server. A read-only primary is used only
+    /// if no later address has a writable one. The session is never passed on to another step.
     pub(crate) fn log_in(options: &ConnectOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
             let wanted = options.target;
@@ -109,7 +109,7 @@ impl Control {
         Box::pin(async move { open_session(options, endpoint, |stream| Self::start(options, endpoint, stream)).await })
     }
 
-    async fn start(options: &ConnectOptions, endpoint: &Endpoint, stream: Stream) -> Result<Self, Fault> {
+    async fn start(options: &ConnectOptions, endpoint: &Endpoint, stream: ServerSocket) -> Result<Self, Fault> {
         let login = Login::at(endpoint, options)?;
         let mut config = options.config();
         config.user(&login.user);
@@ -123,8 +123,8 @@ impl Control {
         }
         // The TLS session exists already. The client only needs to know that, for channel binding.
         match &stream {
-            Stream::Tls(_) => config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct),
-            Stream::Tcp(_) | Stream::Unix(_) => {
+            ServerSocket::Tls(_) => config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct),
+            ServerSocket::Tcp(_) | ServerSocket::Unix(_) => {
                 config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres)
             }
         };
@@ -159,14 +159,15 @@ impl Control {
         (control.role, control.only_reads) = (login.user, options.only_reads);
         let first_row = control.prepare_session(options).await?;
         if let Some(primary) = control.primary.clone() {
-            // Only a caller that names this very server gets such a session. It must not trip the fence.
+            // Only a caller that addresses this very server gets a session with a replaced primary. The session must
+            // not trip the fence.
             if primary.is_replaced() {
                 return if options.fence.is_some() { Err(primary::replaced()) } else { Ok(control) };
             }
             if control.local.is_some() {
                 without_override.get_or_init(|| primary.clone());
             }
-            control.follow(primary, options);
+            control.spawn_primary_search(primary, options);
         }
         if let Some(fence) = &options.fence {
             fence.admit(text(&first_row, "incarnation"), control.standby)?;
@@ -178,9 +179,10 @@ impl Control {
     }
 
     /// Looks for a writable server while this one is read-only, and closes the connection when there is one.
-    fn follow(&mut self, primary: Primary, options: &ConnectOptions) {
+    fn spawn_primary_search(&mut self, primary: Primary, options: &ConnectOptions) {
         let (mut connection, mut options) = (std::mem::take(&mut self.connection), options.clone());
-        // A search must not start the parts again, and the common connection must not keep itself alive.
+        // The search must not trip the fence, which would restart the components, and the common connection must not
+        // keep itself alive.
         (options.fence, options.common) = (None, None);
         self.connection.spawn(async move {
             let log_in = || async { drop(Self::log_in(&options).await) };
@@ -201,8 +203,8 @@ impl Control {
         let pid = parsed(&row, "pid")?;
         // A pooler announces a pid that it has made up. Its sessions serve other clients, too.
         if announced_pid(self.client()).await == Some(pid) {
-            // Nobody waits for the answer, so this costs no round trip.
-            let request = keepalives::request(pid, Reading::Prompt);
+            // The response is not awaited, so this costs no round trip.
+            let request = keepalives::request(pid, ReadPattern::Prompt);
             self.has_keepalives = self.client().simple_query_raw(&request).await.is_ok();
         }
         self.version = text(&row, "num").parse().unwrap_or_default();
@@ -211,7 +213,7 @@ impl Control {
         self.standby = flag(&row, "standby");
         self.started = text(&row, "started").to_owned();
         if !self.standby && options.target != TargetSessionAttrs::ReadOnly {
-            self.primary = Primary::at_login(options, &self.started, Access::parse(text(&row, "read_only_by")));
+            self.primary = Primary::at_login(options, &self.started, DefaultAccess::parse(text(&row, "read_only_by")));
         }
         self.has_settings = options.pooled || flag(&row, "has_settings");
         if flag(&row, "is_ascii") {
@@ -228,7 +230,8 @@ impl Control {
         if options.pooled {
             let sql = first_query();
             let set = self.local.is_none().then(|| self.row("change the settings of the session", &sql));
-            let probe = (!self.standby).then(|| self.alone("try the functions of the WAL", PROBE, ANSWER_TIMEOUT));
+            let probe =
+                (!self.standby).then(|| self.run_standalone("try the functions of the WAL", PROBE, RESPONSE_TIMEOUT));
             let (set, probed) = tokio::join!(OptionFuture::from(set), OptionFuture::from(probe));
             set.transpose()?;
             self.wal = WalFunctions::from_probe(probed.transpose().map(drop))?;
@@ -237,16 +240,16 @@ impl Control {
     }
 }
 
-/// Returns the pid that the server has announced at the login. The driver shows it only in a request to cancel, so one
-/// is written to a pair of sockets within this process.
+/// Returns the pid that the server announced at login. The driver exposes the pid only in a cancel request, so this
+/// writes a cancel request to an in-process socket pair and reads it back.
 async fn announced_pid(client: &Client) -> Option<i32> {
     let (writer, mut reader) = UnixStream::pair().ok()?;
-    client.cancel_token().cancel_query_raw(ClientStream::new(Stream::Unix(writer)), Established).await.ok()?;
+    client.cancel_token().cancel_query_raw(ClientStream::new(ServerSocket::Unix(writer)), Established).await.ok()?;
     let _length_and_code = reader.read_u64().await.ok()?;
     reader.read_i32().await.ok()
 }
 
-/// Names the grant, if the role may not connect to the database.
+/// Adds a hint with the `GRANT` statement, if the role may not connect to the database.
 fn hint_connect(fault: Fault, database: &str, role: &str) -> Fault {
     if ServerError::of(&fault).is_none_or(|error| error.routine.as_deref() != Some("CheckMyDatabase")) {
         return fault;

@@ -1,4 +1,4 @@
-//! The control connection: a session for SQL beside the replication stream.
+//! The control connection: an ordinary SQL session, as opposed to the replication connection.
 //!
 //! This file holds the state of a session. `logging_in` opens one, and `statements` runs SQL in it.
 
@@ -23,8 +23,9 @@ use crate::connect::settings::ALLOW_POLICIES;
 use crate::connect::steps::Steps;
 use crate::connect::wal_functions::WalFunctions;
 
-/// How long to wait for an answer. Longer than the server's own limit, so that the server's error arrives first.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to wait for a response. Longer than the server's `statement_timeout`, so that the server's error arrives
+/// first.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 const HAS_CLIENT: &str = "only the end of a session takes its client";
 
@@ -33,30 +34,30 @@ pub(crate) const READ_COMMITTED: &str = "READ COMMITTED";
 /// The isolation level with one snapshot for the whole transaction.
 pub(crate) const REPEATABLE_READ: &str = "REPEATABLE READ";
 
-/// A session for SQL. When dropped, it is closed or left to the next of the [`Steps`]. So a caller that leaves a
-/// setting, a lock or a transaction in it has to use [`set`](Self::set), [`try_lock`](Self::try_lock) or
-/// [`begin`](Self::begin).
+/// An SQL session. When dropped, it is closed, or kept for reuse by the next of the [`Steps`]. A caller must therefore
+/// change settings, take locks and begin transactions only through [`set`](Self::set), [`try_lock`](Self::try_lock) and
+/// [`begin`](Self::begin), which track that state.
 #[derive(Debug)]
-pub(crate) struct Control {
-    /// `None` when the session has been given away.
+pub(crate) struct ControlConnection {
+    /// `None` after [`Self::into_client`] has taken the client.
     client: Option<Client>,
-    /// The options of its login, without their common connection, which must not keep itself alive.
+    /// The options used for the login. They exclude the common connection, to avoid a reference cycle.
     login: Arc<ConnectOptions>,
-    /// A pooler may have dropped the settings of the login.
+    /// Whether the login's settings are in effect. A pooler may have dropped them.
     has_settings: bool,
     /// Whether the server was asked for [`keepalives`]. The shared session of a pooler never is.
     pub(crate) has_keepalives: bool,
-    /// Who gets the session next, if it is reusable.
+    /// Where the session is returned for reuse.
     pub(super) steps: Weak<Steps>,
     /// Counts the requests and transactions that are not known to have ended.
     unfinished: AtomicUsize,
-    /// Whether it has a lock, or a setting that cannot be undone.
+    /// Whether the session has a lock, or a setting that cannot be undone, and so must not be reused.
     is_private: AtomicBool,
     /// The settings that [`reset`](Self::reset) undoes.
     changed: Mutex<BTreeSet<&'static str>>,
     /// The role.
     pub(crate) role: String,
-    /// Whether it belongs to a command that only reads.
+    /// Whether the session belongs to a read-only command.
     only_reads: bool,
     /// Whether a new connection may have more rights: row-level security is only checked at the start of a session.
     is_outdated: AtomicBool,
@@ -68,16 +69,17 @@ pub(crate) struct Control {
     pub(crate) version_text: String,
     /// Whether the server is a standby.
     pub(crate) standby: bool,
-    /// When the server was started. Two connections with the same text lead to one server that was not restored in
-    /// between.
+    /// When the server was started. Two connections with the same value lead to the same server, which was not restored
+    /// in between.
     pub(crate) started: String,
     /// The encoding for converting texts to bytes. With `SQL_ASCII`, a text may contain any bytes.
     pub(crate) encoding: &'static str,
-    /// Whether the functions of the WAL work. Only a polling relay can do without them.
+    /// Whether the WAL functions may be called. Only a polling relay can work without them.
     pub(crate) wal: WalFunctions,
     /// The settings of each transaction, if the session cannot keep them.
     local: Option<Box<Mutex<LocalSettings>>>,
-    /// Concurrent requests share a round trip. Not every pooler can handle that, so there they wait for this lock.
+    /// Serializes requests behind a pooler. Elsewhere concurrent requests are pipelined, which not every pooler can
+    /// handle.
     request: Box<tokio::sync::Mutex<()>>,
     /// `None` if the session cannot keep prepared statements.
     cache: Mutex<Option<Box<SessionCache>>>,
@@ -88,7 +90,7 @@ pub(crate) struct Control {
     connection: JoinSet<()>,
 }
 
-impl Control {
+impl ControlConnection {
     fn unconnected(endpoint: Endpoint, login: Arc<ConnectOptions>) -> Self {
         Self {
             client: None,
@@ -122,7 +124,8 @@ impl Control {
         self.client.as_ref().expect(HAS_CLIENT)
     }
 
-    /// Keeps the session from the next step until [`note_ended`](Self::note_ended) is called as often.
+    /// Records that a request or transaction has begun. The session is not reused until a matching
+    /// [`note_ended`](Self::note_ended).
     fn note_begun(&self) {
         self.unfinished.fetch_add(1, Ordering::Relaxed);
     }
@@ -131,7 +134,7 @@ impl Control {
         self.unfinished.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Notes that every request has its answer, and that every [transaction](Self::transaction) is committed.
+    /// Records that every request has its response, and that every [transaction](Self::transaction) is committed.
     pub(crate) fn note_idle(&mut self) {
         *self.unfinished.get_mut() = 0;
     }
@@ -169,14 +172,14 @@ impl Control {
         self.local.as_ref().map(|local| local.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns the client, whose end then ends the connection.
+    /// Returns the client. Dropping the client then closes the connection.
     pub(crate) fn into_client(mut self) -> Client {
         self.connection.detach_all();
         self.client.take().expect(HAS_CLIENT)
     }
 
-    /// Returns `true` once for each name. A part asks this if it has to prepare each connection, since another part may
-    /// have opened it.
+    /// Returns `true` once for each name. A component that has to prepare each connection calls this, since another
+    /// component may have opened the connection.
     pub(crate) fn is_first_use(&self, name: &'static str) -> bool {
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let is_first = !uses.contains(&name);
@@ -192,12 +195,12 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlConnection {
     fn drop(&mut self) {
         let is_reusable = *self.unfinished.get_mut() == 0 && !*self.is_private.get_mut() && !self.is_closed();
         if is_reusable && let Some(steps) = std::mem::take(&mut self.steps).upgrade() {
             let empty = Self::unconnected(self.endpoint.clone(), Arc::clone(&self.login));
-            steps.leave(std::mem::replace(self, empty));
+            steps.put_idle(std::mem::replace(self, empty));
         }
     }
 }

@@ -1,0 +1,75 @@
+//! Shares one control connection between the components of a relay.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use waljet_fault::Fault;
+
+use crate::connect::control_connection::ControlConnection;
+use crate::connect::options::ConnectOptions;
+
+/// The control connection that the source and the checkpoint store share, so that a relay has only one.
+#[derive(Clone, Debug, Default)]
+pub struct SharedControlConnection(Arc<Mutex<SharedConnectionState>>);
+
+#[derive(Debug, Default)]
+struct SharedConnectionState {
+    current: Option<Arc<ControlConnection>>,
+    unused: bool,
+    /// The connection on which the checks of a starting relay have just passed.
+    checked: Option<ControlConnection>,
+}
+
+impl SharedControlConnection {
+    /// Keeps the connection of the startup checks for reuse. Its backend has already cached the catalog, and loading
+    /// the catalog takes most of the startup time.
+    pub(crate) fn put_checked(&self, control: ControlConnection) {
+        self.lock().checked = Some(control);
+    }
+
+    /// Takes the connection of the checks, if it is still there.
+    pub(crate) fn take_checked(&self) -> Option<ControlConnection> {
+        self.lock().checked.take().filter(|control| !control.is_closed())
+    }
+
+    /// Returns the connection of the checks once, and otherwise a new one.
+    pub(crate) async fn connect(&self, options: &ConnectOptions) -> Result<ControlConnection, Fault> {
+        match self.take_checked() {
+            Some(control) => Ok(control),
+            None => ControlConnection::log_in(options).await,
+        }
+    }
+
+    /// Replaces the connection.
+    pub(crate) fn put(&self, control: Arc<ControlConnection>) {
+        *self.lock() = SharedConnectionState { current: Some(control), unused: false, checked: None };
+    }
+
+    /// Replaces the connection by a new one. The next call of [`take_unused`](Self::take_unused) returns it.
+    pub(crate) fn put_unused(&self, control: Arc<ControlConnection>) {
+        *self.lock() = SharedConnectionState { current: Some(control), unused: true, checked: None };
+    }
+
+    /// Returns the connection, unless it is closed.
+    pub(crate) fn current(&self) -> Option<Arc<ControlConnection>> {
+        self.lock().current.clone().filter(|control| !control.is_closed())
+    }
+
+    /// Returns the connection, or else one that only the caller has.
+    pub(crate) async fn current_or_new(&self, options: &ConnectOptions) -> Result<Arc<ControlConnection>, Fault> {
+        match self.current() {
+            Some(control) => Ok(control),
+            None => ControlConnection::connect(options).await.map(Arc::new),
+        }
+    }
+
+    /// Returns the connection if it is new and this was not called before.
+    pub(crate) fn take_unused(&self) -> Option<Arc<ControlConnection>> {
+        let mut shared = self.lock();
+        let unused = std::mem::take(&mut shared.unused);
+        shared.current.clone().filter(|control| unused && !control.is_closed())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, SharedConnectionState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
