@@ -1,9 +1,9 @@
-//! The one check of whether a process may use a database.
+//! Admission check: decides whether a process may use a database, or whether that database may be a copy of another.
 //!
-//! A copy has the timers and the targets of its original. A process that took it for its own would fire those timers,
-//! and send webhooks to real customers.
+//! A copy, such as a restored dump, contains the timers and webhook targets of the original database. A process that
+//! mistook the copy for its own database would fire those timers, and send webhooks to real customers.
 
-mod standing;
+mod database_status;
 
 use waljet_config::Config;
 use waljet_fault::hint::command;
@@ -12,62 +12,69 @@ use waljet_job::{Reporter, halt};
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::installation::Installation;
 
-use self::standing::Facts;
-pub use self::standing::{Applicant, Standing};
+use self::database_status::AdmissionFacts;
+pub use self::database_status::{Applicant, DatabaseStatus};
 use crate::consumers::database_name;
 use crate::error::{DATABASE_IN_USE, MAY_BE_COPY, OTHER_INSTALLATION};
 use crate::servers::{Choice, OtherSlots, UnnamedSlot, follow_slot};
 
-/// Returns what the configured database is to an applicant who may use it.
+#[doc(hidden)]
+pub use crate::compat::admission::*;
+
+/// Returns the status of the configured database, or fails if `applicant` must not use it.
 ///
 /// # Errors
 ///
 /// The [`refusal`], or any fault of the connection.
-pub async fn admit(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
+pub async fn admit(config: &Config, applicant: Applicant) -> Result<DatabaseStatus, Fault> {
     let installation = Installation::inspect(&config.relay.source).await?;
     if applicant == Applicant::Serve {
-        name_other_slots(&installation, config).await;
+        warn_of_other_slots(&installation, config).await;
     }
-    admit_to(&installation, config, applicant).await
+    admit_to_installation(&installation, config, applicant).await
 }
 
-/// Admits the relay of `waljet run`, and notes that in the database, so that a failover cannot make it ask. If no
-/// slot is named, the relay may get that of an earlier run.
+/// Admits the relay of `waljet run`, and records the admission in the database, so that the relay needs no confirmation
+/// after a failover. If no slot is configured, the relay may adopt the slot of an earlier run.
 ///
 /// # Errors
 ///
 /// As for [`admit`].
-pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<Standing, Fault> {
+pub async fn admit_run(choice: &mut Choice, reporter: &dyn Reporter) -> Result<DatabaseStatus, Fault> {
     let mut installation = Installation::inspect(&choice.config.relay.source).await?;
     match Box::pin(follow_slot(choice, &installation, UnnamedSlot::OfOnlyRun, reporter)).await {
         Ok(true) => installation = Installation::inspect(&choice.config.relay.source).await?,
         Ok(false) => {}
         Err(fault) if fault.action == Action::Retry => return Err(fault),
-        Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not look for other slots"),
+        Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not check for other slots"),
     }
-    let standing = admit_to(&installation, &choice.config, Applicant::Other).await?;
-    // A relay that cannot write the note works nevertheless, and gets the warning.
-    Ok(match (installation.note_run().await, standing) {
-        (Ok(()), Standing::OwnForNow(_)) => Standing::Own,
-        (_, standing) => standing,
+    let database_status = admit_to_installation(&installation, &choice.config, Applicant::Other).await?;
+    // A relay that cannot record the admission still runs, and the caller gets the warning.
+    Ok(match (installation.note_run().await, database_status) {
+        (Ok(()), DatabaseStatus::OwnForNow(_)) => DatabaseStatus::Own,
+        (_, database_status) => database_status,
     })
 }
 
-/// Returns the [`refusal`] for [`Applicant::Other`]. A fault of the connection is left to the caller's next step, which
-/// reports it together with others.
+/// Returns the [`refusal`] for [`Applicant::Other`]. Connection errors are ignored here: the caller's next step reports
+/// them together with other errors.
 pub async fn objection(config: &Config) -> Option<Fault> {
     refusal(&read(config, Applicant::Other).await.ok()?, config)
 }
 
-/// Reads the facts that matter for an applicant, and judges them.
-pub async fn standing(installation: &Installation, config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
-    let mut facts = Facts {
+/// Reads the facts that matter for `applicant`, and derives the status of the database from them.
+pub async fn database_status(
+    installation: &Installation,
+    config: &Config,
+    applicant: Applicant,
+) -> Result<DatabaseStatus, Fault> {
+    let mut facts = AdmissionFacts {
         address: database_name(&config.relay.source.connect),
         name: config.serve_name.clone(),
         is_set_up: installation.has("checkpoint"),
         is_declared_copy: installation.is_copy,
         is_being_restored: installation.is_being_restored,
-        ..Facts::default()
+        ..AdmissionFacts::default()
     };
     let read = async {
         if applicant == Applicant::Dev {
@@ -82,56 +89,60 @@ pub async fn standing(installation: &Installation, config: &Config, applicant: A
         Ok::<_, Fault>(())
     };
     match Box::pin(read).await {
-        // The role of a dispatcher or a deliverer needs no more than its own tables, and a restore grants last.
+        // A dispatcher or deliverer role can read only its own tables, and a restore applies the grants last.
         Err(fault) if fault.code == PRIVILEGE && (applicant != Applicant::Serve || facts.is_being_restored) => {
             facts.trace = Some("this role may not read the tables of schema waljet".to_owned());
         }
         read => read?,
     }
-    Ok(Standing::of(&facts, applicant))
+    Ok(DatabaseStatus::of(&facts, applicant))
 }
 
-/// Returns why a database of this standing must not be used. Only the end of a restore comes without a person.
-pub fn refusal(standing: &Standing, config: &Config) -> Option<Fault> {
+/// Returns the error for a database that must not be used. All but an unfinished restore need an operator's decision.
+pub fn refusal(database_status: &DatabaseStatus, config: &Config) -> Option<Fault> {
     let name = database_name(&config.relay.source.connect);
-    Some(match standing {
-        Standing::New | Standing::Own | Standing::OwnForNow(_) | Standing::DeclaredCopy { .. } => return None,
-        Standing::BeingRestored => unfinished_restore(&name),
-        Standing::MayBeCopy(why) => {
+    Some(match database_status {
+        DatabaseStatus::New
+        | DatabaseStatus::Own
+        | DatabaseStatus::OwnForNow(_)
+        | DatabaseStatus::DeclaredCopy { .. } => return None,
+        DatabaseStatus::BeingRestored => unfinished_restore(&name),
+        DatabaseStatus::MayBeCopy(why) => {
             let [copy, original] = ["copy --yes", "serve --is-original"].map(command);
             halt(MAY_BE_COPY, format!("{name} may be a copy: {why}"))
                 .hint(hint!(
-                    "if it is a copy, such as for staging: {}; if it is the original, and no other database \
-                     continues it: {}",
+                    "if it is a copy, such as for staging, run {}; if it is the original, and no other database \
+                     has taken over from it, run {}",
                     copy,
                     original
                 ))
                 .asking_for(Remedy::ConfirmOriginal)
         }
-        Standing::OfAnother(trace) => {
+        DatabaseStatus::OfAnother(trace) => {
             halt(OTHER_INSTALLATION, format!("another installation has used {name}: {trace}")).hint(hint_for_dev())
         }
     })
 }
 
-/// Returns the message and the hint for a process that is admitted now, but may be refused in an outage.
-pub fn warning(standing: &Standing) -> Option<(String, &'static str)> {
-    let Standing::OwnForNow(why) = standing else { return None };
+/// Returns the warning and hint for a process that is admitted now, but may be rejected after a database crash.
+pub fn warning(database_status: &DatabaseStatus) -> Option<(String, &'static str)> {
+    let DatabaseStatus::OwnForNow(why) = database_status else { return None };
     Some((
-        format!("after a crash or a failover of PostgreSQL, a start would take this database for a copy: {why}"),
-        "use the serve.name or the address that waljet serve has; a start of waljet run also ends this",
+        format!("after a PostgreSQL crash or failover, waljet would treat this database as a copy at startup: {why}"),
+        "use the same serve.name or database address as waljet serve; starting waljet run once also clears \
+         this warning",
     ))
 }
 
-/// Returns what `waljet check` says about the standing, if anything.
+/// Returns the result of `waljet check` about the status of the database, if there is a problem.
 pub(crate) async fn check(config: &Config) -> Option<Check> {
     const NAME: &str = "installation";
-    let standing = read(config, Applicant::Other).await.ok()?;
-    let refused = refusal(&standing, config).map(|fault| Check::fault(NAME, fault));
-    refused.or_else(|| warning(&standing).map(|(what, hint)| Check::warning(NAME, what, hint)))
+    let database_status = read(config, Applicant::Other).await.ok()?;
+    let refused = refusal(&database_status, config).map(|fault| Check::fault(NAME, fault));
+    refused.or_else(|| warning(&database_status).map(|(what, hint)| Check::warning(NAME, what, hint)))
 }
 
-/// Says what a developer can do whose database is that of another installation.
+/// Returns the hint for a developer whose database belongs to another installation.
 pub fn hint_for_dev() -> Hint {
     hint!("use a database of your own; for a copy, such as a restored dump: {}", command("copy --dev --yes"))
 }
@@ -142,18 +153,22 @@ pub(crate) fn unfinished_restore(database: &str) -> Fault {
 }
 
 /// Warns a relay that may be about to create a second slot.
-async fn name_other_slots(installation: &Installation, config: &Config) {
+async fn warn_of_other_slots(installation: &Installation, config: &Config) {
     match Box::pin(OtherSlots::find(installation, config)).await {
         Ok(others) => others.iter().for_each(|others| tracing::warn!("{}", others.warning().plain())),
-        Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not look for other slots"),
+        Err(fault) => tracing::warn!(code = %fault.code, error = fault.summary(), "could not check for other slots"),
     }
 }
 
-async fn admit_to(installation: &Installation, config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
-    let standing = standing(installation, config, applicant).await?;
-    refusal(&standing, config).map_or(Ok(standing), Err)
+async fn admit_to_installation(
+    installation: &Installation,
+    config: &Config,
+    applicant: Applicant,
+) -> Result<DatabaseStatus, Fault> {
+    let database_status = database_status(installation, config, applicant).await?;
+    refusal(&database_status, config).map_or(Ok(database_status), Err)
 }
 
-async fn read(config: &Config, applicant: Applicant) -> Result<Standing, Fault> {
-    standing(&Installation::inspect(&config.relay.source).await?, config, applicant).await
+async fn read(config: &Config, applicant: Applicant) -> Result<DatabaseStatus, Fault> {
+    database_status(&Installation::inspect(&config.relay.source).await?, config, applicant).await
 }

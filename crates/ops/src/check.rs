@@ -1,4 +1,4 @@
-//! Checks the configuration against both servers.
+//! `waljet check`: verifies the configuration against PostgreSQL and NATS, and changes nothing.
 
 mod deliverer;
 mod dispatcher;
@@ -23,18 +23,21 @@ use crate::consumers::causes::DEAD_LETTERS;
 use crate::init::Parts;
 use crate::overview::{self, durable_consumers};
 use crate::servers::OtherTables;
-use crate::{Operation, Outcome, admission, copy, durable, proposed_columns, running_relay, served, timers};
+use crate::{Operation, OperationOutcome, admission, copy, durable, proposed_columns, running_relay, served, timers};
 
-/// What a command says that cannot reach the NATS server of `waljet serve`.
-const BUILT_IN: &str = "built in; its stream and the refill are checked only in the folder of the running process";
+#[doc(hidden)]
+pub use crate::compat::check::*;
+
+/// The result of the NATS check when the built-in server of `waljet serve` cannot be reached from here.
+const BUILT_IN: &str = "built in; to check its stream, run this command in the directory of the running process";
 
 /// The results of all checks.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 pub struct Checks {
-    /// Each result.
+    /// The result of each check.
     pub results: Vec<CheckResult>,
-    /// How many faults there are, and what to type next.
+    /// The number of faults, and the command to run next.
     #[serde(skip)]
     pub summary: Hint,
 }
@@ -42,25 +45,25 @@ pub struct Checks {
 /// The result of one check.
 #[derive(Debug, Serialize)]
 pub struct CheckResult {
-    /// What it is about: `postgres`, `nats` or `deliver`.
+    /// The component that was checked: `postgres`, `nats` or `deliver`.
     pub end: &'static str,
-    /// Its name.
+    /// The name of the check.
     pub check: String,
     /// What was found.
     pub message: Hint,
-    /// Whether that is good.
+    /// Whether the check passed.
     #[serde(flatten)]
-    pub verdict: Verdict,
+    pub verdict: CheckOutcome,
     /// For a table that lacks configured columns: a section of the configuration, guessed from the columns that it has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proposal: Option<String>,
 }
 
-/// Whether what a check has found is good, and what to do if not.
+/// Whether a check passed, and what to do if it did not.
 #[derive(Debug, Serialize)]
 #[serde(tag = "result", rename_all = "lowercase")]
 #[allow(missing_docs, reason = "the members are those of a finding")]
-pub enum Verdict {
+pub enum CheckOutcome {
     Ok,
     Warning { hint: Hint },
     Fault { code: Code, action: Action, causes: Vec<String>, hint: Option<Hint> },
@@ -70,20 +73,20 @@ impl CheckResult {
     /// Describes a check of one server or part.
     pub fn new(end: &'static str, check: &Check) -> Self {
         let (message, verdict) = match &check.finding {
-            Finding::Good(found) => (found.into(), Verdict::Ok),
+            Finding::Good(found) => (found.into(), CheckOutcome::Ok),
             Finding::Warning { message, .. } => {
-                (message.into(), Verdict::Warning { hint: check.advice.clone().unwrap_or_default() })
+                (message.into(), CheckOutcome::Warning { hint: check.advice.clone().unwrap_or_default() })
             }
             Finding::Fault(fault) => {
                 let (code, action, causes, hint) = (fault.code, fault.action, fault.causes(), fault.advice.clone());
-                (Hint::from(&fault.message), Verdict::Fault { code, action, causes, hint })
+                (Hint::from(&fault.message), CheckOutcome::Fault { code, action, causes, hint })
             }
         };
         Self { end, check: check.name.clone(), message, verdict, proposal: None }
     }
 }
 
-/// Makes all checks. The role must be able to run the parts of `with`, and those that a running relay has.
+/// Runs all checks. The role must be able to run the parts in `with`, and the parts that a running relay hosts.
 pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
     Box::pin(async move {
         let duties = Box::pin(roles::Duties::of(config, with)).await;
@@ -96,7 +99,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         }
         let delivers = config.deliver.is_used() || duties.deliver == Duty::Certain;
         if delivers {
-            // A fault of a server is already reported, and one cause gives one message.
+            // A server fault has been reported already, and each cause should produce only one message.
             let explained = preflight.has_fault();
             let is_new = |check: &Check| {
                 !explained || !matches!(&check.finding, Finding::Fault(fault) if fault.code != SETTINGS)
@@ -105,7 +108,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         }
         let second_slot = Box::pin(second_slot::check(&config.relay)).await;
         let lacks_slot = |check: &Check| matches!(&check.finding, Finding::Fault(fault) if fault.code == SLOT_MISSING);
-        // A slot that seems abandoned may then be the one that the user means, so dropping it is no advice yet.
+        // A slot that looks abandoned may then be the one that the user wants, so do not advise dropping it.
         if second_slot.is_some() || preflight.postgres.iter().any(lacks_slot) {
             preflight.postgres.retain(|check| check.name != second_slot::NAME);
         }
@@ -118,9 +121,9 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             preflight.postgres.extend(roles::with_access(&config.relay).await);
         }
         let source = &config.relay.source;
-        // The first check is that of the connection.
+        // The first check is the connection check. Any further result shows that the connection works.
         if preflight.postgres.len() > 1 {
-            // In a copy, the other faults follow from this one.
+            // If the database is a copy, that explains the other faults, so it is listed first.
             let of_admission = Box::pin(admission::check(config)).await;
             preflight.postgres.splice(1..1, of_admission);
             let other_tables = Box::pin(OtherTables::find(config)).await.ok().flatten();
@@ -132,7 +135,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
             }
         }
         let only_reads = Box::pin(roles::name_the_relays_role(&config.relay, &mut preflight.postgres)).await;
-        // Such a role runs no other part either.
+        // A read-only role cannot run the dispatcher or the deliverer either.
         preflight.deliver.retain(|_| !only_reads);
         let of_dispatcher = if only_reads { Vec::new() } else { dispatcher::check(config, duties.dispatch).await };
         let has_readers = delivers || !of_dispatcher.is_empty();
@@ -142,7 +145,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         }
         preflight.postgres.extend(Box::pin(streams::of_consumers(config, duties.dispatch)).await);
         if !preflight.nats.iter().any(|check| matches!(check.finding, Finding::Fault(_))) {
-            // Those who may not list the consumers learn nothing about them, and need no warning for it.
+            // A NATS user that may not list consumers gets neither these checks nor a warning about them.
             if let Ok(stream) = durable_consumers(config).await {
                 preflight.nats.extend(durable::checks(config, &stream));
             }
@@ -165,7 +168,7 @@ pub fn check(config: &Config, with: Parts) -> Operation<'_, Checks> {
         Box::pin(propose_columns(config, &mut results)).await;
         let summary =
             preflight.summary(runs, |name| if name == "run" { Hint::from(StartRelay) } else { with.command(name) });
-        Ok(Outcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
+        Ok(OperationOutcome::of(Checks { results, summary }).shows_fault(preflight.has_fault()))
     })
 }
 
@@ -179,7 +182,7 @@ async fn dead_letters_of_readers(config: &Config) -> Vec<Check> {
     problems.into_iter().filter(|problem| problem.state == DEAD_LETTERS).map(warning).collect()
 }
 
-/// Adds the protections that logins lack. This comes last, since the connections of the other checks find them.
+/// Warns about insecure connections. Runs last, because the connections of the other checks detect the weaknesses.
 fn warn_of_weak_logins(config: &Config, preflight: &mut Preflight) {
     for (message, hint) in config.ignored_protections() {
         preflight.postgres.push(Check::warning("login", message, hint));
@@ -190,10 +193,10 @@ fn warn_of_weak_logins(config: &Config, preflight: &mut Preflight) {
     }
 }
 
-/// Adds a proposal to the fault of each table that lacks columns. Both are in the order of the tables.
+/// Adds a proposed configuration to the fault of each table that lacks columns. Both lists are in table order.
 async fn propose_columns(config: &Config, results: &mut [CheckResult]) {
     let lacks_columns =
-        |result: &&mut CheckResult| matches!(result.verdict, Verdict::Fault { code, .. } if code == COLUMN_MISSING);
+        |check: &&mut CheckResult| matches!(check.verdict, CheckOutcome::Fault { code, .. } if code == COLUMN_MISSING);
     let faults: Vec<_> = results.iter_mut().filter(lacks_columns).collect();
     if faults.is_empty() {
         return;

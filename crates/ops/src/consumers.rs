@@ -1,4 +1,4 @@
-//! The consumers of workers and of the crate `waljet-consumer`: list, rewind and remove.
+//! `waljet consumers`: lists and manages the consumers of workers, and those built with the `waljet-consumer` crate.
 
 mod backfill;
 pub(crate) mod causes;
@@ -11,15 +11,15 @@ pub mod gaps_at_start;
 pub(crate) mod given_up;
 mod handlers;
 pub(crate) mod location;
-pub(crate) mod monitor;
 mod pause;
 mod polling;
 pub(crate) mod problems;
-pub(crate) mod reading;
+pub(crate) mod reader;
 mod rename;
 mod settings;
 mod silence;
 mod skip;
+pub(crate) mod status_tracker;
 mod timers;
 mod type_index;
 mod unprocessed;
@@ -41,63 +41,66 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_relay::RelayOptions;
 
 pub use self::backfill::{BackfillRequest, Backfilled};
-pub use self::causes::Cause;
+pub use self::causes::WaitCause;
 pub use self::failed_events::{FailedEvents, ListedEvent};
 pub use self::gap::{GapAcceptance, GapDecision};
 pub use self::given_up::GivenUp;
-pub use self::handlers::{Handler, HandlerState};
-use self::location::{Location, find, locate_unless, nothing_to_do};
-pub use self::monitor::ConsumersStatus;
+pub use self::handlers::{HandlerState, HandlerSummary};
+use self::location::{Location, find, locate_unless, succeed_unchanged};
 pub use self::pause::{PauseChange, PauseRequest};
 use self::problems::of_consumer;
-pub use self::reading::{ConsumerState, WorkersState, database_name};
-use self::reading::{Reader, gap, stream_of};
+use self::reader::{ConsumerReader, gap, stream_of};
+pub use self::reader::{ConsumerState, WorkersState, database_name};
 pub use self::rename::Rename;
 pub use self::settings::{Binding, Move, MoveRequest};
 pub use self::skip::{SkipRequest, Skipped};
+pub use self::status_tracker::ConsumersStatus;
 pub use self::unprocessed::Unprocessed;
 pub use self::workers::TypeRemoval;
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
-use crate::loss::Loss;
-use crate::problem::why_unread;
+use crate::loss::LostEventCount;
+use crate::problem::explain_read_failure;
 use crate::streams::Streams;
-use crate::{Effect, Operation, Outcome, earlier};
+use crate::{Effect, Operation, OperationOutcome, earlier};
 
-/// The consumers of some databases.
+#[doc(hidden)]
+pub use crate::compat::consumers::*;
+
+/// The operations on the consumers in a set of databases.
 #[derive(Debug)]
 pub struct Consumers {
-    /// Where they are.
+    /// The databases that are searched for consumers.
     pub databases: Vec<ConnectOptions>,
     streams: Streams,
     /// The relay whose outbox can fill a gap.
     relay: Box<RelayOptions>,
 }
 
-/// How far a consumer is to go back.
+/// A request to move a consumer's position back.
 #[derive(Clone, Copy, Debug)]
 pub struct RewindRequest<'a> {
     /// The consumer.
     pub name: &'a str,
-    /// It processes the events again that its stream has stored since this time.
+    /// The consumer reprocesses the events that the stream has stored since this time.
     pub since: Timestamp,
-    /// Whether it also gets the events that are older than the declaration of their type.
+    /// Whether the consumer also gets events that are older than the declaration of their type.
     pub before_declaration: bool,
 }
 
-/// How a position is moved back.
+/// The result of a rewind.
 #[derive(Debug, Serialize)]
 pub struct Rewind {
     /// The consumer.
     pub name: String,
-    /// Its stream.
+    /// The consumer's stream.
     pub stream: String,
-    /// The position before.
+    /// The position before the rewind.
     pub from: u64,
-    /// The position afterwards.
+    /// The position after the rewind.
     pub to: u64,
-    /// The messages between them, including those of other subjects.
+    /// The number of messages between the two positions, including messages on other subjects.
     pub messages: u64,
-    /// The types that were declared later than the time. Their earlier events come only with `before_declaration`.
+    /// The types declared after the requested time. Their earlier events are delivered only with `before_declaration`.
     pub later_types: Vec<String>,
     /// `false` in a dry run.
     pub rewound: bool,
@@ -108,26 +111,26 @@ pub struct Rewind {
 pub struct Removal {
     /// The consumer.
     pub name: String,
-    /// The process that works for it now.
+    /// The process that currently owns the consumer.
     pub owner: Option<String>,
-    /// Its events that wait in the database.
+    /// The number of events waiting in the database.
     pub waiting: u64,
-    /// Its events that wait in the stream, if a dry run could count them.
+    /// The number of events waiting in the stream, if a dry run could count them.
     pub in_stream: Option<u64>,
-    /// Its dead letters.
+    /// The number of dead letters.
     pub dead_letters: u64,
-    /// The timers of its types that wait, if they can be read.
+    /// The number of pending timers for the consumer's types, if they can be read.
     pub timers: Option<u64>,
     /// `false` in a dry run.
     pub removed: bool,
 }
 
 impl Consumers {
-    /// Takes those of `database`, or else of `consumers.databases` and the databases that the dispatcher serves.
+    /// Uses `database` if given, and otherwise `consumers.databases` and the databases that the dispatcher serves.
     pub fn new(config: &Config, database: Option<ConnectOptions>) -> Self {
         let (watched, served) = (&config.consumer_databases, &config.dispatch.options.databases);
         let is_new = |database: &&_| watched.iter().all(|known| database_name(known) != database_name(database));
-        // The list may name the relay's own database by another address, such as that of a pooler or a standby.
+        // The list may contain the relay's own database under another address, such as a pooler or a standby.
         let own =
             Some(&config.relay.source.connect).filter(|own| watched.iter().all(|known| known.dbname() != own.dbname()));
         let others =
@@ -143,33 +146,36 @@ impl Consumers {
         self
     }
 
-    /// Reports what can be read, even if a server does not answer.
+    /// Lists the consumers. If a server is unreachable, still reports whatever can be read.
     pub fn list(&self) -> Operation<'_, Vec<ConsumerState>> {
         Box::pin(async move {
             let (mut all, mut remarks, mut faults) = (Vec::new(), Vec::new(), Vec::new());
-            let read = |database| async move { Reader::new(database, self.streams.clone()).read_and_count().await };
+            let read =
+                |database| async move { ConsumerReader::new(database, self.streams.clone()).read_and_count().await };
             for (database, (found, fault)) in self.databases.iter().zip(join_all(self.databases.iter().map(read)).await)
             {
                 if found.is_empty() && fault.is_none() {
                     let database = plain_text(&database_name(database));
                     remarks.push(hint!(
-                        "{database} has no consumers of the crate waljet-consumer; --database URL names another \
+                        "{database} has no consumers of the crate waljet-consumer; use --database URL for another \
                          database"
                     ));
                 }
                 match fault {
-                    // The grants for watchers of release 0.2.0 show only a part, and scripts rely on the exit code.
-                    Some(fault) if fault.code == PRIVILEGE && !found.is_empty() => remarks.push(why_unread(&fault)),
+                    // Watcher roles from release 0.2.0 can read only some columns, and scripts rely on the exit code.
+                    Some(fault) if fault.code == PRIVILEGE && !found.is_empty() => {
+                        remarks.push(explain_read_failure(&fault));
+                    }
                     fault => faults.extend(fault),
                 }
                 all.extend(found);
             }
             remarks.extend(all.iter().flat_map(of_consumer).map(|problem| problem.line()));
-            Ok(Outcome::of(all).remarks(remarks).missing(faults))
+            Ok(OperationOutcome::of(all).remarks(remarks).missing(faults))
         })
     }
 
-    /// Lets a consumer process the events again that its stream has stored since a time.
+    /// Moves a consumer back, so that it reprocesses the events that its stream has stored since a time.
     pub fn rewind<'a>(
         &'a self,
         request: RewindRequest<'a>,
@@ -190,23 +196,26 @@ impl Consumers {
             };
             let rewound = effect.is_confirmed();
             let lock = if rewound { Some(tables.hold_clean_up(&consumer.stream, reporter).await?) } else { None };
-            // It may have come further during the wait, and the cleanup with it.
+            // While we waited for the lock, the consumer and the cleanup may have advanced.
             let consumer = tables.consumers().await?.into_iter().find(|row| row.name == name).unwrap_or(consumer);
             let stream = stream_of(&self.streams, &consumer, 0).await?;
             // A new position would hide the gap.
             if let Some(code) = gap(&consumer, &stream, &self.streams).await? {
                 let stream = &consumer.stream;
-                let what = format!("stream {stream:?} does not continue at the position of consumer {name:?} ({code})");
-                let hint = "check that nats.url names the consumer's server; if so, start the service: its error says \
-                    how to continue";
+                let what = format!(
+                    "stream {stream:?} does not continue at the position of consumer {name:?}, so events may be \
+                     missing ({code})"
+                );
+                let hint = "check that nats.url points to the consumer's NATS server; if it does, start the \
+                    service, whose error explains how to continue";
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             let after = stream.last_before(since).await?;
             let expired = (after > 0 && after < stream.bounds.first).then(|| {
                 hint!(
                     "the stream has no messages before sequence {}; {} publishes older events. If more messages \
-                     expire before the consumer has read them again, it stops at a gap, and its waiting events and \
-                     dead letters among them are lost",
+                     expire before the consumer has read them again, the consumer stops, and any of its waiting events \
+                     and dead letters among those messages are lost",
                     stream.bounds.first.to_string(),
                     command("replay")
                 )
@@ -221,8 +230,8 @@ impl Consumers {
                 let pattern = &own.range.pattern;
                 let declared_at = own.range.since.map(Timestamp).and_then(commit_time).unwrap_or_default();
                 hint!(
-                    "events of {pattern} from before {declared_at} do not come, because the type was declared only \
-                     then; to get them, too, add --before-declaration; to get only them, and repeat nothing: {}",
+                    "events of {pattern} from before {declared_at} are not delivered, because the type was declared at \
+                     that time; to include them, add --before-declaration; to get only them, and repeat nothing: {}",
                     backfill_command(name, pattern, "")
                 )
                 .escaped()
@@ -231,7 +240,11 @@ impl Consumers {
             let (stream, messages) = (consumer.stream, from - to);
             let report = Rewind { name: consumer.name, stream, from, to, messages, later_types, rewound };
             let what = format!("consumer {name:?} would repeat the effects of its events after sequence {after}");
-            Ok(Outcome::of(report).remarks(beyond).remarks(expired).remarks(skipped).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report)
+                .remarks(beyond)
+                .remarks(expired)
+                .remarks(skipped)
+                .and(effect.confirm(&what)))
         })
     }
 
@@ -240,7 +253,9 @@ impl Consumers {
         Box::pin(async move {
             let at = match locate_unless(&self.databases, name, |_| true).await? {
                 Ok(location) => location,
-                Err(why) => return nothing_to_do(why, effect, Removal { name: name.to_owned(), ..Removal::default() }),
+                Err(why) => {
+                    return succeed_unchanged(why, effect, Removal { name: name.to_owned(), ..Removal::default() });
+                }
             };
             rename::refuse_removal_of_alias(name, &at.name)?;
             let declaration = match at.declaration.clone() {
@@ -248,13 +263,14 @@ impl Consumers {
                 known => known,
             };
             if declaration.as_ref().is_some_and(|declaration| declaration.has_workers()) {
-                let what = format!("workers of consumer {name:?} ask for events");
-                let hint = "stop them first: they would declare it again, and process the whole stream again";
+                let what = format!("workers of consumer {name:?} are still running");
+                let hint =
+                    "stop them first: otherwise they would recreate the consumer, and process the whole stream again";
                 return Err(halt(CONSUMER_IN_USE, what).hint(hint).into());
             }
             let types: Vec<&str> = declaration.iter().flat_map(|row| &row.types).map(String::as_str).collect();
             let timers = if types.is_empty() { None } else { self.waiting_timers(&types, None).await };
-            let loss = Loss::count(effect, Box::pin(self.count_in_stream(&at))).await;
+            let loss = LostEventCount::count(effect, Box::pin(self.count_in_stream(&at))).await;
             let Location { tables, consumer, .. } = at;
             let removed = effect.is_confirmed();
             match &consumer {
@@ -280,12 +296,12 @@ impl Consumers {
                  {loss} from the stream",
                 waiting + dead_letters
             );
-            Ok(Outcome::of(report).remarks(loss.remark()).remark(again).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report).remarks(loss.remark()).remark(again).and(effect.confirm(&what)))
         })
     }
 }
 
-/// Says that a time is no place in a stream, if it is in the future and `is_at_end` of that stream.
+/// Returns a remark if `since` is in the future and maps to the end of the stream (`is_at_end`).
 fn beyond_the_stream(since: Timestamp, is_at_end: bool) -> Option<String> {
     let time = commit_time(since).unwrap_or_default();
     (is_at_end && earlier(since) > now()).then(|| format!("{time} is in the future, so the consumer was not moved"))

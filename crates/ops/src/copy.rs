@@ -1,7 +1,7 @@
-//! `waljet copy`: says that a database is a copy, which waljet cannot tell from a failover.
+//! `waljet copy`: declares that a database is a copy. waljet cannot distinguish a copy from a failover by itself.
 //!
-//! On the original, the command would lose positions and dead letters. So it first looks for signs of the original:
-//! a process that works with the database, and a stream that is in use. Until then, it changes nothing.
+//! Run on the original, the command would destroy positions and dead letters. So before it changes anything, it checks
+//! for signs of the original: a process that is using the database, or a stream that is in use.
 
 mod report;
 mod stream;
@@ -19,16 +19,16 @@ use waljet_relay::RelayOptions;
 pub use self::report::{PausedConsumer, Separation};
 pub use self::stream::forget_earlier_copy;
 use crate::admission::unfinished_restore;
-use crate::consumers::reading::database_name;
+use crate::consumers::reader::database_name;
 use crate::error::DATABASE_IN_USE;
 use crate::init::relay_alone;
-use crate::loss::Loss;
-use crate::{Effect, Outcome};
+use crate::loss::LostEventCount;
+use crate::{Effect, OperationOutcome};
 
-/// The name of the command's sessions. With a pooler they outlive it, and must not look like those of a relay.
+/// The `application_name` of the command's sessions. A pooler keeps them open, so they must not look like a relay's.
 const APPLICATION_NAME: &str = "waljet copy";
 
-/// The gaps that a copy shows if nobody has run the command.
+/// The gaps that occur in a copy for which `waljet copy` has not been run.
 const SIGNS_OF_A_COPY: [Code; 9] = [
     gap::OTHER_CLUSTER,
     gap::STREAM_AHEAD,
@@ -41,7 +41,7 @@ const SIGNS_OF_A_COPY: [Code; 9] = [
     waljet_deliver::error::GAP,
 ];
 
-/// What the command is about.
+/// Which database the command applies to.
 #[derive(Debug)]
 pub enum Scope {
     /// The database of `postgres.url`, and the stream of the configuration. A relay can start afterwards.
@@ -53,7 +53,7 @@ pub enum Scope {
         /// Whether `waljet dev` starts its own NATS server, which cannot have the original's stream.
         starts_nats: bool,
     },
-    /// The same for `waljet serve`.
+    /// The database of `waljet serve`, which also sets up its relay by itself.
     Serve {
         /// Whether `waljet serve` starts its own NATS server.
         starts_nats: bool,
@@ -61,7 +61,7 @@ pub enum Scope {
 }
 
 /// Pauses the consumers, targets and timers of a copy, and lets it begin with its own stream.
-pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<'a, Outcome<Separation>> {
+pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<'a, OperationOutcome<Separation>> {
     Box::pin(async move {
         let mut relay = config.relay.clone();
         let database = if let Scope::Database(database) = scope { &**database } else { &relay.source.connect };
@@ -82,9 +82,9 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
         let next = report::next_steps(config, scope, &contents);
         let stream = starts_relay.then(|| relay.stream.stream.clone());
         let outbox: Vec<_> = relay.tables().map(|(_, name)| name.clone()).collect();
-        let skipped_rows = Loss::count(effect, Box::pin(installation.outbox_rows(&outbox))).await.events();
+        let skipped_rows = LostEventCount::count(effect, Box::pin(installation.outbox_rows(&outbox))).await.events();
         let outcome =
-            Outcome::of(Separation { skipped_rows, ..Separation::new(name, contents, stream, scope, effect) });
+            OperationOutcome::of(Separation { skipped_rows, ..Separation::new(name, contents, stream, scope, effect) });
         if !effect.is_confirmed() {
             return Ok(outcome.and(effect.confirm(&would)));
         }
@@ -92,7 +92,7 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
             Box::pin(installation.separate()).await.map_err(hint_owner)?;
             return Ok(outcome.remarks(next));
         }
-        // The stream comes first: only the broker knows whether the original's stream has the same subjects.
+        // Create the stream first: only NATS knows whether its subjects overlap those of the original's stream.
         stream::create(&relay).await?;
         Box::pin(installation.separate()).await.map_err(hint_owner)?;
         Ok(match Box::pin(set_up_relay(&relay)).await {
@@ -102,8 +102,8 @@ pub fn declare<'a>(config: &'a Config, scope: &'a Scope, effect: Effect) -> Job<
     })
 }
 
-/// Names the command in the hint of a gap that a copy may show. If the copy accepts the gap instead, it sends
-/// webhooks to the customers of production.
+/// Adds `waljet copy` to the hint of a gap that can occur in a copy. If the operator accepted the gap instead, the copy
+/// would send webhooks to production customers.
 pub fn add_to_hint(fault: &mut Fault) {
     if fault.action == Action::Gap
         && SIGNS_OF_A_COPY.contains(&fault.code)
@@ -115,7 +115,7 @@ pub fn add_to_hint(fault: &mut Fault) {
     }
 }
 
-/// Reads the contents, unless the database may be the original.
+/// Reads the contents of the database, or fails if it may be the original.
 async fn inspect(relay: &RelayOptions) -> Result<(Installation, Contents), Fault> {
     let name = database_name(&relay.source.connect);
     let installation = Installation::open(&relay.source.connect, &relay.source).await?;
@@ -127,8 +127,8 @@ async fn inspect(relay: &RelayOptions) -> Result<(Installation, Contents), Fault
         return Err(unfinished_restore(&name));
     }
     if let Some(process) = installation.running_process(Counted::ProgramAndServices).await? {
-        let what = format!("nothing was changed: {name} may be the original, because {process} works with it");
-        let hint = "correct the URL; if this is the copy, stop its processes of waljet and repeat the command";
+        let what = format!("nothing was changed: {name} may be the original, because {process} is using it");
+        let hint = "correct the URL; if this is the copy, stop each process of waljet and repeat the command";
         return Err(halt(DATABASE_IN_USE, what).hint(hint));
     }
     let contents = installation.contents().await?;

@@ -1,4 +1,4 @@
-//! Events that the relay cannot publish, that a consumer cannot process, or that a target does not accept.
+//! `waljet dead-letters`: manages events that the relay cannot publish, a consumer cannot process, or a target rejects.
 //!
 //! The operations only record decisions. The running relay, consumer or deliverer acts on them within about a second.
 
@@ -18,44 +18,47 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Scope};
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-pub use self::decide::{Decisions, LetterResult, Selection};
+pub use self::decide::{DeadLetterSelection, Decisions, LetterResult};
 pub use self::edit::{EditRequest, NewPayload};
 pub use self::filter::Filter;
 pub use self::show::{Details, ExplainedDeadLetter, FailedTry, ShowRequest};
-use self::store::Store;
+use self::store::DeadLetterBackend;
 use crate::consumers::{Consumers, location};
 use crate::type_filter::{HOW_TO_ASK, check_type};
-use crate::{Operation, Outcome, Redaction};
+use crate::{Operation, OperationOutcome, Redaction};
 
-/// Whose dead letters are meant.
+#[doc(hidden)]
+pub use crate::compat::dead_letters::*;
+
+/// Selects a dead-letter queue by its owner.
 #[derive(Clone, Copy, Debug)]
-pub enum Owner<'a> {
-    /// The relay's.
+pub enum DeadLetterOwner<'a> {
+    /// The dead letters of the relay.
     Relay,
-    /// Those of the consumer with this name.
+    /// The dead letters of the named consumer.
     Consumer(&'a Consumers, &'a str),
-    /// Those of the target with this name.
+    /// The dead letters of the named webhook target.
     Target(&'a str),
 }
 
 /// The dead letters of one owner.
 pub struct DeadLetters<'a> {
     config: &'a Config,
-    store: Store,
+    store: DeadLetterBackend,
     redaction: Redaction,
 }
 
-/// Some dead letters, in the order of their numbers.
+/// A page of dead letters, ordered by number.
 #[derive(Debug, Serialize)]
-pub struct Listing {
-    /// The first ones.
+pub struct DeadLetterListing {
+    /// The dead letters within the limit.
     pub letters: Vec<Summary>,
     /// How many more there are.
     pub more: usize,
 }
 
-impl Listing {
-    /// Returns the JSON of the command, which has to stay an array. So its last element says how many are left out.
+impl DeadLetterListing {
+    /// Returns the JSON output, which must remain an array. Its last element carries the number of omitted entries.
     #[must_use]
     pub fn into_array(mut self) -> Vec<Summary> {
         if let Some(last) = self.letters.last_mut() {
@@ -65,7 +68,7 @@ impl Listing {
     }
 }
 
-/// A dead letter as lists show it.
+/// A dead letter as it appears in a list.
 #[derive(Debug, Serialize)]
 #[allow(missing_docs, reason = "the members of a record, as text")]
 pub struct Summary {
@@ -86,39 +89,39 @@ pub struct Summary {
     pub attempts: u32,
     pub payload_bytes: Option<u64>,
     pub sequence: Option<u64>,
-    /// See [`Listing::into_array`].
+    /// See [`DeadLetterListing::into_array`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub more: Option<usize>,
 }
 
 impl<'a> DeadLetters<'a> {
-    /// Finds the owner.
-    pub fn of<'b>(config: &'a Config, owner: Owner<'b>) -> Operation<'b, Self>
+    /// Looks up the owner, and opens its dead-letter queue.
+    pub fn of<'b>(config: &'a Config, owner: DeadLetterOwner<'b>) -> Operation<'b, Self>
     where
         'a: 'b,
     {
         Box::pin(async move {
             let store = match owner {
-                Owner::Relay => Store::Relay(RelayDeadLetters::new(&config.relay)),
-                Owner::Consumer(consumers, name) => {
+                DeadLetterOwner::Relay => DeadLetterBackend::Relay(RelayDeadLetters::new(&config.relay)),
+                DeadLetterOwner::Consumer(consumers, name) => {
                     let (tables, consumer) = location::find(&consumers.databases, name).await?;
-                    Store::Consumer(tables.keeping(config.relay.dead_letters.keep), consumer)
+                    DeadLetterBackend::Consumer(tables.keeping(config.relay.dead_letters.keep), consumer)
                 }
-                Owner::Target(name) => {
+                DeadLetterOwner::Target(name) => {
                     let targets = Targets::new(&config.relay.source.connect);
-                    Store::Target(targets.clone(), targets.named(name).await?.0)
+                    DeadLetterBackend::Target(targets.clone(), targets.named(name).await?.0)
                 }
             };
-            Ok(Outcome::of(Self { config, store, redaction: Redaction::of(config) }))
+            Ok(OperationOutcome::of(Self { config, store, redaction: Redaction::of(config) }))
         })
     }
 
     /// Lists at most `limit` dead letters and events that wait for them, without payloads.
-    pub fn list(&self, filter: Filter, states: Vec<DeadLetterState>, limit: usize) -> Operation<'_, Listing> {
+    pub fn list(&self, filter: Filter, states: Vec<DeadLetterState>, limit: usize) -> Operation<'_, DeadLetterListing> {
         Box::pin(async move {
             let scope = if states.iter().copied().all(is_open) { Scope::Open } else { Scope::All };
             let (mut letters, mut more) = (Vec::new(), 0);
-            let each = |record: DeadLetterRecord| match filter.takes(&record) {
+            let each = |record: DeadLetterRecord| match filter.matches(&record) {
                 true if letters.len() < limit => letters.push(self.summary(&record)),
                 wanted => more += usize::from(wanted),
             };
@@ -130,7 +133,7 @@ impl<'a> DeadLetters<'a> {
                 _ => Some(format!("{more} more; --limit {} shows them, too", letters.len() + more)),
             };
             let how_to_ask = (letters.is_empty() && more == 0 && filter.names_events()).then_some(HOW_TO_ASK);
-            Ok(Outcome::of(Listing { letters, more })
+            Ok(OperationOutcome::of(DeadLetterListing { letters, more })
                 .remarks(warning)
                 .remarks(of_type)
                 .remarks(remark)

@@ -1,8 +1,8 @@
-//! Writes the configuration for an outbox and a stream that exist already. It only reads.
+//! `waljet config detect`: generates a configuration for an existing outbox table and stream. It changes nothing.
 //!
-//! This file asks the servers. `plan` makes a first guess with `columns` and `subjects`. `messages` samples the streams,
-//! `pairing` finds the rows of those messages, and `learn` corrects the guess from the pairs. `setting` writes the
-//! result, `compare` tries it on the pairs, and `verdict` and `preview` report that.
+//! This file queries the servers. `plan` makes a first guess, using `columns` and `subjects`. `messages` samples the
+//! streams, `pairing` matches those messages to their rows, and `learn` corrects the guess from the pairs. `setting`
+//! writes the result as TOML, `compare` tests it against the pairs, and `summary` and `preview` report the outcome.
 
 mod columns;
 mod compare;
@@ -18,10 +18,10 @@ mod preview;
 mod secrets;
 pub(crate) mod setting;
 mod subjects;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod values;
-mod verdict;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -39,35 +39,38 @@ use waljet_postgres::{ConnectOptions, SourceOptions, TableName, TableSample, eve
 use waljet_relay::{RelayOptions, gap};
 
 use self::columns::Essentials;
-pub use self::compare::{Comparison, Difference, MessagePart};
-pub use self::mark::Mark;
+pub use self::compare::{Difference, MessageComparison, MessagePart};
+pub use self::mark::SentMark;
 use self::messages::StreamSample;
 use self::next_steps::{Handover, Slots};
 use self::pairing::{Candidates, Pairing};
-use self::plan::Plan;
-pub use self::preview::{Message, Preview};
+use self::plan::ConfigPlan;
+pub use self::preview::{Preview, PreviewMessage};
 pub use self::setting::Setting;
-use self::verdict::Evidence;
+use self::summary::Evidence;
 use crate::servers::Choice;
-use crate::{Outcome, Redaction};
+use crate::{OperationOutcome, Redaction};
 
-/// A configuration, and what it would do.
+#[doc(hidden)]
+pub use crate::compat::detect::*;
+
+/// A detected configuration, with a preview of its effects.
 #[derive(Debug, Serialize)]
 pub struct Detected {
-    /// The text of the file.
+    /// The configuration as TOML.
     pub config: String,
-    /// The same as values.
+    /// The configuration as individual settings.
     pub settings: Vec<Setting>,
-    /// What becomes of the rows of each table.
+    /// For each table, the messages that its rows would produce.
     pub tables: Vec<Preview>,
     /// The next commands, with comments between them.
     pub next: Vec<Hint>,
     /// How waljet's messages compare with those in the stream.
-    pub comparison: Comparison,
+    pub comparison: MessageComparison,
 }
 
 /// Detects the configuration for these tables, or for the only outbox if none is named.
-pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome<Detected>> {
+pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, OperationOutcome<Detected>> {
     Box::pin(async move {
         let (given, relay) = (waljet_config::read(&choice.inputs).0, &choice.config.relay);
         let tables = Box::pin(sample(&relay.source.connect, named)).await?;
@@ -76,8 +79,8 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
             Err(fault) => (Vec::new(), Some(fault.summary())),
         };
         streams.retain(|stream| !given.is_given("nats.stream") || stream.name == relay.stream.stream);
-        let mut guess = Plan::guess(&tables, &streams);
-        // A named stream is the team's, also if no column has its subjects.
+        let mut guess = ConfigPlan::guess(&tables, &streams);
+        // A stream that the user has specified is the right one, even if no column contains its subjects.
         guess.stream = guess.stream.or(streams.first().filter(|_| given.is_given("nats.stream")));
 
         let redaction = Redaction::of(&choice.config);
@@ -90,7 +93,7 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         detected.relay.lane.shared = plan.stream.is_some();
         let (samples, failure) = (&samples, unread.as_deref());
         let evidence = Evidence { samples, pairing: &pairing, guess: &guess, plan: &plan, config: &detected, failure };
-        let (comparison, mut lines) = evidence.verdict()?;
+        let (comparison, mut lines) = evidence.summary()?;
         lines.extend(warnings);
 
         add_servers(&mut settings, &given);
@@ -98,14 +101,14 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         let slots = Box::pin(add_slot(&mut settings, &source, &given)).await?;
         let handover = Box::pin(Handover::inspect(&source.connect, &tables, named, slots)).await;
         if unread.is_some() {
-            let doubt = "NATS could not be asked. If you have a stream, set NATS_URL and repeat the detection.";
+            let doubt = "NATS could not be queried. If you have a stream, set NATS_URL and repeat the detection.";
             settings.push(Setting::new("nats.stream", Value::Null).doubt(doubt));
         }
 
         if let Some(existing) = plan.stream {
             let mut proposed = RelayOptions { stream: detected.relay.stream.clone(), ..relay.clone() };
             proposed.stream.stream.clone_from(&existing.name);
-            // The search for another relay's last event would read thousands of messages of a stream that has none.
+            // Searching a stream without waljet events for another relay's last event would read thousands of messages.
             let is_searched = samples.iter().any(|of| of.stream.name == existing.name && of.may_have_waljet_events());
             if is_searched && let Some(conflict) = gap::other_clusters_events(&proposed).await {
                 let what = format!("{} [{}]", conflict.message, conflict.code);
@@ -127,14 +130,14 @@ pub fn detect<'a>(choice: &'a Choice, named: &'a [TableName]) -> Job<'a, Outcome
         let steps = next.iter().map(|step| hint!("  {}", step));
         let remarks: Vec<_> = lines.into_iter().map(|line| Hint::from(line).escaped()).chain(steps).collect();
         let config = setting::toml(&settings);
-        Ok(Outcome::of(Detected { config, settings, tables, next, comparison }).remarks(remarks))
+        Ok(OperationOutcome::of(Detected { config, settings, tables, next, comparison }).remarks(remarks))
     })
 }
 
-/// Reads in full the rows that the messages may come from, and pairs them.
+/// Reads the complete rows from which the sampled messages may have come, and pairs them with the messages.
 async fn pair<'a>(
     connect: &ConnectOptions,
-    guess: &Plan<'_>,
+    guess: &ConfigPlan<'_>,
     samples: &'a [StreamSample<'a>],
     redaction: &Redaction,
 ) -> Pairing<'a> {
@@ -154,11 +157,11 @@ async fn pair<'a>(
 
 /// Corrects the guess from the pairs, or else from Debezium's messages. Returns the plan, and notes and warnings.
 fn learned_plan<'a>(
-    guess: &Plan<'a>,
+    guess: &ConfigPlan<'a>,
     pairing: &Pairing<'a>,
     samples: &'a [StreamSample<'a>],
     redaction: &Redaction,
-) -> (Plan<'a>, Vec<String>) {
+) -> (ConfigPlan<'a>, Vec<String>) {
     let (mut plan, mut lines) = (guess.clone(), Vec::new());
     let of_debezium = Vec::from_iter(pairing.stream.is_none().then(|| debezium::recognize(guess, samples)).flatten());
     let pairs = if of_debezium.is_empty() { &pairing.tables } else { &of_debezium };
@@ -186,7 +189,7 @@ fn learned_plan<'a>(
     }
 }
 
-/// Turns the steps into comments, so that nobody pastes them without a decision.
+/// Comments out the steps, so that the user does not paste them without reviewing the differences.
 fn as_comments(steps: &[Hint]) -> Vec<Hint> {
     let comment = |step: &Hint| if step.plain().starts_with('#') { step.clone() } else { hint!("#   {}", step) };
     ["# if you accept these differences:".into()].into_iter().chain(steps.iter().map(comment)).collect()
@@ -211,7 +214,7 @@ async fn sample(connect: &ConnectOptions, named: &[TableName]) -> Result<Vec<Tab
         let Essentials { id, payload } = Essentials::of(&table);
         if id.is_none() || payload.is_none() {
             let part = if id.is_none() { "a unique id" } else { "a payload" };
-            let hint = "add such a column, write [outbox.columns] yourself, or name another table with --table";
+            let hint = "add such a column, write [outbox.columns] yourself, or specify another table with --table";
             return Err(halt(COLUMN_MISSING, format!("no column of {name} looks like {part}")).hint(hint));
         }
         if tables.iter().all(|earlier| earlier.name != *name) {
@@ -225,23 +228,23 @@ fn with_candidates(mut fault: Fault, candidates: &[TableName]) -> Fault {
     let names: Vec<_> = candidates.iter().map(table_text).collect();
     let detect = |name: &str| command(format!("config detect {}", shell_option("--table", name)));
     let Some(first) = names.first() else {
-        return fault.hint(hint!("name your table with {}, or create one with {}", detect("NAME"), command("init")));
+        return fault.hint(hint!("specify your table with {}, or create one with {}", detect("NAME"), command("init")));
     };
     fault.message = format!("{}; candidates: {}", fault.message, names.join(", "));
-    fault.hint(hint!("name each of your outbox tables with a --table, as in: {}", detect(first)))
+    fault.hint(hint!("specify each of your outbox tables with --table, as in: {}", detect(first)))
 }
 
-/// Keeps what the present file says about the servers. Variables stay variables, since they differ between machines.
+/// Keeps the server settings of the current file. Environment variables are not copied: they differ between machines.
 fn add_servers(settings: &mut Vec<Setting>, given: &Effective) {
     for (key, value) in server_settings(given) {
-        let doubt = format!("{key} has a secret, and is left out. Set it again, here or in the environment.");
+        let doubt = format!("{key} contains a secret, and is left out. Set it again, here or in the environment.");
         settings.retain(|detected| detected.key != key);
         settings.push(Setting::new(key, value.clone()).doubt_if(value.is_none(), doubt));
     }
 }
 
-/// Adds the publication of a named slot, if that slot exists. Other slots are only proposed: reading one
-/// takes its changes away from the program to which it belongs.
+/// Adds the publication of the configured slot, if that slot exists. Other slots are only suggested, because reading a
+/// slot consumes changes that its owner then never gets.
 async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &Effective) -> Result<Slots, Fault> {
     let is_named = given.is_given("postgres.slot");
     let Some(slot) = (if is_named { existing_slot::inspect(source).await? } else { None }) else {
@@ -252,7 +255,7 @@ async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &E
         let mut others = Installation::inspect(source).await?.usable_slots().await?;
         for slot in &others {
             add_doubt(format!(
-                "If slot {slot:?} is that of your present relay, repeat the detection with --slot {slot}."
+                "If slot {slot:?} belongs to your present relay, repeat the detection with --slot {slot}."
             ));
         }
         others.retain(|slot| *slot != source.slot);
@@ -262,7 +265,7 @@ async fn add_slot(settings: &mut Vec<Setting>, source: &SourceOptions, given: &E
         && slot.configured != Configured::Fits
         && !given.is_given("postgres.publication")
     {
-        let doubt = "Several publications send the outbox. Name the one that your present relay reads.";
+        let doubt = "Several publications include the outbox. Specify the one that your present relay reads.";
         settings.push(Setting::new("postgres.publication", first.name.as_str()).doubt_if(!others.is_empty(), doubt));
     }
     Ok(Slots::Named)

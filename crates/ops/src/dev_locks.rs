@@ -1,4 +1,4 @@
-//! How `waljet dev` and `waljet reset` take turns. They agree through advisory locks, which end with their process.
+//! Mutual exclusion between `waljet dev` and `waljet reset`, using advisory locks that end with their process.
 //!
 //! ```text
 //!  dev    Work ── prepares ── Ready ── the parts run ── sees Stop ── releases all ········· Work ── prepares ── Ready
@@ -11,20 +11,23 @@ use tokio::time::sleep;
 use waljet_fault::Fault;
 use waljet_postgres::{ConnectOptions, SqlSession};
 
+#[doc(hidden)]
+pub use crate::compat::dev_locks::*;
+
 /// The first key of the locks: WDEV in ASCII.
 const CLASS: u32 = 0x5744_4556;
 
-/// The pause between two looks of a process that waits for the other one.
-pub const LOOK: Duration = Duration::from_millis(10);
+/// The polling interval of a process that waits for the other process.
+pub const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The second key. Other releases use the same numbers.
+/// The second key of each advisory lock. Other releases use the same numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lock {
-    /// A reset runs. A second one waits for its end.
+    /// A reset is running. A second reset waits until it ends.
     Reset = 1,
     /// A reset wants the parts to stop.
     Stop = 2,
-    /// Its holder may write the tables: `waljet dev` from its setup until its parts have stopped, or a reset.
+    /// Permits writing to the tables. Held by `waljet dev` from its setup until its parts have stopped, or by a reset.
     Work = 3,
     /// `waljet dev` has finished its setup.
     Ready = 4,
@@ -32,7 +35,7 @@ pub enum Lock {
     ForeignStream = 5,
 }
 
-/// The locks of one holder. They have their own session, because a session is closed if a request is cancelled.
+/// The locks of one process. They have a dedicated session, because cancelling a request closes its session.
 pub struct Locks(SqlSession);
 
 impl Locks {
@@ -41,37 +44,37 @@ impl Locks {
         SqlSession::read_only(database).await.map(Self)
     }
 
-    /// Returns whether it has got the lock.
+    /// Tries to acquire a lock. Returns whether it succeeded.
     pub async fn try_take(&self, lock: Lock) -> Result<bool, Fault> {
         let query = format!("SELECT 1 WHERE pg_try_advisory_lock({CLASS}, {})", lock as u8);
         Ok(!self.0.first_column("take a lock of waljet dev", &query).await?.is_empty())
     }
 
-    /// Waits until it has the lock.
+    /// Waits until the lock is acquired.
     pub async fn take(&self, lock: Lock) -> Result<(), Fault> {
         while !self.try_take(lock).await? {
-            sleep(LOOK).await;
+            sleep(LOCK_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Gives a lock back.
+    /// Releases a lock.
     pub async fn release(&self, lock: Lock) -> Result<(), Fault> {
         let query = format!("SELECT pg_advisory_unlock({CLASS}, {})", lock as u8);
         self.0.first_column("release a lock of waljet dev", &query).await.map(drop)
     }
 
     /// Reads the locks of all holders.
-    pub async fn held(&self) -> Result<Held, Fault> {
-        Held::read(&self.0).await
+    pub async fn held(&self) -> Result<HeldLocks, Fault> {
+        HeldLocks::read(&self.0).await
     }
 }
 
 /// The locks that any session holds.
-pub struct Held(Vec<String>);
+pub struct HeldLocks(Vec<String>);
 
-impl Held {
-    /// Reads them. Every role may do that.
+impl HeldLocks {
+    /// Reads the held locks from `pg_locks`, which every role may do.
     pub async fn read(session: &SqlSession) -> Result<Self, Fault> {
         let query = format!(
             "SELECT objid FROM pg_locks WHERE locktype = 'advisory' AND classid = {CLASS} AND objsubid = 2 AND granted

@@ -7,10 +7,10 @@ use waljet_fault::{Check, Hint, hint, shell_word};
 use crate::consumers::ConsumerState;
 use crate::overview::{Condition, durable_consumers, of_durable};
 use crate::streams::DurableConsumers;
-use crate::{Operation, Outcome};
+use crate::{Operation, OperationOutcome};
 
-/// Adds them to a list of the other consumers, and says what is wrong with each.
-pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
+/// Appends the durable consumers to a list of other consumers, with a remark for each one that has a problem.
+pub fn add_to(mut listed: OperationOutcome<Vec<ConsumerState>>, config: &Config) -> Operation<'_, Vec<ConsumerState>> {
     Box::pin(async move {
         let read = durable_consumers(config).await.map(|stream| (stream.consumers, stream.last_sequence));
         let (consumers, last_sequence) = read.unwrap_or_else(|why| {
@@ -34,10 +34,10 @@ pub fn add_to(mut listed: Outcome<Vec<ConsumerState>>, config: &Config) -> Opera
     })
 }
 
-/// Warns of consumers that will miss events, or are stuck.
+/// Warns about durable consumers that will miss events, or are stuck.
 pub(crate) fn checks(config: &Config, stream: &DurableConsumers) -> Vec<Check> {
     let (own, name) = (&config.relay.stream.subject_space, &config.relay.stream.stream);
-    // A whole type can have any number of tokens.
+    // A type that is used whole in the subject can have any number of tokens.
     let has_whole_types = config.relay.tables().any(|(table, _)| table.columns.has_whole_type());
     let written: Vec<String> = if has_whole_types { own.filters().to_vec() } else { config.relay.route.filters() };
     // Other publishers may use the stream, too.

@@ -1,4 +1,4 @@
-//! The entries with which the history of an event says what an operator has done to it.
+//! Creates the entries of an event's history, which is the audit log of operator actions on that event.
 
 use waljet_event::{Timestamp, headers};
 use waljet_job::now;
@@ -6,7 +6,7 @@ use waljet_pipeline::dead_letter::HistoryEntry;
 
 use crate::Caller;
 
-/// What the history of a skipped event says was done.
+/// The action name in the history of a skipped event.
 pub(crate) const SKIP: &str = "skip";
 
 /// Creates the history entry for something that is done now.
@@ -15,7 +15,7 @@ pub(crate) fn history_entry(caller: Caller, did: &str) -> HistoryEntry {
     HistoryEntry { at: time_text(now()), by, did: did.to_owned(), reason, changes: Vec::new() }
 }
 
-/// Writes a time as the history does.
+/// Formats a time for a history entry.
 pub(crate) fn time_text(time: Timestamp) -> String {
     headers::commit_time(time).unwrap_or_else(|| "-".to_owned())
 }

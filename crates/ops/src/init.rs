@@ -1,4 +1,4 @@
-//! Checks that everything can be created, then creates what is missing, in an order in which no row is skipped.
+//! `waljet init`: checks that everything can be created, then creates what is missing, in an order that skips no row.
 
 mod backfill;
 mod changes;
@@ -34,7 +34,7 @@ use waljet_relay::retention::cleans_up;
 use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, gap, takeover};
 
 pub use self::backfill::backfill;
-pub use self::changes::{Changes, Warnings};
+pub use self::changes::{ChangesOnlyReporter, Warnings};
 pub use self::outbox::{create_stream, is_stream_built_in};
 pub use self::parts::{Parts, consumer, consumer_sql, webhook_tables, webhooks, webhooks_sql};
 pub use self::roles::Roles;
@@ -42,57 +42,60 @@ pub use self::warnings::warn_of_subscribers;
 use crate::problem::counted;
 use crate::proposed_columns::{self, Proposal};
 
+#[doc(hidden)]
+pub use crate::compat::init::*;
+
 /// How the outbox is set up.
 #[derive(Debug, Default)]
 pub struct InitRequest {
     /// A new table is partitioned by `created_at`.
     pub partitioned: bool,
-    /// Standbys copy the slot.
+    /// Standbys synchronize the slot, so that it survives a failover.
     pub failover: bool,
-    /// The rows that are in the table already are published by [`backfill()`], which then creates the slot.
+    /// Existing rows are published by [`backfill()`], which then creates the slot.
     pub backfill: bool,
-    /// The backfill publishes only the rows that meet this condition of SQL.
+    /// The backfill publishes only the rows that meet this SQL condition.
     pub condition: Option<String>,
-    /// The rows that are in the table already count as sent, so nobody is advised to publish them.
+    /// Existing rows count as sent, so no hint suggests publishing them.
     pub has_sent_rows: bool,
-    /// A relay has run already. If its slot is lost, it creates a new one by itself, when it catches up.
+    /// A relay has run before. If its slot is lost, the relay itself creates a new one during its catch-up.
     pub keeps_position: bool,
-    /// A polled table gets no index, which a migration tool would want to drop.
+    /// Do not create an index on a polled table, because a migration tool would try to drop it.
     pub without_index: bool,
     /// `waljet serve` has the stream in its built-in server, so only the database is set up.
     pub without_stream: bool,
-    /// It comes from `waljet init`, which does not wait as long for its slot as a process does.
+    /// The request comes from the `waljet init` command, which has a shorter slot creation timeout than a service.
     pub is_command: bool,
     /// The parts that are set up besides the relay.
     pub with: Parts,
-    /// Who gets privileges.
+    /// The roles that are granted privileges.
     pub roles: Roles,
 }
 
-/// Who is told about each step as soon as it is done, since the next one may wait or fail.
+/// Receives each step as soon as it is done, because the next step may block or fail.
 pub trait StepReporter: Reporter {
     /// Shows a step.
-    fn step(&self, step: Step<'_>);
+    fn step(&self, step: InitStep<'_>);
 }
 
 /// One step, with its object: for example "table public.outbox".
 #[derive(Clone, Copy, Debug)]
-pub enum Step<'a> {
-    /// It was missing.
+pub enum InitStep<'a> {
+    /// The object was missing, and has been created.
     Created(&'a str),
-    /// Nothing had to be done.
+    /// The object already exists.
     Exists(&'a str),
-    /// It exists in an older form, which this role may not replace.
+    /// The object exists in an older version, which this role may not replace.
     Outdated(&'a str, &'a Hint),
-    /// It was of an earlier release.
+    /// The object was from an earlier release, and has been replaced.
     Replaced(&'a str),
-    /// A role has got a privilege.
+    /// A privilege was granted to a role.
     Granted(&'a str),
-    /// A role has lost one.
+    /// A privilege was revoked from a role.
     Revoked(&'a str),
 }
 
-impl<'a> From<&'a Done> for Step<'a> {
+impl<'a> From<&'a Done> for InitStep<'a> {
     fn from(done: &'a Done) -> Self {
         match &done.outcome {
             Outcome::Created => Self::Created(&done.what),
@@ -103,7 +106,7 @@ impl<'a> From<&'a Done> for Step<'a> {
     }
 }
 
-impl fmt::Display for Step<'_> {
+impl fmt::Display for InitStep<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Created(what) => write!(f, "created  {what}"),
@@ -116,13 +119,13 @@ impl fmt::Display for Step<'_> {
     }
 }
 
-/// Creates tables, publication, slot and stream, and what the other parts need that are requested or configured.
+/// Creates the tables, publication, slot and stream, and the objects for any other requested or configured parts.
 pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
         let (is_new_slot, mut unsent) = Box::pin(check_and_create(config, request, reporter)).await?;
         let (relay, roles) = (&config.relay, &request.roles);
         let options = &request.options_for_now(relay)?;
-        // The rows of a copy are the original's, so nobody is advised to publish them.
+        // The rows in a copy belong to the original, so do not suggest publishing them.
         if is_new_slot && !unsent.is_empty() && Box::pin(copied_at(&options.connect)).await?.is_some() {
             unsent.clear();
         }
@@ -156,16 +159,16 @@ pub fn init<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn 
     })
 }
 
-/// The relay works without this record, so a failure is only a warning.
+/// Records the rows that predate the slot. The relay works without this record, so a failure is only a warning.
 async fn record_existing_rows(relay: &RelayOptions, is_new_slot: bool, reporter: &dyn StepReporter) {
     match takeover::record_existing(relay, is_new_slot).await {
         Ok(0) => {}
-        Ok(rows) => reporter.step(Step::Created(&format!("record of {}", counted(rows, "earlier row")))),
+        Ok(rows) => reporter.step(InitStep::Created(&format!("record of {}", counted(rows, "earlier row")))),
         Err(fault) => {
             let again = || hint!("to try again before the first start: {}", hint::command("init"));
             let (why, advice) = (fault.summary(), fault.advice.unwrap_or_else(again));
             reporter
-                .warn(&hint!("the present rows are not recorded, so a repair may publish them ({why}); {}", advice));
+                .warn(&hint!("the existing rows are not recorded, so a repair may publish them ({why}); {}", advice));
         }
     }
 }
@@ -186,25 +189,25 @@ async fn check_and_create(
              the table, and put it into waljet.toml:\n\n{section}"
         ));
     }
-    let (verdict, checked) =
+    let (slot_check, checked) =
         tokio::join!(slot::check(config, request), Box::pin(outbox::check(relay, options, request, &flags)));
-    let checked = match (verdict, checked) {
+    let checked = match (slot_check, checked) {
         // The other faults would be about the wrong publication or table.
         (Err(fault), _) if [PUBLICATION_MISSING, TABLE_MISSING].contains(&fault.code) => Err(fault.into()),
-        (Ok(verdict), Err(Failure { faults, .. }))
+        (Ok(slot_check), Err(Failure { faults, .. }))
             if request.keeps_position && faults.iter().all(|fault| fault.action == Action::Gap) =>
         {
-            Ok((verdict, Vec::new()))
+            Ok((slot_check, Vec::new()))
         }
-        (verdict, checked) => checked.and_then(|unsent| Ok((verdict?, unsent))),
+        (slot_check, checked) => checked.and_then(|unsent| Ok((slot_check?, unsent))),
     };
-    let (verdict, unsent) = checked.inspect_err(|_: &Failure| {
+    let (slot_check, unsent) = checked.inspect_err(|_: &Failure| {
         reporter.remark("nothing was created or changed; fix this first, then repeat the command:");
     })?;
     warn_of_subscribers(&options.connect, Some(&relay.source), reporter).await?;
     let create = async {
         let is_new_slot = outbox::create(relay, options, request, reporter).await?;
-        slot::finish(relay, &verdict, reporter).await;
+        slot::finish(relay, &slot_check, reporter).await;
         create_parts(config, request, reporter).await?;
         if !request.without_stream {
             note_message_limit(relay).await?;
@@ -255,7 +258,7 @@ pub async fn is_relay_complete(relay: &RelayOptions) -> Result<bool, Fault> {
         && is_complete(&relay.source).await?)
 }
 
-/// Does the rest of [`init`] in the database of [such a relay](is_relay_complete): the other parts, and the warnings.
+/// Runs the rest of [`init`] when [the relay is already set up](is_relay_complete): the other parts, and the warnings.
 pub fn beside_relay<'a>(config: &'a Config, request: &'a InitRequest, reporter: &'a dyn StepReporter) -> Job<'a, ()> {
     Box::pin(async move {
         warn_of_subscribers(&config.relay.source.connect, Some(&config.relay.source), reporter).await?;
@@ -265,7 +268,7 @@ pub fn beside_relay<'a>(config: &'a Config, request: &'a InitRequest, reporter: 
     })
 }
 
-/// Tells the libraries how large a message of the stream may be.
+/// Stores the stream's maximum message size in the database, where the client libraries read it.
 ///
 /// # Errors
 ///
@@ -290,8 +293,8 @@ async fn create_parts(config: &Config, request: &InitRequest, reporter: &dyn Ste
     Ok(note_choice(config).await?)
 }
 
-/// Notes where an installation is set up by today's rule. It could later look like one of release 0.4.0: when NATS has
-/// lost the stream, or if `PGHOST` is another way to the same database.
+/// Records that the installation was set up with the current rules for choosing servers. Otherwise it could later look
+/// like one from release 0.4.0: if NATS loses the stream, or if `PGHOST` is another route to the same database.
 async fn note_choice(Config { relay, servers, .. }: &Config) -> Result<(), Fault> {
     if has_pghost_beside_url() && !servers.kept.database {
         presence::note(&relay.source.connect, Variable::DatabaseUrl).await?;
@@ -346,8 +349,8 @@ impl InitRequest {
     /// Returns what must exist in the database.
     fn options(&self, relay: &RelayOptions) -> Result<ProvisionOptions, Failure> {
         if self.failover && relay.polls() {
-            let fault = halt(CONFIG_CONFLICT, "--failover is about the slot, and postgres.source is \"poll\"");
-            return Err(Failure::usage([fault.hint("leave it out: standbys get the checkpoint with the tables")]));
+            let fault = halt(CONFIG_CONFLICT, "--failover applies only to a slot, and postgres.source is \"poll\"");
+            return Err(Failure::usage([fault.hint("omit --failover: standbys get the checkpoint with the tables")]));
         }
         let source = &relay.source;
         let form = if self.partitioned { TableForm::Partitioned } else { TableForm::Plain };
@@ -422,9 +425,9 @@ mod tests {
             "-- slot waljet\n",
             "-- stream \"OUTBOX\"",
         ];
-        let places: Vec<usize> = order.iter().map(|start| text.find(start).unwrap()).collect();
-        assert!(places.is_sorted(), "{text}");
-        let stream = &text[places[6]..];
+        let offsets: Vec<usize> = order.iter().map(|start| text.find(start).unwrap()).collect();
+        assert!(offsets.is_sorted(), "{text}");
+        let stream = &text[offsets[6]..];
         assert!(stream.lines().all(|line| line.starts_with("-- ")), "{stream}");
         assert!(stream.contains("\"outbox.>\""), "{stream}");
     }

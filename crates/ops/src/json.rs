@@ -1,4 +1,4 @@
-//! The JSON form of a report, the same for commands and routes. Its numbers keep their digits.
+//! Serializes reports as JSON for commands and HTTP routes, without losing the precision of numbers.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -8,7 +8,7 @@ use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 use waljet_fault::plain_output;
 
-/// How many levels are taken apart. Each level reads its text again, and needs room on the stack.
+/// The maximum nesting depth that is parsed. Each level rereads its text, and uses stack space.
 const LEVELS: usize = 32;
 
 /// A JSON value whose numbers stay as they were written. A [`serde_json::Value`] rounds them, and so does every report
@@ -26,14 +26,14 @@ pub enum ExactJson {
     Text(String),
     /// `null`.
     Null,
-    /// A number, `true` or `false`, or a part that is nested too deeply to be taken apart.
+    /// A number, `true` or `false`, or a value that is nested too deeply to be parsed.
     Verbatim(Box<RawValue>),
 }
 
 impl ExactJson {
     /// Returns the JSON form of a report.
     pub fn of(report: &impl Serialize) -> Self {
-        // A report has only texts as keys, so it always has a JSON form.
+        // All keys in a report are strings, so serialization cannot fail.
         to_raw_value(report).map_or(Self::Null, |json| Self::read(&json, LEVELS))
     }
 
@@ -53,7 +53,7 @@ impl ExactJson {
             Some(b'n') => Ok(Self::Null),
             _ => return Self::verbatim(json),
         };
-        // A string with half of a surrogate pair is JSON, but no text.
+        // A string with an unpaired surrogate is valid JSON, but not a valid Rust string.
         taken_apart.unwrap_or_else(|_| Self::verbatim(json))
     }
 
@@ -70,8 +70,8 @@ impl fmt::Display for ExactJson {
     }
 }
 
-/// Formats JSON so that a person can read it, too. Each member and each object in an array has its own line. An array
-/// of plain values stays on one line.
+/// Formats JSON for readability. Each member, and each object in an array, gets its own line. An array of scalars stays
+/// on one line.
 pub fn json_text(report: &impl Serialize) -> String {
     fn write(value: &ExactJson, indent: usize, text: &mut String) {
         let (open, close, lines): (_, _, Vec<String>) = match value {

@@ -1,7 +1,8 @@
-//! What operators can do, as functions: each takes a typed request, and returns a typed report in an [`Outcome`].
+//! The operations behind waljet's commands and admin routes. Each takes a typed request, and returns a typed report in
+//! an [`OperationOutcome`].
 //!
-//! Commands and routes call the same functions. So this crate must not print, and knows neither flags nor HTTP.
-//! A report serializes to the JSON that scripts rely on. Long work shows its progress through a
+//! Commands and HTTP routes call the same functions, so this crate must not print, parse flags or handle HTTP. A report
+//! serializes to the JSON that scripts rely on. Long operations show their progress through a
 //! [`Reporter`](waljet_job::Reporter).
 
 #![forbid(unsafe_code)]
@@ -9,6 +10,7 @@
 pub mod admission;
 mod cache;
 pub mod check;
+mod compat;
 pub mod consumers;
 pub mod copy;
 pub mod dead_letters;
@@ -54,20 +56,23 @@ use std::time::Duration;
 use waljet_event::Timestamp;
 
 pub use json::{ExactJson, json_text};
-pub use outcome::{Caller, Effect, Operation, Outcome};
+pub use outcome::{Caller, Effect, Operation, OperationOutcome};
 pub use part_status::PartStatus;
 pub use problem::counted;
 pub use redaction::Redaction;
 pub use type_filter::HOW_TO_ASK;
 
-/// The target of the debug lines with which dispatcher and deliverer report each result. `waljet dev` shows them.
+#[doc(hidden)]
+pub use crate::compat::root::*;
+
+/// The log target under which the dispatcher and the deliverer report each result at debug level, for `waljet dev`.
 pub const RESULTS: &str = "waljet_results";
 
-/// How much earlier than a known time a search starts. The time in a row, that of its commit and that of its message
-/// differ, and clocks can be adjusted.
+/// The safety margin of a search by time. The timestamps of a row, its commit and its message differ, and clocks can be
+/// adjusted.
 const MARGIN: Duration = Duration::from_secs(60);
 
-/// Returns where a search for the events of this time starts.
+/// Returns `time` minus [`MARGIN`]: the start of a search for the events of that time.
 fn earlier(time: Timestamp) -> Timestamp {
     Timestamp(time.0.saturating_sub(i64::try_from(MARGIN.as_micros()).unwrap_or(0)))
 }

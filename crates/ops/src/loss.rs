@@ -1,35 +1,35 @@
-//! How many events a command would give up.
+//! Counts the events that a destructive command would discard, for its dry run.
 
 use std::fmt;
 
 use waljet_fault::{Fault, Hint, hint};
 
 use crate::Effect;
-use crate::problem::{events, why_unread};
+use crate::problem::{events, explain_read_failure};
 
-/// The number, or why it is unknown. That prevents no command, since a part may be removed because it is broken.
-pub(crate) struct Loss(Result<u64, Option<Hint>>);
+/// A number of events, or why it is unknown. An unknown count never blocks a command: the part may be broken already.
+pub(crate) struct LostEventCount(Result<u64, Option<Hint>>);
 
-impl Loss {
+impl LostEventCount {
     /// Counts only in a dry run, so that a long backlog does not delay the change itself.
     pub(crate) async fn count(effect: Effect, counting: impl Future<Output = Result<u64, Fault>>) -> Self {
         if effect.is_confirmed() {
             return Self(Err(None));
         }
-        Self(counting.await.map_err(|fault| Some(why_unread(&fault))))
+        Self(counting.await.map_err(|fault| Some(explain_read_failure(&fault))))
     }
 
     pub(crate) fn events(&self) -> Option<u64> {
         self.0.as_ref().ok().copied()
     }
 
-    /// Says why a dry run could not count them.
+    /// Returns a remark if a dry run could not count the events.
     pub(crate) fn remark(&self) -> Option<Hint> {
         self.0.as_ref().err()?.as_ref().map(|why| hint!("the events could not be counted: {}", why))
     }
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LostEventCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Ok(count) => f.write_str(&events(*count)),

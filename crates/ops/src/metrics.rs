@@ -1,10 +1,10 @@
-//! Metrics that are read from a database for each scrape, so that a removed consumer or target has none.
+//! Renders Prometheus metrics that are read from a database on each scrape, so removed consumers and targets disappear.
 //!
 //! They are written as text directly: a registry needs several hundred bytes for each series, and there may be 80,000.
 
 use std::fmt::Write;
 
-/// Name, help text, and the value if there is one. A name that ends with `_total` is that of a counter.
+/// A metric's name, help text, and value function. A name that ends with `_total` denotes a counter.
 pub type Metric<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
 
 /// The series of some metrics, in Prometheus' text format.
@@ -14,7 +14,7 @@ pub struct Families<'a, T> {
 }
 
 impl<'a, T> Families<'a, T> {
-    /// Begins without any series.
+    /// Creates metric families without any series.
     pub fn new(metrics: &'a [Metric<T>]) -> Self {
         Self { metrics, series: vec![String::new(); metrics.len()] }
     }
@@ -29,7 +29,7 @@ impl<'a, T> Families<'a, T> {
         }
     }
 
-    /// Appends the metrics. One without a series has only its description.
+    /// Appends the metrics to `text`. A metric without series gets only its `HELP` and `TYPE` lines.
     pub fn write(self, text: &mut String) {
         for ((name, help, _), series) in self.metrics.iter().zip(self.series) {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
@@ -45,12 +45,12 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Begins without any series.
+    /// Creates a histogram without any series.
     pub fn new(name: &'static str, help: &str) -> Self {
         Self { name, text: format!("# HELP {name} {help}\n# TYPE {name} histogram\n") }
     }
 
-    /// Adds the series of one object. Each bucket is an upper end, with the number of all values up to it.
+    /// Adds the series of one object. Each bucket is an upper bound with its cumulative count.
     pub fn add(
         &mut self,
         labels: &[(&str, &str)],

@@ -1,7 +1,8 @@
-//! The permissions that the users of a service need in NATS.
+//! Generates the least-privilege NATS permissions for a service's users.
 //!
-//! Several services can share an account. So each subject names the service's own stream or keys where NATS allows
-//! that. None deletes a stream or changes its settings, and only a refill removes messages, from its own stream.
+//! Several services can share an account, so each subject is limited to the service's own stream or keys where NATS
+//! allows that. No permission deletes a stream or changes its settings, and only a refill removes messages, from the
+//! service's own stream.
 
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use waljet_config::Config;
@@ -9,12 +10,12 @@ use waljet_deliver::{ATTEMPTS_PREFIX, ATTEMPTS_STREAM};
 use waljet_jetstream::{CHECKPOINT_BUCKET, DEAD_LETTER_BUCKET};
 use waljet_relay::{CheckpointStore, DeadLetterStore};
 
-use crate::Outcome;
+use crate::OperationOutcome;
 
 /// The prefix of inboxes that all clients of NATS use by default.
 pub const DEFAULT_INBOX: &str = "_INBOX";
 
-/// The subjects at which workers ask for tasks. The rest of each is known only to its database.
+/// The subjects on which workers request tasks. The remaining tokens are stored only in the consumer's database.
 const WORK: &str = "_WALJET_WORK.>";
 
 /// The prefix of the JetStream API, as the server that has JetStream sees it.
@@ -35,15 +36,15 @@ struct Group {
 }
 
 /// Returns what a worker needs whose inbox has this prefix.
-pub fn of_worker(inbox: &str) -> Outcome<Permissions> {
+pub fn of_worker(inbox: &str) -> OperationOutcome<Permissions> {
     let mut all = Permissions::default();
     add(&mut all.publish, "ask for tasks", [WORK.to_owned()]);
     add(&mut all.subscribe, "receive tasks", [format!("{inbox}.>")]);
-    Outcome::of(all).remarks(shared_inbox(&[inbox]))
+    OperationOutcome::of(all).remarks(shared_inbox(&[inbox]))
 }
 
 /// Returns what `waljet run --with dispatch,deliver`, `waljet init` and the commands of an operator need.
-pub fn of_process(config: &Config, worker_inbox: &str) -> Outcome<Permissions> {
+pub fn of_process(config: &Config, worker_inbox: &str) -> OperationOutcome<Permissions> {
     let (relay, api) = (&config.relay, Api::new(config));
     let (stream, inbox) = (&relay.stream.stream, relay.nats.inbox_prefix.as_deref().unwrap_or(DEFAULT_INBOX));
     let mut all = Permissions::default();
@@ -83,9 +84,9 @@ pub fn of_process(config: &Config, worker_inbox: &str) -> Outcome<Permissions> {
     add(publish, "send tasks to workers", [format!("{worker_inbox}.>")]);
     add(publish, "test its own connection", [format!("{inbox}.>")]);
 
-    add(&mut all.subscribe, "receive answers and events", [format!("{inbox}.>")]);
+    add(&mut all.subscribe, "receive replies and events", [format!("{inbox}.>")]);
     add(&mut all.subscribe, "receive the requests of workers", [WORK.to_owned()]);
-    Outcome::of(all).remarks(shared_inbox(&[inbox, worker_inbox]))
+    OperationOutcome::of(all).remarks(shared_inbox(&[inbox, worker_inbox]))
 }
 
 // Requests of the JetStream API, in which `{}` stands for a stream.
@@ -103,7 +104,7 @@ const STORE: [&str; 3] = ["STREAM.CREATE.{}", "STREAM.INFO.{}", "STREAM.MSG.GET.
 struct Api(Vec<String>);
 
 impl Api {
-    /// A server of a domain removes the domain before it checks the permissions. A server outside of it does not.
+    /// A server inside a JetStream domain strips the domain before checking permissions. A server outside it does not.
     fn new(config: &Config) -> Self {
         let prefix = config.relay.nats.js_prefix();
         let has_domain = matches!(prefix.split('.').collect::<Vec<_>>()[..], ["$JS", _, "API"]);
@@ -130,13 +131,13 @@ fn add(groups: &mut Vec<Group>, purpose: &'static str, wanted: impl IntoIterator
 /// Returns a remark if one of the prefixes is the one that every client has by default.
 fn shared_inbox(prefixes: &[&str]) -> Option<&'static str> {
     prefixes.contains(&DEFAULT_INBOX).then_some(
-        "whoever may subscribe to _INBOX.> reads the events that others get there; to keep services apart, give each \
-         process a nats.inbox_prefix of its own, and its workers another prefix, which you name with --worker-inbox",
+        "any user that may subscribe to _INBOX.> can read the events that other users receive; to keep services apart, \
+         give each process its own nats.inbox_prefix, and its workers another prefix, specified with --worker-inbox",
     )
 }
 
 impl Permissions {
-    /// Writes them as the member `permissions` of a user in the configuration of nats-server.
+    /// Formats the permissions as the `permissions` block of a user in the nats-server configuration.
     #[must_use]
     pub fn server_configuration(&self) -> String {
         let mut text = "permissions: {\n".to_owned();

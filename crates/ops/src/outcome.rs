@@ -1,4 +1,4 @@
-//! What all operations have in common: who asks, whether anything may change, and how they end.
+//! Types shared by all operations: the caller, the choice between a dry run and a real run, and the outcome.
 
 use std::pin::Pin;
 
@@ -6,31 +6,31 @@ use waljet_fault::{Fault, Hint};
 use waljet_job::error::CONFIRMATION;
 use waljet_job::{Exit, Failure, halt};
 
-/// An operation that has not begun yet. It fails if there is nothing to report.
+/// The future of an operation. It returns an error only if there is no report at all.
 ///
 /// It is boxed so that it is compiled once, in this crate, and not again for each command and route.
-pub type Operation<'a, R> = Pin<Box<dyn Future<Output = Result<Outcome<R>, Failure>> + Send + 'a>>;
+pub type Operation<'a, R> = Pin<Box<dyn Future<Output = Result<OperationOutcome<R>, Failure>> + Send + 'a>>;
 
 /// Who asks for a change, and why.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// A name for the history.
+    /// The name that is recorded in the event's history.
     pub name: String,
     /// The reason, if one was given.
     pub reason: Option<String>,
 }
 
-/// Whether an operation that cannot be undone is done.
+/// Whether an irreversible operation is carried out, or is only a dry run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It only reports what it would do.
+    /// The operation only reports what it would do.
     DryRun,
-    /// It is done.
+    /// The operation is carried out.
     Confirmed,
 }
 
 impl Effect {
-    /// Returns whether it is done.
+    /// Returns whether the operation is carried out.
     pub fn is_confirmed(self) -> bool {
         self == Self::Confirmed
     }
@@ -40,7 +40,7 @@ impl Effect {
         self.confirm_with("--yes", what)
     }
 
-    /// Like [`confirm`](Self::confirm), for a command that needs these flags to do it.
+    /// Like [`confirm`](Self::confirm), for a command that needs `flags` instead of just `--yes`.
     pub(crate) fn confirm_with(self, flags: &str, what: &str) -> Result<(), Failure> {
         if self.is_confirmed() {
             return Ok(());
@@ -51,31 +51,31 @@ impl Effect {
     }
 }
 
-/// The end of an operation that has something to report, even if it could not do everything.
+/// The result of an operation that produced a report, even if it failed in part.
 #[derive(Debug)]
-pub struct Outcome<R> {
-    /// What it has found or done.
+pub struct OperationOutcome<R> {
+    /// What the operation found or did.
     pub report: R,
-    /// What a person should know besides, such as the next command.
+    /// Additional notes for the user, such as the next command to run.
     pub remarks: Vec<Hint>,
-    /// What a script learns from it.
+    /// The exit status.
     pub exit: Exit,
-    /// Why it could not do everything.
+    /// The errors that made the operation incomplete.
     pub faults: Vec<Fault>,
 }
 
-impl<R> Outcome<R> {
+impl<R> OperationOutcome<R> {
     /// Reports a success.
     pub fn of(report: R) -> Self {
         Self { report, remarks: Vec::new(), exit: Exit::Done, faults: Vec::new() }
     }
 
     /// Changes the report, and keeps the rest.
-    pub fn map<T>(self, change: impl FnOnce(R) -> T) -> Outcome<T> {
-        Outcome { report: change(self.report), remarks: self.remarks, exit: self.exit, faults: self.faults }
+    pub fn map<T>(self, change: impl FnOnce(R) -> T) -> OperationOutcome<T> {
+        OperationOutcome { report: change(self.report), remarks: self.remarks, exit: self.exit, faults: self.faults }
     }
 
-    /// Says that the report shows a fault, if it does.
+    /// Sets the exit status to [`Exit::CheckFault`] if `does` is true.
     pub fn shows_fault(self, does: bool) -> Self {
         if does { Self { exit: Exit::CheckFault, ..self } } else { self }
     }
@@ -90,7 +90,7 @@ impl<R> Outcome<R> {
         self
     }
 
-    /// Adds the result of the last step.
+    /// Merges the result of a final step: its failure replaces the exit status and the faults.
     pub fn and(mut self, last: Result<(), impl Into<Failure>>) -> Self {
         if let Err(failure) = last {
             Failure { exit: self.exit, faults: self.faults } = failure.into();
@@ -98,7 +98,7 @@ impl<R> Outcome<R> {
         self
     }
 
-    /// Adds why parts of the report are missing, if any are.
+    /// Marks the outcome as failed if `faults`, which explain missing parts of the report, is not empty.
     pub(crate) fn missing(self, faults: Vec<Fault>) -> Self {
         self.and(if faults.is_empty() { Ok(()) } else { Err(Failure { exit: Exit::Failed, faults }) })
     }
@@ -110,8 +110,8 @@ mod tests {
 
     #[test]
     fn a_dry_run_has_its_report_and_ends_as_wrong_usage() {
-        let outcome = Outcome::of(7).and(Effect::DryRun.confirm("x"));
+        let outcome = OperationOutcome::of(7).and(Effect::DryRun.confirm("x"));
         assert_eq!((outcome.report, outcome.exit, outcome.faults[0].code), (7, Exit::Usage, CONFIRMATION));
-        assert_eq!(Outcome::of(7).and(Effect::Confirmed.confirm("x")).exit, Exit::Done);
+        assert_eq!(OperationOutcome::of(7).and(Effect::Confirmed.confirm("x")).exit, Exit::Done);
     }
 }

@@ -1,10 +1,11 @@
-//! One view of all parts: the way of the events, and what needs attention.
+//! The overview behind the status page: each stage that events pass through, and the problems that need attention.
 //!
-//! It reads the servers, not the processes. So a part that has stopped is seen, too, and every process shows the same.
+//! It queries PostgreSQL and NATS, not the processes. So it also covers stopped parts, and is the same in every
+//! process.
 
-mod judge;
+mod caches;
 mod metrics;
-mod readings;
+mod rules;
 
 use std::sync::Arc;
 
@@ -17,16 +18,19 @@ use waljet_job::now;
 use waljet_postgres::ConnectOptions;
 use waljet_relay::assemble::RelayStatus;
 
-pub(crate) use self::judge::{of_companion, of_dead_letters, of_durable, of_holes, of_target};
-pub use self::readings::Readings;
-pub(crate) use self::readings::{RelayReading, durable_consumers};
+pub use self::caches::StatusCaches;
+pub(crate) use self::caches::{RelaySample, durable_consumers};
+pub(crate) use self::rules::{of_colocated_part, of_dead_letters, of_durable, of_holes, of_target};
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
-use crate::consumers::monitor::AllConsumers;
 use crate::consumers::problems::of_consumer;
-pub use crate::problem::{Condition, Part, Problem};
-use crate::targets::monitor::Webhooks;
-use crate::{Operation, Outcome};
+use crate::consumers::status_tracker::AllConsumers;
+pub use crate::problem::{Condition, Problem, SystemPart};
+use crate::targets::status_tracker::Webhooks;
+use crate::{Operation, OperationOutcome};
+
+#[doc(hidden)]
+pub use crate::compat::overview::*;
 
 /// All parts at one moment. Scripts rely on the member names.
 #[derive(Debug, Default, Serialize)]
@@ -39,14 +43,14 @@ pub struct Overview {
     pub(crate) consumers: Vec<ConsumerState>,
     durable_consumers: Vec<DurableConsumer>,
     webhooks: Option<Webhooks>,
-    /// What the page appends to the commands that it names.
+    /// The flags that the status page appends to the commands that it suggests.
     command_flags: String,
 }
 
-/// One station.
+/// One stage of the pipeline, such as the outbox, the stream or a consumer.
 #[derive(Debug, Serialize)]
 pub struct Stage {
-    part: Part,
+    part: SystemPart,
     name: String,
     condition: Condition,
     /// The condition in a word or two.
@@ -55,18 +59,18 @@ pub struct Stage {
     figures: Figures,
 }
 
-/// How much passes a station, and how much waits there.
+/// The throughput and backlog of a stage.
 #[derive(Debug, Default, Serialize)]
 struct Figures {
     /// A counter of events, for the rate.
     count: Option<u64>,
-    /// What waits there.
+    /// A description of the backlog.
     backlog: Option<String>,
-    /// The age of the oldest event that waits there.
+    /// The age of the oldest waiting event.
     lag_seconds: Option<f64>,
 }
 
-/// Reads what needs attention apart from the relay: at timers, consumers and targets. The worst comes first.
+/// Reads the problems of timers, consumers and targets, but not of the relay. The most severe comes first.
 pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
     Box::pin(async move { Ok(apart_from_the_relay(config).await?.map(|overview| overview.problems)) })
 }
@@ -74,13 +78,13 @@ pub fn problems(config: &Config) -> Operation<'_, Vec<Problem>> {
 /// Reads the timers, the consumers and the targets once.
 pub(crate) fn apart_from_the_relay(config: &Config) -> Operation<'_, Overview> {
     Box::pin(async move {
-        let readings = Readings::on_demand(&Arc::new(config.clone()));
-        Ok(Outcome::of(readings.apart_from_the_relay(config).await))
+        let caches = StatusCaches::on_demand(&Arc::new(config.clone()));
+        Ok(OperationOutcome::of(caches.apart_from_the_relay(config).await))
     })
 }
 
-impl Readings {
-    /// Reads all parts, for a process that knows the state of its own relay and of the parts beside it.
+impl StatusCaches {
+    /// Builds the overview in a process that knows the state of its own relay and of the co-located parts.
     pub async fn overview_of_process(
         &self,
         config: &Config,
@@ -88,13 +92,13 @@ impl Readings {
         search: &str,
     ) -> Overview {
         self.consumers.want_counts();
-        let mut overview = self.overview(config, relay.and_then(RelayReading::of), search).await;
-        parts.iter().filter_map(of_companion).for_each(|problem| overview.add_stopped(problem));
+        let mut overview = self.overview(config, relay.and_then(RelaySample::of), search).await;
+        parts.iter().filter_map(of_colocated_part).for_each(|problem| overview.add_stopped(problem));
         overview
     }
 
     /// Reads all parts. Only targets that match `search` are listed.
-    pub(crate) async fn overview(&self, config: &Config, own_relay: Option<RelayReading>, search: &str) -> Overview {
+    pub(crate) async fn overview(&self, config: &Config, own_relay: Option<RelaySample>, search: &str) -> Overview {
         let relay = async {
             match own_relay {
                 Some(relay) => Ok(relay),
@@ -102,10 +106,11 @@ impl Readings {
             }
         };
         let (relay, mut overview) = tokio::join!(relay, self.apart_from_the_relay(config));
-        let problems = relay.as_ref().map_or_else(|why| vec![judge::unread(Part::Relay, "", why)], judge::of_relay);
+        let problems =
+            relay.as_ref().map_or_else(|why| vec![rules::unread(SystemPart::Relay, "", why)], rules::of_relay);
         let (count, lag_seconds) = relay.map_or((None, None), |relay| (relay.settled, relay.lag_seconds));
-        let figures = Figures { count, backlog: judge::lag(lag_seconds), lag_seconds };
-        let outbox = Stage { figures, ..Stage::of(Part::Outbox, &config.relay.table_names(), &problems) };
+        let figures = Figures { count, backlog: rules::lag(lag_seconds), lag_seconds };
+        let outbox = Stage { figures, ..Stage::of(SystemPart::Outbox, &config.relay.table_names(), &problems) };
         overview.command_flags = config.relay.invocation.flags();
         overview.stages.insert(0, outbox);
         overview.problems.splice(0..0, problems);
@@ -120,36 +125,41 @@ impl Readings {
         let (consumers, durable, webhooks, of_timers) =
             tokio::join!(self.consumers.read(), self.durable.read(), self.targets.read(), self.timers.problems());
         // The page calculates rates from this time, so it must belong to the counters, which may be from a cache.
-        let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |reading| reading.at);
+        let read_at = self.durable.last().filter(|_| durable.is_ok()).map_or_else(now, |sample| sample.at);
         let mut overview = Overview { read_at, problems: of_timers, ..Overview::default() };
-        // The readings have just used these databases.
+        // The reads above have just connected to these databases, so their read-only state is known.
         let databases = [&config.relay.source.connect].into_iter().chain(&config.dispatch.options.databases);
         let mut read_only: Vec<_> = databases.filter_map(ConnectOptions::read_only_server).collect();
         read_only.dedup_by(|one, other| one.message == other.message);
         overview.problems.extend(read_only.into_iter().map(|Fault { message, advice: hint, .. }| Problem {
             hint,
-            ..Problem::new(Part::Outbox, "", Condition::Attention, "read-only", message)
+            ..Problem::new(SystemPart::Outbox, "", Condition::Attention, "read-only", message)
         }));
         let name = &config.relay.stream.stream;
-        let unread = durable.as_ref().err().map(|why| judge::unread(Part::Stream, name, why));
+        let unread = durable.as_ref().err().map(|why| rules::unread(SystemPart::Stream, name, why));
         let durable = durable.ok();
         let times = durable.as_ref().map(|stream| Arc::clone(&stream.times));
         let last = durable.as_ref().map(|stream| stream.last_sequence);
         let backlog = last.map(|last| format!("sequence {last}"));
-        overview.add(Part::Stream, name, Vec::from_iter(unread), Figures { count: last, backlog, lag_seconds: None });
+        overview.add(
+            SystemPart::Stream,
+            name,
+            Vec::from_iter(unread),
+            Figures { count: last, backlog, lag_seconds: None },
+        );
 
         let AllConsumers { consumers, unread } = consumers;
-        overview.problems.extend(unread.iter().map(|why| judge::unread(Part::Consumer, "", why)));
+        overview.problems.extend(unread.iter().map(|why| rules::unread(SystemPart::Consumer, "", why)));
         for consumer in &consumers {
             let (count, backlog, lag_seconds) =
-                (Some(consumer.position), judge::backlog(consumer), consumer.lag_seconds);
+                (Some(consumer.position), rules::backlog(consumer), consumer.lag_seconds);
             overview.add(
-                Part::Consumer,
+                SystemPart::Consumer,
                 &consumer.name,
                 of_consumer(consumer),
                 Figures { count, backlog, lag_seconds },
             );
-            // The problem of its database says why.
+            // The problem reported for the consumer's database gives the reason.
             if let Some(stage) = overview.stages.last_mut().filter(|stage| stage.condition == Condition::Good)
                 && consumer.is_partly_read
             {
@@ -160,15 +170,15 @@ impl Readings {
 
         for consumer in durable.map(|stream| stream.consumers).unwrap_or_default() {
             let problems = Vec::from_iter(of_durable(&consumer, last.unwrap_or_default()));
-            let (count, backlog) = (Some(consumer.position), judge::waiting(consumer.waiting));
+            let (count, backlog) = (Some(consumer.position), rules::waiting(consumer.waiting));
             let figures = Figures { count, backlog, lag_seconds: Some(consumer.lag_seconds) };
-            overview.add(Part::DurableConsumer, &consumer.name, problems, figures);
+            overview.add(SystemPart::DurableConsumer, &consumer.name, problems, figures);
             overview.durable_consumers.push(consumer);
         }
 
         match webhooks {
             Ok(Some(webhooks)) => {
-                let (count, backlog) = (Some(webhooks.totals.delivered), judge::waiting(webhooks.totals.waiting));
+                let (count, backlog) = (Some(webhooks.totals.delivered), rules::waiting(webhooks.totals.waiting));
                 let unread_since = match times {
                     Some(times) => webhooks.unread_since(&times, &config.relay.stream.subject_space).await,
                     None => None,
@@ -177,11 +187,11 @@ impl Readings {
                     webhooks.totals.waiting_since.map(|time| Timestamp(time.0)).into_iter().chain(unread_since).min();
                 let age = oldest.map_or(0, |since| (now().0 - since.0).max(0));
                 let figures = Figures { count, backlog, lag_seconds: Some(age as f64 / 1e6) };
-                overview.add(Part::Webhooks, "", judge::of_webhooks(config, &webhooks, unread_since), figures);
+                overview.add(SystemPart::Webhooks, "", rules::of_webhooks(config, &webhooks, unread_since), figures);
                 overview.webhooks = Some(webhooks);
             }
             Ok(None) => {}
-            Err(why) => overview.problems.push(judge::unread(Part::Webhooks, "", &why)),
+            Err(why) => overview.problems.push(rules::unread(SystemPart::Webhooks, "", &why)),
         }
         overview.problems.sort_by_key(|problem| problem.condition);
         overview
@@ -189,15 +199,17 @@ impl Readings {
 }
 
 impl Overview {
-    fn add(&mut self, part: Part, name: &str, problems: Vec<Problem>, figures: Figures) {
+    fn add(&mut self, part: SystemPart, name: &str, problems: Vec<Problem>, figures: Figures) {
         self.stages.push(Stage { figures, ..Stage::of(part, name, &problems) });
         self.problems.extend(problems);
     }
 
-    /// Adds that a part of this process does not work.
+    /// Adds the problem of a part that has stopped in this process.
     pub(crate) fn add_stopped(&mut self, problem: Problem) {
-        for stage in
-            self.stages.iter_mut().filter(|stage| stage.part == Part::Webhooks && problem.part == Part::Webhooks)
+        for stage in self
+            .stages
+            .iter_mut()
+            .filter(|stage| stage.part == SystemPart::Webhooks && problem.part == SystemPart::Webhooks)
         {
             (stage.condition, stage.state) = (problem.condition, problem.state);
         }
@@ -206,8 +218,8 @@ impl Overview {
 }
 
 impl Stage {
-    /// A stage is as bad as its worst problem.
-    fn of(part: Part, name: &str, problems: &[Problem]) -> Self {
+    /// Creates a stage whose condition is that of its most severe problem.
+    fn of(part: SystemPart, name: &str, problems: &[Problem]) -> Self {
         let worst = problems.iter().min_by_key(|problem| problem.condition);
         let (condition, state) = worst.map_or((Condition::Good, "working"), |worst| (worst.condition, worst.state));
         Self { part, name: name.to_owned(), condition, state, figures: Figures::default() }

@@ -1,20 +1,20 @@
-//! What the status of a relay says about the other parts of its process.
+//! The health of the dispatcher or deliverer in a relay's process, as included in the relay's status.
 
 use serde::{Deserialize, Serialize};
 use waljet_fault::Hint;
 
-/// The health of a part beside a relay.
+/// The health of one part that is co-located with a relay.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct PartStatus {
-    /// Its name after `--with`.
+    /// The name of the part, as given to `--with`.
     pub name: String,
-    /// Whether it works.
+    /// Whether the part is working.
     pub ready: bool,
-    /// Whether another process does its work.
+    /// Whether the part is a standby for another process.
     pub standby: bool,
-    /// Why it does not work.
+    /// Why the part is not working.
     pub reason: Option<Hint>,
-    /// The code of that fault.
+    /// The error code for `reason`.
     pub code: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Something that needs attention, and the words that all parts use for it.
+//! A problem that needs an operator's attention, and shared helpers for describing problems.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use waljet_postgres::error::PRIVILEGE;
 /// An event that has waited for this many seconds is late, even if nothing has failed.
 pub(crate) const LATE: f64 = 60.0;
 
-/// A kind of station on the way of an event.
+/// A kind of component that an event passes through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs, reason = "the terms of the manual")]
-pub enum Part {
+pub enum SystemPart {
     Timers,
     Outbox,
     Relay,
@@ -29,8 +29,8 @@ pub enum Part {
     Target,
 }
 
-impl Part {
-    /// Says on one line what is wrong at the part with this name, and what helps.
+impl SystemPart {
+    /// Formats one line: the part and its name, what is wrong, and the hint.
     pub(crate) fn line(self, name: &str, what: &Hint, hint: Option<&Hint>) -> Hint {
         let owner = format!("{} {name}", serde_json::json!(self).as_str().unwrap_or_default());
         let helps = hint.map(|hint| hint!("; {}", hint)).unwrap_or_default();
@@ -38,30 +38,30 @@ impl Part {
     }
 }
 
-/// How a part is. The worst comes first.
+/// The health of a part, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// Events wait until a person acts.
+    /// Events wait until an operator acts.
     Stuck,
     /// Events are late, and may get through by themselves.
     Attention,
-    /// It cannot be read from here.
+    /// The state of the part cannot be read from this process.
     Unknown,
     /// Events flow.
     Good,
 }
 
-/// Something that keeps events from their effect. It contains no value of an event, so it needs no token.
+/// Something that prevents events from being processed. It contains no event data, so viewing it needs no token.
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
-    /// Where it is.
-    pub part: Part,
+    /// The affected part.
+    pub part: SystemPart,
     /// The name of the consumer or the target.
     pub name: String,
     /// The database of a consumer.
     pub database: Option<String>,
-    /// How bad it is.
+    /// The severity.
     pub condition: Condition,
     /// What is wrong.
     pub what: Hint,
@@ -75,13 +75,13 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Says on one line whose problem it is, what is wrong, and what helps.
+    /// Formats one line: the affected part, what is wrong, and the hint.
     pub fn line(&self) -> Hint {
         self.part.line(&self.name, &self.what, self.hint.as_ref())
     }
 
     pub(crate) fn new(
-        part: Part,
+        part: SystemPart,
         name: &str,
         condition: Condition,
         state: &'static str,
@@ -100,9 +100,9 @@ impl Problem {
     }
 }
 
-/// Says why something cannot be read. A refusal does not pass by itself, so its hint with the grant is added.
-/// NATS refuses a request by giving no answer.
-pub(crate) fn why_unread(fault: &Fault) -> Hint {
+/// Explains why something cannot be read. A permission error is permanent, so its hint with the grant is included.
+/// That also applies to NATS timeouts, because NATS rejects a request by not replying.
+pub(crate) fn explain_read_failure(fault: &Fault) -> Hint {
     let is_refusal = [PRIVILEGE, JOURNAL, DEAD_LETTERS_UNAVAILABLE, PERMISSION, TIMEOUT].contains(&fault.code);
     let hint =
         fault.advice.as_ref().filter(|_| is_refusal || fault.remedy == Remedy::Grant).map(|hint| hint!("; {}", hint));
@@ -114,13 +114,13 @@ pub(crate) fn late(lag_seconds: Option<f64>) -> Option<String> {
     late_after(LATE, lag_seconds?)
 }
 
-/// The same, for a part that is late after another number of seconds.
+/// Like [`late`], with a custom threshold in seconds.
 pub(crate) fn late_after(limit: f64, lag_seconds: f64) -> Option<String> {
     let seconds = Some(lag_seconds).filter(|seconds| *seconds >= limit)?;
     Some(format!("its oldest event has waited for {}", format_duration(Duration::from_secs(seconds as u64))))
 }
 
-/// Writes a number with a noun whose plural ends with an s.
+/// Formats a count with a noun whose plural ends in "s".
 pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

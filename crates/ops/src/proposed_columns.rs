@@ -1,4 +1,4 @@
-//! Proposes what `config detect` would write, for a table that does not fit the configuration. Only a person applies it.
+//! Proposes column settings for a table that does not fit the configuration, like `config detect`. Never applies them.
 
 use waljet_jetstream::existing_streams;
 use waljet_pipeline::{Columns, constant};
@@ -24,7 +24,7 @@ pub(crate) async fn of_unfit_tables(relay: &RelayOptions) -> Vec<Proposal> {
             continue;
         }
         let Ok(mut sample) = TableSample::without_rows(connect, &source.name).await else { continue };
-        // A relay's role need not read the table, and NATS may be down. Names and types then decide alone.
+        // The relay's role may be unable to read the table, and NATS may be down. Then only names and types are used.
         let _ = sample.read_rows(connect).await;
         let mut settings = plan(&[sample], &existing_streams(&relay.nats).await.unwrap_or_default());
         // Only a column with the subject is a reason to change the route and the stream.

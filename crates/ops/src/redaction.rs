@@ -1,4 +1,4 @@
-//! Hides the values that `dead_letter.redact` names, wherever a payload, a header, an error or an answer is shown.
+//! Hides the values that `dead_letter.redact` names, wherever a payload, header, error or HTTP response is shown.
 //!
 //! It replaces values in the text, and changes nothing else. So numbers keep their digits.
 
@@ -16,27 +16,27 @@ use waljet_config::Config;
 use waljet_event::headers;
 use waljet_job::units::human_bytes;
 
-use self::names::Names;
+use self::names::SecretNames;
 use crate::ExactJson;
 
 /// What is shown instead of a value.
 pub(crate) const HIDDEN: &str = "[hidden]";
 
-/// How often JSON may be inside a string of other JSON. Each level needs room on the stack.
-const LEVELS: usize = 8;
+/// The maximum depth of JSON nested inside JSON strings. Each level uses stack space.
+const MAX_NESTING: usize = 8;
 
 /// The names whose values are hidden. The default hides nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Redaction {
-    names: Names,
-    /// Whether any name may be listed, in settings that could not be read.
+    names: SecretNames,
+    /// Whether all values are hidden, because the list of names could not be read.
     hides_all: bool,
 }
 
 impl Redaction {
     /// Takes the names from the configuration.
     pub fn of(config: &Config) -> Self {
-        Self { names: Names::new(config.redact.iter().map(String::as_str)), hides_all: config.redacts_all }
+        Self { names: SecretNames::new(config.redact.iter().map(String::as_str)), hides_all: config.redacts_all }
     }
 
     /// Returns whether the value of a column is hidden. Only its own name counts: `id` does not hide `tenant_id`.
@@ -44,12 +44,12 @@ impl Redaction {
         self.hides_all || self.names.has_exactly(name)
     }
 
-    /// Shows the value of a column.
+    /// Returns the value of a column, or the placeholder if it is hidden.
     pub(crate) fn column(&self, name: &str, value: impl Into<String>) -> String {
         if self.hides(name) { HIDDEN.to_owned() } else { value.into() }
     }
 
-    /// Shows the decoded value of a message's header, which may be that of a column.
+    /// Redacts the decoded value of a message header, which may carry the value of a column.
     pub(crate) fn header(&self, name: &str, value: &str) -> String {
         let column = match name {
             headers::MSG_ID | headers::REPLAY_ID => "id",
@@ -64,12 +64,12 @@ impl Redaction {
         if self.hides(name) { HIDDEN.to_owned() } else { self.column(column, value) }
     }
 
-    /// Shows an error or an answer, which may be JSON.
+    /// Redacts an error message or a response body, which may be JSON.
     pub fn text<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        if self.hides_all { HIDDEN.into() } else { self.within(text, LEVELS) }
+        if self.hides_all { HIDDEN.into() } else { self.within(text, MAX_NESTING) }
     }
 
-    /// Shows any payload as a value of a report: JSON as it is, and anything else as a string.
+    /// Redacts a payload for a report. JSON stays JSON, and anything else becomes a string.
     pub(crate) fn payload(&self, payload: &[u8]) -> ExactJson {
         let Ok(text) = str::from_utf8(payload) else {
             return ExactJson::Text(format!("{} that are not text", human_bytes(payload.len() as u64)));
@@ -78,14 +78,15 @@ impl Redaction {
         ExactJson::parse(&shown).unwrap_or_else(|| ExactJson::Text(shown.into_owned()))
     }
 
-    /// Shows a payload that is a text.
+    /// Redacts a text payload.
     ///
-    /// A payload is data. If it has a name without a value behind it, as the first line of a table has, the value may
-    /// be anywhere. So such a payload is hidden as a whole.
+    /// If a non-JSON payload contains a secret name with no value after it, as in a CSV header line, the value may be
+    /// anywhere. Such a payload is hidden entirely.
     pub(crate) fn payload_text<'a>(&self, payload: &'a str) -> Cow<'a, str> {
         let possible = self.names.possible_in(payload);
-        let has_no_value =
-            |name: &Names| free_text::mentions(payload, name) && free_text::without_values(payload, name) == payload;
+        let has_no_value = |name: &SecretNames| {
+            free_text::mentions(payload, name) && free_text::without_values(payload, name) == payload
+        };
         if !possible.is_empty()
             && !is_json(payload)
             && let Some(name) = possible.each().find(has_no_value)
@@ -110,7 +111,7 @@ impl Redaction {
         }
     }
 
-    /// Goes from one string to the next, so the JSON may have any depth.
+    /// Redacts JSON by scanning from string to string without recursion, so that any nesting depth works.
     fn in_json(&self, json: &str, levels: usize) -> String {
         let (mut shown, mut rest) = (String::with_capacity(json.len()), json);
         while let Some(at) = rest.find('"') {
@@ -137,7 +138,7 @@ impl Redaction {
     }
 }
 
-/// Returns a number or a literal with which a part of JSON begins. It does not read a large value, as [`first_value`] does.
+/// Returns the number or literal at the start of a JSON fragment. Unlike [`first_value`], it never scans a large value.
 fn first_word(json: &str) -> &str {
     &json[..json.find(|character: char| !character.is_ascii_alphanumeric()).unwrap_or(json.len())]
 }
@@ -239,7 +240,7 @@ mod tests {
     fn no_depth_shows_a_value() {
         let member = r#"{"iban": "DE7"}"#;
         let deep = "[".repeat(10_000) + member + &"]".repeat(10_000);
-        let in_strings = (0..LEVELS + 2).fold(member.to_owned(), |inner, _| json!([inner]).to_string());
+        let in_strings = (0..MAX_NESTING + 2).fold(member.to_owned(), |inner, _| json!([inner]).to_string());
         for json in [deep, in_strings] {
             let shown = redaction().payload(json.as_bytes()).to_string();
             assert!(shown.starts_with('[') && shown.contains(HIDDEN) && !shown.contains("DE7"), "{shown:.200}");

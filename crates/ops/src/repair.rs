@@ -1,5 +1,6 @@
-//! What has happened to an installation, and the steps of `waljet repair`. Each fault asks for a [`Remedy`], and the
-//! flags say which remedies are allowed. The supervisor runs the steps, since one of them needs a relay.
+//! `waljet repair`: diagnoses a damaged installation, and plans the repair steps. Each fault needs a [`Remedy`], and
+//! the flags determine which remedies are allowed. The supervisor crate runs the steps, because one of them needs a
+//! relay.
 
 mod diagnosis;
 mod durables;
@@ -18,32 +19,35 @@ use waljet_pipeline::recovery::Missing;
 pub use self::diagnosis::diagnose;
 pub use self::readers::repair_readers;
 pub use self::servers::{create_stream, delete_stream, lock, replace_lost_slot, require_no_relay};
-use crate::{Effect, Outcome};
+use crate::{Effect, OperationOutcome};
 
-/// What an operator has to know who confirms that a database is the original.
-pub const AFTER_RESTORE: &str = "after a restore, mind what the backup lacks: repeat each later rename of a consumer \
-    before its workers start, or they process the kept events again; a later consumer with start=\"new\" skips the \
-    events until its workers start";
+#[doc(hidden)]
+pub use crate::compat::repair::*;
 
-/// What an operator has to know whose timers may fire a second time.
+/// The note for an operator who confirms that a restored database is the original.
+pub const AFTER_RESTORE: &str = "after a restore, check what the backup lacks: repeat each later rename of a consumer \
+    before its workers start, or they process the retained events again; a later consumer with start=\"new\" skips \
+    the events until its workers start";
+
+/// The note for an operator whose timers may fire a second time.
 const TIMERS_AFTER_RESTORE: &str = "if the database was restored, the timers that have fired since the backup fire \
     again, and the stream still has their first events: set the option inbox before the workers start, or these timers \
     take effect twice";
 
 /// What the operator allows.
 #[derive(Clone, Copy, Debug)]
-pub struct Request {
+pub struct RepairRequest {
     /// Whether anything may change.
     pub effect: Effect,
     /// A stream with a hole may be deleted, and created again.
     pub replaces_stream: bool,
     /// What cannot be repaired may be given up.
     pub accepts_gap: bool,
-    /// The database is no copy.
+    /// The operator confirms that the database is not a copy.
     pub is_original: bool,
 }
 
-impl Request {
+impl RepairRequest {
     fn allows(self, remedy: Remedy) -> bool {
         match remedy {
             Remedy::CatchUp => true,
@@ -67,42 +71,42 @@ pub enum StepKind {
     AcceptHoles,
     /// Creates the stream, and the relay's buckets.
     CreateStream,
-    /// Runs `waljet init`, and leaves the slot alone.
+    /// Runs `waljet init`, without touching the slot.
     CreatePublication,
     /// Runs a relay, which refills the stream and catches up as far as that is needed.
     CatchUp,
     /// Lets a consumer continue after its gap.
     ContinueConsumer,
-    /// Lets the webhooks continue after theirs.
+    /// Lets the webhooks continue after their gap.
     ContinueWebhooks,
 }
 
 /// One step. Scripts rely on the member names.
 #[derive(Debug, Serialize)]
-pub struct Step {
-    /// Its kind.
+pub struct RepairStep {
+    /// The kind of step.
     pub kind: StepKind,
-    /// What it does, for people.
+    /// A description of the step.
     pub what: String,
-    /// Whether it was done.
+    /// Whether the step has been carried out.
     pub done: bool,
 }
 
 /// The plan of a repair, and how far it has come. Scripts rely on the member names.
 #[derive(Debug, Default, Serialize)]
 pub struct Repair {
-    /// What has happened.
+    /// The damage that was found.
     #[serde(serialize_with = "faults")]
     pub found: Vec<Fault>,
-    /// What repairs that.
-    pub steps: Vec<Step>,
+    /// The steps that repair the damage.
+    pub steps: Vec<RepairStep>,
     /// What the catch-up will publish from the tables. Only a dry run counts that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<Missing>,
     /// What the steps delete, or cannot bring back.
     #[serde(flatten)]
     pub losses: Losses,
-    /// Who may get the events of a refill a second time.
+    /// The streams or subscribers that may get the events of a refill a second time.
     pub copiers: Vec<Copier>,
     /// Which events may be published a second time, and which readers that concerns.
     pub repeats: Vec<Hint>,
@@ -115,13 +119,13 @@ pub struct Repair {
     pub in_the_way: Option<String>,
     /// What could not be examined, and why.
     pub unchecked: Vec<Hint>,
-    /// Whether readers have to wait for a refill, so that their gaps cannot be judged yet.
+    /// Whether a refill is pending, so that the gaps of consumers and webhooks cannot be assessed yet.
     #[serde(skip)]
     pub awaits_refill: bool,
-    /// Whether the lost events come back at other sequences than they had.
+    /// Whether the lost events are restored at different sequences than before.
     #[serde(skip)]
     uses_new_sequences: bool,
-    /// Whether the database may have gone back to timers whose events are in the stream.
+    /// Whether a database restore may have brought back timers whose events are already in the stream.
     #[serde(skip)]
     may_repeat_timers: bool,
     /// The record of the durable consumers from before the steps.
@@ -135,7 +139,7 @@ pub struct Repair {
 /// What the steps of a repair delete, or cannot bring back. Scripts rely on the serialized names.
 #[derive(Debug, Default, Serialize)]
 pub struct Losses {
-    /// Each of them, including those that are only possible.
+    /// All losses, including those that are only possible.
     #[serde(rename = "losses")]
     pub all: Vec<Hint>,
     /// Whether some events are known not to come back, or a gap has to be accepted.
@@ -160,11 +164,11 @@ fn faults<S: Serializer>(faults: &[Fault], serializer: S) -> Result<S::Ok, S::Er
 impl Repair {
     /// Returns whether a request allows the remedies of all that was found so far.
     #[must_use]
-    pub fn is_allowed_by(&self, request: Request) -> bool {
+    pub fn is_allowed_by(&self, request: RepairRequest) -> bool {
         self.found.iter().all(|fault| request.allows(fault.remedy))
     }
 
-    /// Returns whether the lost events come back at other sequences than they had.
+    /// Returns whether the lost events are restored at different sequences than before.
     #[must_use]
     pub fn uses_new_sequences(&self) -> bool {
         self.uses_new_sequences
@@ -190,14 +194,15 @@ impl Repair {
         (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 
-    /// Adds the exit code, the faults that need more than the request allows, and what to type next.
+    /// Builds the outcome: the exit code, the faults whose remedies the request does not allow, and the next command.
     #[must_use]
-    pub fn into_outcome(mut self, request: Request) -> Outcome<Self> {
+    pub fn into_outcome(mut self, request: RepairRequest) -> OperationOutcome<Self> {
         let may_accept = request.accepts_gap
             || self.found.iter().any(|fault| matches!(fault.remedy, Remedy::AcceptGap | Remedy::AcceptWebhookGap));
         if may_accept && self.steps.iter().any(|step| step.kind == StepKind::CatchUp && !step.done) {
             self.losses.all.push(hint!(
-                "with --accept-gap, also all unpublished events if the catch-up refuses; to find that out first: {}",
+                "with --accept-gap, also all unpublished events if the catch-up is rejected; to find that \
+                 out first: {}",
                 Remedy::CatchUp
             ));
         }
@@ -231,7 +236,7 @@ impl Repair {
         let exit = if has_steps_left || !faults.is_empty() { Exit::Gap } else { Exit::Done };
         let notes =
             [request.is_original.then_some(AFTER_RESTORE), self.may_repeat_timers.then_some(TIMERS_AFTER_RESTORE)];
-        Outcome {
+        OperationOutcome {
             report: self,
             remarks: notes.into_iter().flatten().map(Hint::from).chain(next).collect(),
             exit,
@@ -240,6 +245,6 @@ impl Repair {
     }
 
     fn plan(&mut self, kind: StepKind, what: impl Into<String>) {
-        self.steps.push(Step { kind, what: what.into(), done: false });
+        self.steps.push(RepairStep { kind, what: what.into(), done: false });
     }
 }

@@ -1,4 +1,4 @@
-//! Publishes events of a range again, as marked copies, while the relay runs.
+//! `waljet replay`: republishes a range of events as marked copies, while the relay keeps running.
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
@@ -19,18 +19,21 @@ use waljet_relay::drive::Ended;
 use waljet_relay::replay::{self, CopyIds, From, Omitted, Prepared, Published, ReplayRequest};
 
 use crate::problem::counted;
-use crate::{HOW_TO_ASK, Outcome};
+use crate::{HOW_TO_ASK, OperationOutcome};
+
+#[doc(hidden)]
+pub use crate::compat::replay::*;
 
 /// What a replay publishes, and where.
 #[derive(Debug, Serialize)]
-pub struct Plan {
+pub struct ReplayPlan {
     /// The name of the run.
     pub run: String,
-    /// The source.
+    /// Where the events are read from.
     pub from: From,
     /// How many events the range has.
     pub events: u64,
-    /// Their size, if they were read to count them.
+    /// The total size of the events, if they were read in order to count them.
     pub bytes: Option<u64>,
     /// The first commit.
     pub first: Option<Commit>,
@@ -44,44 +47,44 @@ pub struct Plan {
     pub refused: u64,
     /// The number of events in the range whose rows were removed.
     pub removed: Option<u64>,
-    /// Whether there are such events, also if their number is not known.
+    /// Whether any rows in the range were removed, even if their number is unknown.
     pub rows_removed: bool,
-    /// Whether it lacks events of the range, or may lack some.
+    /// Whether the replay lacks, or may lack, some events of the range.
     pub partial: bool,
-    /// What else it does not include.
+    /// Other events that the replay does not include.
     omitted: Omitted,
     /// Whether the range may have events from before the WAL that the slot holds.
     may_precede_slot: bool,
     /// Whether the copies keep their original ids.
     keep_ids: bool,
-    /// The events that are left out for that reason, because the relay is not known to have published them.
+    /// The events left out because of `keep_ids`: the relay is not known to have published them.
     unpublished: u64,
     /// Why the running relay prevents the replay.
     #[serde(rename = "hindrance")]
     conflict: Option<String>,
     /// The stream of the copies.
     pub stream: String,
-    /// Their subjects.
+    /// The subjects of the copies.
     pub subjects: String,
-    /// What NATS passes the copies on to.
+    /// The destinations to which NATS forwards the copies.
     pub copied_to: Vec<Copier>,
-    /// The most events a second.
+    /// The rate limit, in events per second.
     pub rate: Option<NonZeroU32>,
     #[serde(flatten)]
-    result: Option<Counts>,
+    result: Option<PublishCounts>,
 }
 
 /// The commit of an event.
 #[derive(Debug, Serialize)]
 pub struct Commit {
-    /// Its position.
+    /// The LSN of the commit.
     pub commit_lsn: String,
-    /// Its time.
+    /// The time of the commit.
     pub commit_time: Timestamp,
 }
 
 #[derive(Debug, Serialize)]
-struct Counts {
+struct PublishCounts {
     published: u64,
     already_published: u64,
     /// The part of `already_published` that NATS dropped as duplicates.
@@ -89,12 +92,12 @@ struct Counts {
     seconds: f64,
 }
 
-/// A replay that has counted its events, and published none.
+/// A prepared replay, which has counted its events but not published any yet.
 pub struct Replay {
-    /// What it would publish.
-    pub plan: Plan,
+    /// What the replay would publish.
+    pub plan: ReplayPlan,
     prepared: Prepared,
-    /// Whether ids or aggregates select its events.
+    /// Whether the events are selected by id or aggregate.
     names_events: bool,
     is_strict: bool,
 }
@@ -115,7 +118,7 @@ pub fn prepare_with_ids<'a>(
         let names_events = !request.ids.is_empty() || !request.aggregates.is_empty();
         let is_strict = request.is_strict;
         let prepared = replay::prepare_with_ids(relay, request, ids, reporter).await?;
-        let mut plan = Plan::of(&prepared);
+        let mut plan = ReplayPlan::of(&prepared);
         plan.partial = plan.lacks_events() || plan.omitted.relay_at.is_some();
         // The built-in server loses all other streams at each start, and may be on another machine.
         if plan.events > 0 && !relay.has_own_broker {
@@ -130,13 +133,13 @@ pub fn prepare_with_ids<'a>(
 
 impl Replay {
     /// Reports the plan, and why nothing was published.
-    pub fn dry_run(self) -> Outcome<Plan> {
-        let (Plan { events, stream, .. }, fails) = (&self.plan, self.plan.fails(self.is_strict));
+    pub fn dry_run(self) -> OperationOutcome<ReplayPlan> {
+        let (ReplayPlan { events, stream, .. }, fails) = (&self.plan, self.plan.fails(self.is_strict));
         if *events == 0 {
             if self.plan.omitted.expired > 0 {
                 let fault = halt(REPLAY_WINDOW, "the journal no longer has any event of the range");
                 let hint = self.plan.for_expired();
-                return Outcome::of(self.plan).and(Err(fault.hint(hint))).shows_fault(fails);
+                return OperationOutcome::of(self.plan).and(Err(fault.hint(hint))).shows_fault(fails);
             }
             let why =
                 if self.plan.from == From::Table { ": the table has no such rows, or they were removed" } else { "" };
@@ -146,7 +149,7 @@ impl Replay {
             } else {
                 format!("there is nothing to publish{why}")
             };
-            let outcome = Outcome::of(self.plan).remark(result);
+            let outcome = OperationOutcome::of(self.plan).remark(result);
             return outcome.remarks(how_to_ask).shows_fault(fails);
         }
         let conflict = self.prepared.conflict.map(|fault| {
@@ -156,12 +159,19 @@ impl Replay {
         // Nothing is wrong, but scripts rely on the code and the exit code.
         let result = format!("dry run: {what}; add --yes to do it [{CONFIRMATION}]");
         let ids = about_ids(self.prepared.duplicate_window);
-        Outcome { exit: Exit::Usage, ..Outcome::of(self.plan).remarks(conflict).remark(ids).remark(result) }
-            .shows_fault(fails)
+        OperationOutcome {
+            exit: Exit::Usage,
+            ..OperationOutcome::of(self.plan).remarks(conflict).remark(ids).remark(result)
+        }
+        .shows_fault(fails)
     }
 
     /// Publishes the copies.
-    pub fn publish<'a>(self, shutdown: &'a mut Shutdown, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Plan>> {
+    pub fn publish<'a>(
+        self,
+        shutdown: &'a mut Shutdown,
+        reporter: &'a dyn Reporter,
+    ) -> Job<'a, OperationOutcome<ReplayPlan>> {
         Box::pin(async move {
             let Self { mut plan, prepared, is_strict, .. } = self;
             let to_continue =
@@ -184,7 +194,8 @@ impl Replay {
             let omissions = omissions.into_iter().map(|what| hint!("not included: {}", what));
             let (counts, seconds) = (views.events(), began.elapsed().as_secs_f64());
             let (published, there) = (counts.stored, counts.duplicate + counts.skipped);
-            plan.result = Some(Counts { published, already_published: there, duplicates: counts.duplicate, seconds });
+            plan.result =
+                Some(PublishCounts { published, already_published: there, duplicates: counts.duplicate, seconds });
             // With new ids, a duplicate is a copy of this very run. With the original ids, the event gets no copy.
             let dropped = if plan.keep_ids { counts.duplicate } else { 0 };
             let done = format!(
@@ -205,7 +216,8 @@ impl Replay {
             let unfinished = match (ended, plan.events.saturating_sub(views.settled())) {
                 (Ended::Done, 0) => None,
                 (Ended::Done, left) if plan.from == From::Journal => Some(hint!(
-                    "{left} events could not be published: they have expired meanwhile, or the stream does not take them"
+                    "{left} events could not be published: they have expired meanwhile, or the stream does \
+                     not accept them"
                 )),
                 (Ended::Done, left) => Some(hint!("{left} events could not be published; the log says why")),
                 (Ended::Stopped, _) => Some(to_continue),
@@ -216,9 +228,9 @@ impl Replay {
                 None if plan.fails(is_strict) || dropped > 0 && dropped == views.settled() => Exit::CheckFault,
                 None => Exit::Done,
             };
-            Ok(Outcome {
+            Ok(OperationOutcome {
                 exit,
-                ..Outcome::of(plan).remark(done).remarks(omissions).remarks(about_dropped).remarks(unfinished)
+                ..OperationOutcome::of(plan).remark(done).remarks(omissions).remarks(about_dropped).remarks(unfinished)
             })
         })
     }
@@ -240,7 +252,7 @@ fn about_ids(duplicate_window: Option<Duration>) -> Hint {
     }
 }
 
-impl Plan {
+impl ReplayPlan {
     /// Says how much of its range a partial replay has published.
     pub fn shortfall(&self) -> Option<String> {
         let counts = self.result.as_ref().filter(|_| self.partial)?;
@@ -256,7 +268,7 @@ impl Plan {
         ))
     }
 
-    /// The events that a stopped relay has not read do not count: there may be none, and it will publish them.
+    /// Returns whether events are missing. Events that a stopped relay has not read do not count: it will publish them.
     fn lacks_events(&self) -> bool {
         self.rows_removed
             || self.refused > 0
@@ -328,8 +340,8 @@ impl Plan {
     fn without_rows(&self) -> Hint {
         let events = self.removed.map_or_else(|| "an unknown number of events".into(), |gone| counted(gone, "event"));
         let rows = if self.removed == Some(1) { "row is" } else { "rows are" };
-        let place = if self.from == From::Journal { "--lsn LSN" } else { "--time TIME" };
-        let seek = command(format!("seek {place} --consumer NAME"));
+        let start_flag = if self.from == From::Journal { "--lsn LSN" } else { "--time TIME" };
+        let seek = command(format!("seek {start_flag} --consumer NAME"));
         hint!("{events} whose {rows} gone; a consumer can read what the stream still has: {}", seek)
     }
 

@@ -17,19 +17,19 @@ use waljet_relay::retention::{check_broker, clean_up, dead_letter_ids, old_parti
 use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions, RetentionMode, checkpoint};
 
-use crate::problem::why_unread;
-use crate::{Effect, Operation, Outcome};
+use crate::problem::explain_read_failure;
+use crate::{Effect, Operation, OperationOutcome};
 
 /// What can be removed from one table, and what was.
 #[derive(Debug, Serialize)]
 pub struct TableCleanUp {
-    /// Its name.
+    /// The name of the table.
     pub table: String,
-    /// Its rows.
+    /// The number of rows.
     pub rows: u64,
-    /// Those that can be removed.
+    /// The number of rows that can be removed.
     pub due: u64,
-    /// Its size.
+    /// The size of the table.
     pub bytes: u64,
     /// The partitions that can be removed.
     pub partitions_due: Vec<String>,
@@ -54,7 +54,7 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
         let has_partitions = effect.is_confirmed() && relay.retention.mode == Some(RetentionMode::Partitions);
         let (checkpoint, stored) = Box::pin(stored(relay, cleaner.history(), effect)).await?;
         let tables: Vec<_> = relay.tables().collect();
-        // Producers need their partitions also while the broker is away.
+        // Producers need their partitions even while NATS is unavailable.
         let mut created = Vec::new();
         if has_partitions {
             for (_, name) in &tables {
@@ -78,10 +78,10 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             checked => checked?,
         };
         let round = async {
-            // As in the relay's rounds, events expire first, and the kept ones keep their rows.
+            // As in the relay's own cleanup, events expire first, and retained events keep their rows.
             let until = if effect.is_confirmed() {
                 if let Err(fault) = journal::expire(relay, last).await {
-                    remarks.push(hint!("warning: old events stay in the stream: {}", why_unread(&fault)));
+                    remarks.push(hint!("warning: old events stay in the stream: {}", explain_read_failure(&fault)));
                 }
                 journal::before_kept_rows(relay, last).await?
             } else {
@@ -123,12 +123,12 @@ pub fn clean_up_once(relay: &RelayOptions, effect: Effect) -> Operation<'_, Vec<
             if effect.is_confirmed()
                 && let Err(fault) = journal::trim(relay, last).await.and(journal::release_pages(relay, last).await)
             {
-                remarks.push(hint!("warning: the journal is not trimmed: {}", why_unread(&fault)));
+                remarks.push(hint!("warning: the journal is not trimmed: {}", explain_read_failure(&fault)));
             }
             Ok(())
         };
         lock.during(Box::pin(round)).await?;
-        Ok(Outcome::of(all).remarks(remarks))
+        Ok(OperationOutcome::of(all).remarks(remarks))
     })
 }
 
@@ -143,11 +143,11 @@ async fn check_readers(relay: &RelayOptions, checkpoint: &Checkpoint, effect: Ef
         _ if readers.have_passed(checkpoint) => Ok(lock),
         Some(hold) => Err(halt(RETENTION, hold.describe()).hint(hold.hint())),
         None => Err(halt(RETENTION, "a consumer or a target has not processed all stored events yet")
-            .hint("repeat the command later, or let the relay clean up: retention.mode")),
+            .hint("repeat the command later, or set retention.mode so that the relay cleans up")),
     }
 }
 
-/// Connects. Only one process cleans up at a time.
+/// Connects for the cleanup. Fails if the relay is cleaning up, because only one process may do so at a time.
 async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault> {
     if !effect.is_confirmed() {
         return Cleaner::preview(&relay.source.connect).await;
@@ -162,11 +162,11 @@ async fn cleaner(relay: &RelayOptions, effect: Effect) -> Result<Cleaner, Fault>
     Cleaner::connect(&relay.source.connect, &relay.source.slot).await?.ok_or_else(busy)
 }
 
-/// Reads which rows of a server with this history are in the stream.
+/// Reads the checkpoint, and the snapshots that show which rows are in the stream. Its `history` must match.
 async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Result<(Checkpoint, Snapshots), Fault> {
     let missing = || {
         halt(RETENTION, "no stored checkpoint shows which rows of this server are in the stream")
-            .hint("let the relay run for some seconds first")
+            .hint("let the relay run for a few seconds, then repeat the command")
     };
     let checkpoint = checkpoint::load(relay)
         .await?
@@ -174,7 +174,9 @@ async fn stored(relay: &RelayOptions, history: History, effect: Effect) -> Resul
         .ok_or_else(missing)?;
     if let Some(gap) = &checkpoint.gap {
         let what = format!("no row is removed, since a catch-up may need it: {gap}");
-        return Err(halt(RETENTION, what).hint(hint!("close the gap first: {}", CatchUp)));
+        return Err(
+            halt(RETENTION, what).hint(hint!("first close the gap by publishing the missing events: {}", CatchUp))
+        );
     }
     if effect.is_confirmed() && relay.checkpoint.store == CheckpointStore::Nats {
         let connect = &relay.source.connect;

@@ -1,4 +1,4 @@
-//! Which subjects the last events would get, and which stream would store each.
+//! A dry run of routing: shows which subject each recent event would get, and which stream would store it.
 
 use std::collections::HashMap;
 
@@ -9,19 +9,22 @@ use waljet_postgres::{ReplayRows, TableSource};
 use waljet_relay::RelayOptions;
 use waljet_relay::replay::replay_tables;
 
-use crate::Outcome;
+use crate::OperationOutcome;
+
+#[doc(hidden)]
+pub use crate::compat::route::*;
 
 /// What would happen to one event.
 #[derive(Debug, Default, Serialize)]
 pub struct RoutedEvent {
-    /// Its id.
+    /// The event id.
     pub id: Option<String>,
     /// `published`, `dropped` or `dead letter`.
     pub outcome: &'static str,
-    /// Its message, if it has one.
+    /// The message, if the event would be published.
     #[serde(flatten)]
-    pub message: Option<Message>,
-    /// The stream that has its subject.
+    pub message: Option<RoutedMessage>,
+    /// The stream whose subjects match the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stream: Option<String>,
     /// Why it would not be stored in the relay's stream.
@@ -31,15 +34,15 @@ pub struct RoutedEvent {
 
 /// The message of an event.
 #[derive(Debug, Serialize)]
-pub struct Message {
+pub struct RoutedMessage {
     /// The type of the event.
     pub event_type: Option<String>,
-    /// Its subject.
+    /// The subject of the message.
     pub subject: String,
 }
 
 /// Routes the last `rows` rows of each outbox table, and publishes nothing.
-pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, Outcome<Vec<RoutedEvent>>> {
+pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, OperationOutcome<Vec<RoutedEvent>>> {
     Box::pin(async move {
         let relay = relay.fitted().await?;
         let rows = ReplayRows {
@@ -58,7 +61,7 @@ pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, Outcome<Vec<RoutedEven
         let client = waljet_jetstream::connect(&relay.nats).await?;
         let mut streams = HashMap::new();
         for event in &mut events {
-            let Some(Message { subject, .. }) = &event.message else { continue };
+            let Some(RoutedMessage { subject, .. }) = &event.message else { continue };
             if !streams.contains_key(subject) {
                 streams.insert(subject.clone(), waljet_jetstream::stream_of(&client, &relay.nats, subject).await);
             }
@@ -70,7 +73,7 @@ pub fn sample(relay: &RelayOptions, rows: u32) -> Job<'_, Outcome<Vec<RoutedEven
         }
         let empty = events.is_empty().then_some("the outbox tables are empty");
         let is_wrong = events.iter().any(|event| event.why.is_some());
-        Ok(Outcome::of(events).remarks(empty).shows_fault(is_wrong))
+        Ok(OperationOutcome::of(events).remarks(empty).shows_fault(is_wrong))
     })
 }
 
@@ -81,7 +84,12 @@ impl RoutedEvent {
             SurveyedEvent::Event(message) => {
                 let (event_type, subject) = (message.row.columns().event_type.map(text), message.subject.to_string());
                 let id = Some(message.id.to_string());
-                Self { id, outcome: "published", message: Some(Message { event_type, subject }), ..Self::default() }
+                Self {
+                    id,
+                    outcome: "published",
+                    message: Some(RoutedMessage { event_type, subject }),
+                    ..Self::default()
+                }
             }
             SurveyedEvent::Dropped(id) => Self { id: Some(id.to_string()), outcome: "dropped", ..Self::default() },
             SurveyedEvent::Refused(event) => {

@@ -1,27 +1,27 @@
-//! Asks the relay that runs in another process, at its admin endpoint or through the database.
+//! Gets the status of a relay that runs in another process, from its admin endpoint or from the database.
 
-mod answer;
 mod client;
+mod response;
 mod stored;
 
 use waljet_config::{Config, Effective};
 use waljet_relay::source::is_read;
 
-pub use self::answer::{Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
+pub use self::response::{Checkpoint, Consumer, DeadLetters, RelayDetails, Retries, RunningRelay, SinkEnd, Slot};
 
 /// Returns the status of the running relay and where it is from, or why there is none.
 pub(crate) async fn status(config: &Config) -> Result<(RunningRelay, String), String> {
     if !config.relay.has_own_broker {
         return ask(config).await;
     }
-    // Beside the process, its own answer is newer, and does not need the database.
+    // On the same machine, the admin endpoint is more current, and works without the database.
     if !config.servers.is_store_elsewhere
         && let Ok((relay, from)) = ask(config).await
     {
         return Ok((relay.with("state_age_seconds", &0.0), from));
     }
     let stored = Box::pin(stored::status(config)).await;
-    // A process without the lease may be on this machine, and knows what it waits for. So may another service's relay.
+    // A local process without the lease knows what it is waiting for. But it could also be another service's relay.
     if stored.is_err()
         && config.servers.is_store_elsewhere
         && let Ok((relay, from)) = ask(config).await
@@ -37,18 +37,18 @@ async fn ask(config: &Config) -> Result<(RunningRelay, String), String> {
     let relay = client::status(listen).await?;
     match &relay.details.database {
         Some(other) if config.servers.process.is_none() && *other != config.servers.database => {
-            Err(format!("the relay at {listen} has the database {other}"))
+            Err(format!("the relay at {listen} uses the database {other}"))
         }
         _ => Ok((relay, format!("the relay at {listen}"))),
     }
 }
 
-/// Asks the question of a path such as `/livez`. Returns whether the answer is a yes, and its text.
+/// Requests a health endpoint such as `/livez`. Returns whether the check passed, and the response body.
 pub(crate) async fn probe(config: &Config, path: &str) -> Result<(bool, String), String> {
     client::probe(address(config)?, path).await
 }
 
-/// Asks for `/livez` at the first admin endpoint that listens. So no other process answers for a relay that hangs.
+/// Requests `/livez` from the first admin endpoint that is listening, so that no other part can mask a hung relay.
 pub(crate) async fn probe_container(values: &Effective) -> Result<(bool, String), String> {
     let mut tried = Vec::new();
     for key in ["admin.listen", "dispatch.listen", "deliver.listen"] {

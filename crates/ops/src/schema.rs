@@ -1,4 +1,4 @@
-//! SQL for the migration tool of a service: the outbox table, and the parts of schema `waljet` that a service uses.
+//! `waljet schema`: generates SQL for a service's migration tool: the outbox table, and parts of schema `waljet`.
 //!
 //! The command has no connection, so the script itself reads the version of each part:
 //!
@@ -53,10 +53,10 @@ const TIMERS: PartFiles = PartFiles {
 const MAY_CREATE: &str = "coalesce(has_schema_privilege(to_regnamespace('waljet')::oid, 'CREATE'), \
                           has_database_privilege(current_database(), 'CREATE'))";
 
-/// It needs a privilege even if the schema exists, so the script has a condition instead.
+/// This statement needs a privilege even if the schema exists, so the script replaces it with a conditional one.
 const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS waljet;";
 
-/// What the title of a section of the definitions begins with.
+/// The prefix of a section heading in the definitions.
 const HEADING: &str = "-- ==== ";
 
 /// The releases, each with the versions of the parts that it printed.
@@ -72,13 +72,13 @@ const RELEASES: [(&str, &[(&str, usize)]); 6] = [
 /// What a service uses waljet for.
 #[derive(Clone, Copy, Debug)]
 pub struct Purposes {
-    /// It publishes events.
+    /// The service publishes events.
     pub outbox: bool,
-    /// It sets timers.
+    /// The service sets timers.
     pub timers: bool,
-    /// It processes events.
+    /// The service processes events.
     pub consumer: bool,
-    /// Its customers get webhooks.
+    /// The service sends webhooks to its customers.
     pub webhooks: bool,
 }
 
@@ -94,9 +94,9 @@ struct PartFiles {
     part: &'static Part,
     definitions: &'static str,
     upgrades: &'static str,
-    /// An older version with which a service works, unless it uses a newer option. A role that does not own it may leave
-    /// it as it is. So the migrations of a service do not fail because an operator has installed the part with
-    /// `waljet init`. With 0, a service works without the part.
+    /// The oldest version with which a service works, unless it uses a newer option. A role that does not own the part
+    /// skips the upgrade from there on, so a service's migrations do not fail after an operator has installed the part
+    /// with `waljet init`. With 0, a service works without the part.
     sufficient: usize,
 }
 
@@ -239,7 +239,7 @@ fn block(part: &Part, early_return: &str, body: &str) -> String {
     let locks = part.upgrade_locks().map_or_else(String::new, |(versions, statements)| {
         only_if(&format!("installed BETWEEN {} AND {}", versions.start(), versions.end()), &statements)
     });
-    // The tool goes on in the same transaction, so it gets its search path back.
+    // The migration tool continues in the same transaction, so restore its search path.
     format!(
         "\nDO ${name}$\n#variable_conflict use_column\nDECLARE part_state text; installed integer; is_owner boolean;\n\
          path constant text := current_setting('search_path'); BEGIN\n\
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(script(publisher, Some("7")).unwrap_err().exit, Exit::Usage);
     }
 
-    /// The program keeps its version after a release, while migrations are added. Those must count as later ones.
+    /// The crate keeps its version after a release, while migrations are added. Those must count as later migrations.
     #[test]
     fn this_release_is_listed_with_all_parts() {
         for PartFiles { part, .. } in [INBOX, CONSUMERS, WEBHOOKS, TIMERS] {

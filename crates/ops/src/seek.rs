@@ -9,9 +9,12 @@ use waljet_pipeline::error::POSITION_UNCLEAR;
 use waljet_relay::RelayOptions;
 use waljet_relay::journal::kept_events;
 
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, OperationOutcome};
 
-/// How a place in the stream is named.
+#[doc(hidden)]
+pub use crate::compat::seek::*;
+
+/// Identifies a position in the stream.
 #[derive(Debug)]
 pub enum Landmark {
     /// The first event at or after this LSN or time.
@@ -20,10 +23,10 @@ pub enum Landmark {
     Event(String),
 }
 
-/// What is looked for.
+/// A request to find a position, and optionally to move a durable consumer there.
 #[derive(Debug)]
 pub struct SeekRequest {
-    /// The place.
+    /// The position to find.
     pub target: Landmark,
     /// The durable consumer that begins there. It is created if it does not exist.
     pub consumer: Option<String>,
@@ -33,9 +36,9 @@ pub struct SeekRequest {
     pub effect: Effect,
 }
 
-/// A place in the stream.
+/// The position that a seek has found.
 #[derive(Debug, Serialize)]
-pub struct Place {
+pub struct SeekPosition {
     /// The stream.
     pub stream: String,
     /// The sequence.
@@ -60,16 +63,16 @@ pub struct Place {
 /// What happened to a durable consumer.
 #[derive(Debug, Serialize)]
 pub struct Placement {
-    /// Its name.
+    /// The name of the durable consumer.
     pub name: String,
     /// The sequence that it had acknowledged; `None` if it is new.
     pub stood_at: Option<u64>,
-    /// Whether it begins at the place now.
+    /// Whether the consumer now starts at the position.
     pub placed: bool,
 }
 
-/// Finds the place, and moves the consumer.
-pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> {
+/// Finds the position, and moves the consumer if one is specified.
+pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, SeekPosition> {
     Box::pin(async move {
         let (nats, stream, space) = (&relay.nats, relay.stream.stream.as_str(), &relay.stream.subject_space);
         let client = waljet_jetstream::connect(nats).await?;
@@ -78,7 +81,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             Landmark::Commit(target) => find_commit(&events, *target).await?,
             Landmark::Event(id) => find_event(&events, id).await?,
         };
-        let mut place = Place {
+        let mut start = SeekPosition {
             stream: stream.to_owned(),
             sequence: found.sequence,
             position: found.position.map(|position| position.to_string()),
@@ -88,7 +91,7 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
             expired_before: found.may_lack_earlier.then_some(found.first_sequence),
             consumer: None,
         };
-        let Some(name) = request.consumer else { return Ok(Outcome::of(place)) };
+        let Some(name) = request.consumer else { return Ok(OperationOutcome::of(start)) };
         let warning = match request.target {
             Landmark::Commit(SeekTarget::Lsn(bound)) if found.is_beyond_stream => check_wal(relay, bound.lsn()).await?,
             _ => None,
@@ -109,13 +112,13 @@ pub fn seek(relay: &RelayOptions, request: SeekRequest) -> Operation<'_, Place> 
         } else {
             None
         };
-        place.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
-        Ok(Outcome::of(place).remarks(warning.into_iter().chain(filter_warning)).and(confirmed))
+        start.consumer = Some(Placement { name, stood_at, placed: confirmed.is_ok() });
+        Ok(OperationOutcome::of(start).remarks(warning.into_iter().chain(filter_warning)).and(confirmed))
     })
 }
 
-/// Refuses an LSN that the database has not reached. It is mistyped, or that of another database, and a consumer would
-/// skip all its events. The command needs no database otherwise, so one that cannot be asked only causes a warning.
+/// Rejects an LSN that the database has not reached. It is mistyped or from another database, and a consumer would skip
+/// all its events. The command does not otherwise need the database, so an unreachable one only causes a warning.
 async fn check_wal(relay: &RelayOptions, lsn: Lsn) -> Result<Option<Hint>, Fault> {
     match waljet_postgres::last_position(&relay.source.connect).await {
         Ok((_, end)) if lsn > end => {

@@ -1,4 +1,4 @@
-//! What other commands know about `waljet serve`.
+//! Helpers with which other commands detect a `waljet serve` installation, and explain why they cannot reach it.
 
 use waljet_config::Config;
 use waljet_fault::hint::command;
@@ -9,7 +9,7 @@ use waljet_relay::source::is_read;
 
 use crate::error::SERVE;
 
-/// The name of the sessions that do no work with events. `waljet copy` does not take them for a running process.
+/// The `application_name` of sessions that process no events. `waljet copy` does not count them as a running process.
 pub const APPLICATION_NAME: &str = "waljet serve";
 
 /// Returns whether `waljet serve` has run with the database of a configuration, or with its original.
@@ -19,10 +19,12 @@ pub async fn has_used(config: &Config) -> Result<bool, Failure> {
 
 /// Returns the fault of a command that needs the NATS server of `waljet serve`, and has not found it.
 pub(crate) fn not_found() -> Fault {
-    halt(SERVE, "the database belongs to waljet serve, but no such process and no NATS server answers").hint(hint!(
-        "start it: {}; if it runs, repeat this command on its machine, as its user and in its folder",
-        command("serve")
-    ))
+    halt(SERVE, "the database belongs to waljet serve, but neither that process nor a NATS server responds").hint(
+        hint!(
+            "start it: {}; if it is running, repeat this command on its machine, as its user and in its directory",
+            command("serve")
+        ),
+    )
 }
 
 /// Reads the lease of the process with the built-in NATS server.
@@ -31,32 +33,36 @@ pub(crate) async fn leader(config: &Config) -> Result<Option<Leader>, Fault> {
     Ok(all.into_iter().find(|found| found.slot == config.relay.source.slot).and_then(|found| found.leader))
 }
 
-/// Returns whether a relay without such a lease reads the outbox. `waljet run` of release 0.4.0 leaves no other sign.
+/// Returns whether a relay without that lease reads the outbox. `waljet run` of release 0.4.0 leaves no other sign.
 pub(crate) async fn has_other_relay(config: &Config) -> bool {
     let is_without_leader = leader(config).await.is_ok_and(|leader| leader.is_none_or(|leader| !leader.runs));
     is_without_leader && is_read(&config.relay).await.unwrap_or(false)
 }
 
-/// Returns the fault of a status for which no process has given its state.
+/// Returns the fault for `waljet status` when no process has reported its state.
 pub(crate) fn without_state(why: &str) -> Fault {
-    let hint = hint!("start it: {}; if it runs, its log says what it waits for", command("serve"));
+    let hint = hint!("start it: {}; if it is running, its log shows what it is waiting for", command("serve"));
     halt(SERVE, why.to_owned()).hint(hint)
 }
 
-/// Refuses a command that reads or writes NATS itself, if only the machine of `waljet serve` can reach that.
+/// Returns the fault for a command that needs NATS, when only the machine of `waljet serve` can reach the server.
 pub(crate) fn needs_store(name: &str) -> Fault {
     let what =
         format!("waljet {name} needs the built-in NATS server of waljet serve, which cannot be reached from here");
     let hint = hint!(
-        "repeat it on the machine of the running process, as its user and in its folder; to see events from here: {}",
+        "repeat the command on the machine of waljet serve, as its user and in its directory; to see events \
+         from here: {}",
         command("trace AGGREGATE")
     );
     halt(SERVE, what).hint(hint)
 }
 
-/// Says so if the process has consumers in databases that a command does not know.
+/// Returns a fault if `waljet serve` has consumers in databases whose URLs this command does not know.
 pub(crate) fn unseen_consumers(config: &Config) -> Option<Fault> {
     let key = config.servers.withheld?;
     let what = format!("this command does not see the consumers in {key} of waljet serve, since URLs are not stored");
-    Some(halt(SERVE, what).hint(format!("set WALJET_{} as for that process", key.to_uppercase().replace('.', "__"))))
+    Some(
+        halt(SERVE, what)
+            .hint(format!("set WALJET_{} to the value that waljet serve uses", key.to_uppercase().replace('.', "__"))),
+    )
 }

@@ -1,7 +1,7 @@
-//! Keeps an installation on the servers that release 0.4.0 chose for it.
+//! Chooses the servers for a command, and keeps an upgraded installation on the servers that release 0.4.0 chose.
 //!
-//! That release preferred `PGHOST` to `DATABASE_URL`, and most of its commands ignored `NATS_URL`. Where the two rules
-//! differ, only the servers can say which one is in use. One that does not answer says nothing.
+//! That release preferred `PGHOST` to `DATABASE_URL`, and most of its commands ignored `NATS_URL`. Where the old and
+//! the new rule differ, only the servers can show which one is in use. An unreachable server is no evidence either way.
 
 mod built_in;
 mod database;
@@ -22,41 +22,44 @@ pub(crate) use self::slot::{OtherSlots, follow as follow_slot};
 pub(crate) use self::table::OtherTables;
 use crate::error::TWO_SERVERS;
 
+#[doc(hidden)]
+pub use crate::compat::servers::*;
+
 /// Reads the configuration of a command.
 pub type Load<'a> = &'a dyn Fn(&Inputs) -> Result<Config, Failure>;
 
 /// What a command does with its servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Access {
-    /// It changes nothing, and is needed most when a server is down.
+pub enum ServerAccess {
+    /// The command changes nothing, and must work even when a server is down.
     Reads,
-    /// It creates or changes something.
+    /// The command creates or changes something.
     #[default]
     Writes,
-    /// It removes something that cannot be brought back.
+    /// The command deletes something irreversibly.
     Deletes,
 }
 
 /// A configuration, and the inputs with which it can be read again.
 #[derive(Debug)]
 pub struct Choice {
-    /// The inputs.
+    /// The flags, variables and files from which the configuration was loaded.
     pub inputs: Inputs,
     /// The configuration.
     pub config: Config,
 }
 
 /// Two servers of one kind that a command could mean.
-struct Rivals {
-    /// Which setting names which of them.
+struct CandidateServers {
+    /// A sentence that says which setting points to which server.
     both: String,
-    /// The one of release 0.4.0.
+    /// The server that release 0.4.0 used.
     earlier: String,
     hint: &'static str,
 }
 
 impl Choice {
-    /// Reads the configuration, and connects to nothing. A variable that 0.4.0 has ignored may be wrong for now.
+    /// Loads the configuration without connecting. Tolerates, for now, an invalid variable that 0.4.0 ignored.
     ///
     /// # Errors
     ///
@@ -75,17 +78,18 @@ impl Choice {
         Ok(Self { inputs, config })
     }
 
-    /// Makes the final choice. It asks the servers only if the two rules differ.
-    pub fn settle<'a>(&'a mut self, access: Access, load: Load<'a>, reporter: &'a dyn Reporter) -> Job<'a, ()> {
+    /// Makes the final choice of servers. Queries them only if the old and the new rule differ.
+    pub fn settle<'a>(&'a mut self, access: ServerAccess, load: Load<'a>, reporter: &'a dyn Reporter) -> Job<'a, ()> {
         Box::pin(async move {
-            if let (Access::Deletes, [first, second, ..]) = (access, self.config.servers.found.as_slice()) {
-                let what =
-                    format!("nothing was deleted: one process in this folder has {first}, and another one {second}");
-                let hint = "name the database: put DATABASE_URL=URL before the command";
+            if let (ServerAccess::Deletes, [first, second, ..]) = (access, self.config.servers.found.as_slice()) {
+                let what = format!(
+                    "nothing was deleted: one process in this directory uses {first}, and another one {second}"
+                );
+                let hint = "specify the database: put DATABASE_URL=URL before the command";
                 return Err(Failure::usage([halt(TWO_SERVERS, what).hint(hint)]));
             }
             let mut warnings = Vec::from_iter(unread_variable(&self.config));
-            // A running process has made the choice for the commands beside it.
+            // If a process is running in this directory, commands use its servers.
             if self.config.servers.found.is_empty() {
                 warnings.extend(Box::pin(database::settle(self, access, load)).await?);
                 warnings.extend(Box::pin(nats::settle(self, access, load)).await?);
@@ -110,11 +114,11 @@ impl Choice {
     }
 }
 
-impl Rivals {
-    /// Returns the warning with which a command uses the earlier server, unless it has to stop.
-    fn keep(&self, access: Access) -> Result<String, Failure> {
+impl CandidateServers {
+    /// Returns the warning for a command that uses the earlier server. Fails for a command that deletes something.
+    fn keep(&self, access: ServerAccess) -> Result<String, Failure> {
         let Self { both, earlier, hint } = self;
-        if access == Access::Deletes {
+        if access == ServerAccess::Deletes {
             let what = format!("nothing was deleted: {both}, which has an installation");
             return Err(Failure::usage([halt(TWO_SERVERS, what).hint(*hint)]));
         }

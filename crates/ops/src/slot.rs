@@ -17,7 +17,7 @@ use waljet_postgres::{Failover, SlotState, SourceOptions, WalHolder, identify};
 use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, checkpoint, takeover};
 
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, OperationOutcome};
 
 /// Some slots. As JSON, a single slot is an object, otherwise it is an array.
 #[derive(Debug)]
@@ -29,10 +29,10 @@ impl Serialize for Slots {
     }
 }
 
-/// A slot, and how the WAL grows that is kept for it.
+/// A slot, and the growth of the WAL that it retains.
 #[derive(Debug, Serialize)]
 pub struct Slot {
-    /// What the server says.
+    /// The state of the slot in PostgreSQL.
     #[serde(flatten)]
     pub state: SlotState,
     /// `None` if it was not measured.
@@ -45,10 +45,10 @@ pub struct Slot {
 /// A slot before it is dropped or advanced.
 #[derive(Debug, Serialize)]
 pub struct SlotBefore {
-    /// What the server says.
+    /// The state of the slot in PostgreSQL.
     #[serde(flatten)]
     pub state: SlotState,
-    /// How many events the change takes from the relay; `None` if they could not be counted.
+    /// How many unpublished events the change discards; `None` if they could not be counted.
     pub unread_events: Option<u64>,
 }
 
@@ -67,7 +67,7 @@ pub fn show(relay: &RelayOptions, all: bool, sample: Duration) -> Operation<'_, 
             let growth = before.and_then(|before| Growth::between(before, &state, sample));
             Slot { growth, held_back: (state.name == source.slot).then(|| held_back.clone()), state }
         };
-        Ok(Outcome::of(Slots(now.into_iter().map(describe).collect())))
+        Ok(OperationOutcome::of(Slots(now.into_iter().map(describe).collect())))
     })
 }
 
@@ -78,7 +78,7 @@ pub fn create(relay: &RelayOptions, failover: Failover, wait: Duration) -> Opera
         let state = slot::create(&relay.source.connect, &relay.source.slot, failover, wait).await?;
         let warning = Box::pin(before.compare(relay)).await;
         let unreadable = why_unreadable(relay).await;
-        Ok(Outcome::of(state)
+        Ok(OperationOutcome::of(state)
             .remarks(warning.into_iter().chain(unreadable).map(|warning| hint!("warning: {}", warning))))
     })
 }
@@ -93,7 +93,7 @@ pub async fn reporting_waits<T>(reporter: &dyn Reporter, work: impl Future<Outpu
     waits::observe(work, show).await
 }
 
-/// Drops the slot, and reports how it was.
+/// Drops the slot, and reports its previous state.
 pub fn drop(relay: &RelayOptions, effect: Effect) -> Operation<'_, SlotBefore> {
     Box::pin(async move {
         let (state, name) = (existing(&relay.source).await?, &relay.source.slot);
@@ -110,10 +110,10 @@ pub fn drop(relay: &RelayOptions, effect: Effect) -> Operation<'_, SlotBefore> {
     })
 }
 
-/// Moves the slot and the checkpoint forward, and reports how the slot was.
+/// Advances the slot and the checkpoint, and reports the slot's previous state.
 pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, SlotBefore> {
     Box::pin(async move {
-        // This would close its gap, and the rest of its rows would never be published.
+        // Advancing would close the gap of an unfinished backfill, whose remaining rows would never be published.
         takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
         let (state, SourceOptions { connect, slot: name, .. }) = (existing(&relay.source).await?, &relay.source);
         let confirmed =
@@ -131,9 +131,9 @@ pub fn advance(relay: &RelayOptions, to: Lsn, effect: Effect) -> Operation<'_, S
     })
 }
 
-/// Says how many events of the slot, up to a position, are not in the stream. A failure to count them prevents nothing,
-/// since a slot is often dropped because it cannot be read.
-async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>) -> Outcome<SlotBefore> {
+/// Reports how many events in the slot, up to `up_to`, are not in the stream. A failure to count them is not an error,
+/// because a slot is often dropped precisely because it cannot be read.
+async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>) -> OperationOutcome<SlotBefore> {
     let counted = if relay.polls() {
         Err("the relay polls, and does not read this slot".to_owned())
     } else if let Some(pid) = state.active_pid {
@@ -144,11 +144,11 @@ async fn with_unread(relay: &RelayOptions, state: SlotState, up_to: Option<Lsn>)
     let remark = match &counted {
         Ok(0) => "unread events: 0".into(),
         Ok(events) => {
-            hint!("unread events: {events}; to publish them first, let {} work until its lag is 0", StartRelay)
+            hint!("unread events: {events}; to publish them first, run {} until its lag is 0", StartRelay)
         }
         Err(why) => hint!("unread events: not counted ({why})"),
     };
-    Outcome::of(SlotBefore { state, unread_events: counted.ok() }).remark(remark)
+    OperationOutcome::of(SlotBefore { state, unread_events: counted.ok() }).remark(remark)
 }
 
 async fn count_unread(relay: &RelayOptions, up_to: Option<Lsn>) -> Result<u64, Fault> {
@@ -227,7 +227,7 @@ impl Growth {
     }
 }
 
-/// Says that a new slot may get no reader. That is no error: the relay's own URL may lead past a pooler.
+/// Warns if a new slot cannot be read at this address. This is no error: the relay's own URL may bypass a pooler.
 pub(crate) async fn why_unreadable(relay: &RelayOptions) -> Option<Hint> {
     let why = Box::pin(identify(&relay.source.connect)).await.err()?.summary();
     Some(hint!(

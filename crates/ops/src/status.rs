@@ -1,4 +1,4 @@
-//! What the relay is doing. If no relay runs, the state of the slot and the stream.
+//! `waljet status`: reports what the relay is doing or, if no relay is running, the state of the slot and the stream.
 
 mod outbox;
 
@@ -20,51 +20,54 @@ use waljet_postgres::{CatchUpLock, PolledDatabase, SlotState, risks, slot};
 use waljet_relay::{RelayOptions, checkpoint, gap, journal};
 
 use crate::consumers::causes::{DEAD_LETTERS, RETRYING};
-use crate::consumers::failed_events::{Kind, Lister};
+use crate::consumers::failed_events::{FailedEventKind, FailedEventLister};
 use crate::consumers::problems::remark as remark_on_consumer;
 use crate::consumers::{Consumers, FailedEvents, GivenUp, database_name, given_up};
 use crate::init::first_start;
-use crate::overview::{self, Condition, Overview, Part, Problem};
-use crate::problem::why_unread;
+use crate::overview::{self, Condition, Overview, Problem, SystemPart};
+use crate::problem::explain_read_failure;
 use crate::running_relay::{self, RunningRelay};
 use crate::streams::Streams;
-use crate::{Operation, Outcome, admission, served};
+use crate::{Operation, OperationOutcome, admission, served};
 
-/// The query of `/readyz` with which a standby counts as ready. Without it, a rolling update would wait for ever for
-/// the new process.
+#[doc(hidden)]
+pub use crate::compat::status::*;
+
+/// The `/readyz` query parameter that makes a standby count as ready. Without it, a rolling update would wait forever
+/// for the new process.
 pub const STANDBY_TOO: &str = "standby=ok";
 
-/// How long a database may take to say whose it is, and which events were given up. If it does not answer, a
-/// problem says so.
-const NOTES_WITHIN: Duration = Duration::from_secs(3);
+/// The timeout for optional database reads: the admission check, failed events and given-up events. An unreachable
+/// database is reported as a separate problem.
+const NOTES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long all hosts of the database may take to say what they have. Each has a shorter limit of its own.
-const HOSTS_WITHIN: Duration = Duration::from_secs(6);
+/// The total timeout for a read that may try several database hosts. Each host has a shorter timeout of its own.
+const ALL_HOSTS_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The status, and who was asked for it.
+/// The report of `waljet status`.
 #[derive(Debug, Serialize)]
-pub struct Status {
-    /// Such as "the relay at 127.0.0.1:9464".
+pub struct StatusReport {
+    /// The source of the status, such as "the relay at 127.0.0.1:9464".
     pub from: String,
-    /// `false` if no relay has answered, and the database shows that none works. A relay's answer has this member itself.
+    /// `false` if no relay responded, and the database shows that none is active. A relay's response has its own field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
-    /// What it has said.
+    /// The state reported by the relay or the servers.
     #[serde(flatten)]
-    pub answer: Answer,
+    pub answer: StatusResponse,
     /// What needs attention: first the dead letters or the gap of the relay, then consumers and targets.
     pub problems: Vec<Problem>,
     /// The errors behind the problems of consumers.
     pub failures: Vec<Failures>,
     /// The gaps after which the relay, the deliverer or a consumer has continued without some events.
     pub given_up: Vec<GivenUp>,
-    /// What may be intended, and so is no problem.
+    /// Observations that may be intentional, and so are not problems.
     pub remarks: Vec<Hint>,
 }
 
-impl Status {
-    /// Takes what is known about the relay.
-    pub fn of_relay(from: String, answer: Answer, problems: Vec<Problem>) -> Self {
+impl StatusReport {
+    /// Creates a report that contains only the relay's state and problems.
+    pub fn of_relay(from: String, answer: StatusResponse, problems: Vec<Problem>) -> Self {
         Self { from, ready: None, answer, problems, failures: Vec::new(), given_up: Vec::new(), remarks: Vec::new() }
     }
 }
@@ -74,7 +77,7 @@ impl Status {
 pub struct Failures {
     /// The consumer.
     pub consumer: String,
-    /// Its database.
+    /// The consumer's database.
     pub database: String,
     /// `retrying` or `dead letters`.
     pub state: &'static str,
@@ -91,25 +94,25 @@ impl Failures {
     }
 }
 
-/// What the relay or the servers have said. A member that could not be read is `None`.
+/// The state reported by the relay or, without one, by the servers. A field that could not be read is `None`.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 #[allow(missing_docs, reason = "the types say what the members are")]
-pub enum Answer {
-    /// A relay runs.
+pub enum StatusResponse {
+    /// The response of a running relay.
     Relay(Box<RunningRelay>),
-    /// None runs, and it would poll. So `polling` is `true`, and there is no slot.
-    Polled { polling: bool, slot: (), checkpoint: Option<PolledCheckpoint>, stream: Option<StreamState> },
-    /// None runs, and it would read a slot.
-    Replicated { slot: Option<Box<SlotState>>, stream: Option<StreamState> },
+    /// No relay is running, and the configuration uses polling. `polling` is always `true`, and there is no slot.
+    Polled { polling: bool, slot: (), checkpoint: Option<PolledCheckpoint>, stream: Option<StreamSummary> },
+    /// No relay is running, and the configuration uses a slot.
+    Replicated { slot: Option<Box<SlotState>>, stream: Option<StreamSummary> },
 }
 
 /// The checkpoint of a relay that polls.
 #[derive(Debug, Serialize)]
 pub struct PolledCheckpoint {
-    /// Where it is kept.
+    /// Where the checkpoint is stored.
     pub store: &'static str,
-    /// Its position.
+    /// The position of the checkpoint.
     pub confirmed_lsn: Option<String>,
     /// Why events may be missing.
     pub gap: Option<String>,
@@ -117,33 +120,33 @@ pub struct PolledCheckpoint {
     pub owned: bool,
 }
 
-/// The stream, as the broker reports it.
+/// The state of the stream, as reported by NATS.
 #[derive(Debug, Serialize)]
-pub struct StreamState {
-    /// Its name.
+pub struct StreamSummary {
+    /// The name of the stream.
     pub name: String,
     /// The sequence of its last event.
     pub last_sequence: u64,
     /// The position of that event.
     pub last_position: Option<String>,
-    /// The server that has answered.
+    /// The NATS server that responded.
     pub server: String,
     /// The version of that server.
     pub server_version: String,
 }
 
 /// Asks for the state of the relay, and for the problems of all other parts. These do not change the exit code.
-pub fn status(config: &Config) -> Operation<'_, Status> {
+pub fn status(config: &Config) -> Operation<'_, StatusReport> {
     Box::pin(async move {
         let source = &config.relay.source;
-        // Passing over a vanished host takes longer than a reading may. So this opens their connection first.
+        // Skipping an unreachable host takes longer than the read timeout, so open the shared connection first.
         if config.servers.database.has_several_servers() {
             let _ = slot::show(&source.connect, &source.slot).await;
         }
         // The admission comes first: it can use the session that has read the settings, until a login closes that.
         let (objection, relay, others, (given_up, unread_notes)) = tokio::join!(
             biased;
-            timeout(NOTES_WITHIN, Box::pin(admission::objection(config))),
+            timeout(NOTES_TIMEOUT, Box::pin(admission::objection(config))),
             relay_status(config),
             overview::apart_from_the_relay(config),
             all_given_up(config),
@@ -151,7 +154,7 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         let objection = objection.ok().flatten();
         let Overview { problems, consumers, .. } = others?.report;
         let mut relay = relay?;
-        // Its NATS server ends with it, so nothing but that process can help.
+        // The built-in NATS server stops with `waljet serve`, so only starting that process helps.
         if relay.faults.iter().any(|fault| fault.code == UNREACHABLE) && served::has_used(config).await.unwrap_or(false)
         {
             return Err(objection.unwrap_or_else(served::not_found).into());
@@ -162,10 +165,11 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         if relay.faults.is_empty() {
             relay.report.problems.extend(problems_of_slot(&config.relay).await);
             relay.report.problems.extend(outbox::missing_columns(&config.relay).await);
-            let unpublished = timeout(HOSTS_WITHIN, Box::pin(first_start::remark(&config.relay))).await;
+            let unpublished = timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::remark(&config.relay))).await;
             let late = |_| Some("the unpublished rows of the outbox were not counted in time".into());
             if matches!(unpublished, Ok(Some(_)))
-                && let Ok(Some(recent)) = timeout(HOSTS_WITHIN, Box::pin(first_start::problem(&config.relay))).await
+                && let Ok(Some(recent)) =
+                    timeout(ALL_HOSTS_TIMEOUT, Box::pin(first_start::problem(&config.relay))).await
             {
                 relay.report.problems.push(recent);
             } else {
@@ -175,7 +179,8 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         // All other problems follow from this one, and their hints would start the parts in a copy.
         if let Some(objection) = objection {
             let Fault { message, code, advice: hint, .. } = &objection;
-            let problem = Problem::new(Part::Outbox, "", Condition::Stuck, "refused", format!("{message} [{code}]"));
+            let problem =
+                Problem::new(SystemPart::Outbox, "", Condition::Stuck, "refused", format!("{message} [{code}]"));
             relay.report.problems = vec![Problem { hint: hint.clone(), ..problem }];
             if !relay.faults.is_empty() {
                 relay.faults = vec![objection];
@@ -186,11 +191,12 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
         relay.report.remarks.extend(unread_notes);
         relay.report.remarks.extend(consumers.iter().filter_map(remark_on_consumer));
         relay.report.answer = match relay.report.answer {
-            Answer::Relay(said) => {
-                relay.report.remarks.extend(ways_out_of_serial(&config.relay, &said));
-                // A process does not store what the database has anyway.
-                let said = if config.relay.has_own_broker { said.with("consumers", &consumers) } else { *said };
-                Answer::Relay(Box::new(said.with_counts_of(&consumers)))
+            StatusResponse::Relay(running) => {
+                relay.report.remarks.extend(serial_mode_hint(&config.relay, &running));
+                // `waljet serve` leaves the consumers out of its stored status, because the database has them anyway.
+                let running =
+                    if config.relay.has_own_broker { running.with("consumers", &consumers) } else { *running };
+                StatusResponse::Relay(Box::new(running.with_counts_of(&consumers)))
             }
             answer => answer,
         };
@@ -198,10 +204,10 @@ pub fn status(config: &Config) -> Operation<'_, Status> {
     })
 }
 
-/// Says how a relay gets its rate back that has fallen back to the mode `serial`. The built-in server has no other
-/// publisher than a replay, and needs the journal.
-pub(crate) fn ways_out_of_serial(relay: &RelayOptions, said: &RunningRelay) -> Option<Hint> {
-    let (stream, mode) = (&said.details.nats.stream, said.details.sink.mode.as_deref());
+/// Returns a hint on restoring throughput after a fallback to `serial` mode. There is none for the built-in server,
+/// whose only other publisher is a replay, and which needs the journal.
+pub(crate) fn serial_mode_hint(relay: &RelayOptions, running: &RunningRelay) -> Option<Hint> {
+    let (stream, mode) = (&running.details.nats.stream, running.details.sink.mode.as_deref());
     let has_fallen_back = mode == Some("serial") && relay.lane.mode == ModeChoice::Auto && !relay.lane.shared;
     (has_fallen_back && !relay.has_own_broker).then(|| {
         Hint::from(format!(
@@ -212,30 +218,30 @@ pub(crate) fn ways_out_of_serial(relay: &RelayOptions, said: &RunningRelay) -> O
     })
 }
 
-/// Finds slots without a reader, and rows that the slot does not show. Other problems say if the database is away.
+/// Finds inactive slots, and rows that the slot does not send. An unreachable database is reported separately.
 async fn problems_of_slot(relay: &RelayOptions) -> Vec<Problem> {
-    let Ok(Ok(risks)) = timeout(HOSTS_WITHIN, risks::read(&relay.source)).await else { return Vec::new() };
+    let Ok(Ok(risks)) = timeout(ALL_HOSTS_TIMEOUT, risks::read(&relay.source)).await else { return Vec::new() };
     let problem = |check: Check| {
         let (condition, what, hint) = match check.finding {
             Finding::Good(_) => return None,
             Finding::Warning { message, .. } => (Condition::Attention, message, check.advice),
             Finding::Fault(fault) => (Condition::Stuck, fault.message, fault.advice),
         };
-        Some(Problem { hint, ..Problem::new(Part::Outbox, "", condition, "not read", what) })
+        Some(Problem { hint, ..Problem::new(SystemPart::Outbox, "", condition, "not read", what) })
     };
     risks.problems.into_iter().chain(risks.left_over).filter_map(problem).collect()
 }
 
-/// The problems have no errors, because the page shows them without a token.
+/// Reads the errors of failed events. Problems do not include them, because the page shows problems without a token.
 async fn failures(config: &Config, problems: &[Problem]) -> Vec<Failures> {
-    let (mut lister, mut all) = (Lister::new(config), Vec::new());
+    let (mut lister, mut all) = (FailedEventLister::new(config), Vec::new());
     for Problem { name, database, state, .. } in problems {
         let (database, kind) = match (database, *state) {
-            (Some(database), DEAD_LETTERS) => (database, Kind::Dead),
-            (Some(database), RETRYING) => (database, Kind::Failing),
+            (Some(database), DEAD_LETTERS) => (database, FailedEventKind::Dead),
+            (Some(database), RETRYING) => (database, FailedEventKind::Failing),
             _ => continue,
         };
-        if let Ok(Some(failed)) = timeout(NOTES_WITHIN, lister.list(database, name, kind)).await {
+        if let Ok(Some(failed)) = timeout(NOTES_TIMEOUT, lister.list(database, name, kind)).await {
             all.push(Failures { consumer: name.clone(), database: database.clone(), state, failed });
         }
     }
@@ -245,64 +251,67 @@ async fn failures(config: &Config, problems: &[Problem]) -> Vec<Failures> {
 /// Returns the notes about given-up events, and why some could not be read.
 async fn all_given_up(config: &Config) -> (Vec<GivenUp>, Vec<Hint>) {
     let databases = Consumers::new(config, None).databases;
-    let mut places = Vec::from([Part::Relay, Part::Webhooks].map(|part| (&config.relay.source.connect, part)));
+    let mut sources =
+        Vec::from([SystemPart::Relay, SystemPart::Webhooks].map(|part| (&config.relay.source.connect, part)));
     for database in &databases {
-        places.push((database, Part::Consumer));
+        sources.push((database, SystemPart::Consumer));
     }
-    let mut readings = Vec::new();
-    for &(database, part) in &places {
-        readings.push(timeout(NOTES_WITHIN, given_up::read_of(database, part)));
+    let mut reads = Vec::new();
+    for &(database, part) in &sources {
+        reads.push(timeout(NOTES_TIMEOUT, given_up::read_of(database, part)));
     }
     let (mut all, mut unread) = (Vec::new(), Vec::new());
-    for (read, (database, _)) in join_all(readings).await.into_iter().zip(places) {
+    for (read, (database, _)) in join_all(reads).await.into_iter().zip(sources) {
         let unknown = |why: Hint| hint!("given-up events of {} may not be listed: {}", database_name(database), why);
         match read {
             Ok(Ok(notes)) => all.extend(notes),
-            Ok(Err(fault)) => unread.push(unknown(why_unread(&fault))),
-            Err(_) => unread.push(unknown(format!("no answer within {} s", NOTES_WITHIN.as_secs()).into())),
+            Ok(Err(fault)) => unread.push(unknown(explain_read_failure(&fault))),
+            Err(_) => unread.push(unknown(format!("no response within {} s", NOTES_TIMEOUT.as_secs()).into())),
         }
     }
     unread.dedup();
     (all, unread)
 }
 
-/// Asks the running relay, or both servers if no relay answers. It ends like `waljet run` if the relay has a gap.
-pub fn relay_status(config: &Config) -> Operation<'_, Status> {
+/// Asks the running relay, or both servers if no relay responds. With a gap, it has the exit status of `waljet run`.
+pub fn relay_status(config: &Config) -> Operation<'_, StatusReport> {
     Box::pin(async move {
         let why = match running_relay::status(config).await {
             Ok((relay, from)) => {
                 let letters = &relay.details.dead_letter_store;
-                let of_companions = relay.details.parts.iter().filter_map(overview::of_companion);
+                let of_colocated_parts = relay.details.parts.iter().filter_map(overview::of_colocated_part);
                 let mut problems = Vec::from_iter(relay.details.holes.as_ref().map(overview::of_holes));
                 let has_gap = !problems.is_empty();
-                problems
-                    .extend(overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_companions));
+                problems.extend(
+                    overview::of_dead_letters(letters.dead, letters.parked).into_iter().chain(of_colocated_parts),
+                );
                 problems.extend(relay.clean_up_fault().map(outbox::failed_clean_up));
-                let answer = Answer::Relay(Box::new(relay));
-                let outcome = Outcome::of(Status::of_relay(from, answer, problems));
-                return Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome });
+                let answer = StatusResponse::Relay(Box::new(relay));
+                let outcome = OperationOutcome::of(StatusReport::of_relay(from, answer, problems));
+                return Ok(if has_gap { OperationOutcome { exit: Exit::Gap, ..outcome } } else { outcome });
             }
             Err(why) if config.servers.is_store_elsewhere => return Ok(Box::pin(without_serve(config, &why)).await),
             Err(why) => why,
         };
-        let (FromServers { answer, without_relay, faults }, obstacle, gap, loss, stored, holes) = tokio::join!(
+        let (FromServers { answer, without_relay, faults }, blocker, gap, loss, stored, holes) = tokio::join!(
             ask_servers(&config.relay, stream_state(&config.relay)),
-            obstacle(&config.relay),
+            blocking_session(&config.relay),
             gap::pending(&config.relay),
             gap::stream_loss(&config.relay),
             checkpoint::load(&config.relay),
             journal::holes(&config.relay)
         );
-        // Only the checkpoint shows that a slot has ever existed. The relay may poll, or the stream may be another one's.
+        // Only the checkpoint proves that a slot ever existed. The relay may poll, or the stream may be another
+        // relay's.
         let is_checkpoint_hidden = stored.as_ref().is_err_and(|fault| fault.remedy == Remedy::Grant);
         let gap = gap.filter(|gap| !(is_checkpoint_hidden && gap.code == SLOT_MISSING));
         let mut problems = Vec::from_iter(gap.or(loss).map(gap_problem));
         problems.extend(holes.iter().flatten().map(overview::of_holes));
         let has_gap = !problems.is_empty();
-        let ready = (obstacle.is_some() || without_relay.is_some()).then_some(false);
-        // A relay would only stop at the gap again, so its start is no advice yet.
-        let first = obstacle.or(without_relay.filter(|_| !has_gap));
-        // While a repair waits, the gap's advice to begin one cannot be followed.
+        let ready = (blocker.is_some() || without_relay.is_some()).then_some(false);
+        // A relay would only stop at the gap again, so do not advise starting it yet.
+        let first = blocker.or(without_relay.filter(|_| !has_gap));
+        // A waiting repair is listed first, because the gap's hint to start a repair cannot be followed meanwhile.
         problems.splice(0..0, first);
         if faults.is_empty() {
             problems.extend(outbox::open_dead_letters(&config.relay).await);
@@ -312,51 +321,60 @@ pub fn relay_status(config: &Config) -> Operation<'_, Status> {
         let unread = stored.err().into_iter().chain(holes.err());
         for Fault { message, advice: hint, .. } in unread.filter(|fault| fault.remedy == Remedy::Grant) {
             let what = format!("gaps cannot be seen: {message}");
-            problems.push(Problem { hint, ..Problem::new(Part::Relay, "", Condition::Unknown, "not seen", what) });
+            problems
+                .push(Problem { hint, ..Problem::new(SystemPart::Relay, "", Condition::Unknown, "not seen", what) });
         }
-        let status = Status { ready, ..Status::of_relay(format!("the servers, since {why}"), answer, problems) };
-        let outcome = Outcome::of(status).remarks(new).missing(faults);
-        Ok(if has_gap { Outcome { exit: Exit::Gap, ..outcome } } else { outcome })
+        let status =
+            StatusReport { ready, ..StatusReport::of_relay(format!("the servers, since {why}"), answer, problems) };
+        let outcome = OperationOutcome::of(status).remarks(new).missing(faults);
+        Ok(if has_gap { OperationOutcome { exit: Exit::Gap, ..outcome } } else { outcome })
     })
 }
 
-/// Reports what the database knows while no process of `waljet serve` gives its state. That is always a failure.
-async fn without_serve(config: &Config, why: &str) -> Outcome<Status> {
+/// Reports what the database knows when no `waljet serve` process reports its state. The outcome is always a failure.
+async fn without_serve(config: &Config, why: &str) -> OperationOutcome<StatusReport> {
     let FromServers { answer, mut faults, .. } = ask_servers(&config.relay, kept_state(config)).await;
     let stopped = served::without_state(why);
     let mut problems = vec![Problem {
         hint: stopped.advice.clone(),
-        ..Problem::new(Part::Relay, "", Condition::Stuck, "not running", why)
+        ..Problem::new(SystemPart::Relay, "", Condition::Stuck, "not running", why)
     }];
-    problems.extend(obstacle(&config.relay).await);
+    problems.extend(blocking_session(&config.relay).await);
     if faults.is_empty() {
         problems.extend(outbox::open_dead_letters(&config.relay).await);
     }
     faults.push(stopped);
-    let status = Status { ready: Some(false), ..Status::of_relay("the database".to_owned(), answer, problems) };
-    Outcome::of(status).missing(faults)
+    let status =
+        StatusReport { ready: Some(false), ..StatusReport::of_relay("the database".to_owned(), answer, problems) };
+    OperationOutcome::of(status).missing(faults)
 }
 
 /// Describes the stream with which the next built-in NATS server begins.
-async fn kept_state(config: &Config) -> Result<StreamState, Fault> {
+async fn kept_state(config: &Config) -> Result<StreamSummary, Fault> {
     let name = config.relay.stream.stream.clone();
     let stream = Streams::new(config).open(&name, ">").await?;
     let last_sequence = stream.bounds.last;
     let last = stream.next_id(last_sequence).await?;
     let last_position = last.and_then(|last| last.headers.get(POSITION).map(str::to_owned));
-    Ok(StreamState { name, last_sequence, last_position, server: "built-in".to_owned(), server_version: String::new() })
+    Ok(StreamSummary {
+        name,
+        last_sequence,
+        last_position,
+        server: "built-in".to_owned(),
+        server_version: String::new(),
+    })
 }
 
-/// What the servers say while no relay answers.
+/// The state read from the servers when no relay responds.
 struct FromServers {
-    answer: Answer,
-    /// Set if the slot or the lease shows that no relay works. A silent admin endpoint does not prove that.
+    answer: StatusResponse,
+    /// Set if the slot or the lease shows that no relay is active. An unreachable admin endpoint does not prove that.
     without_relay: Option<Problem>,
-    /// Why a part of the answer is missing.
+    /// Why a part of the state is missing.
     faults: Vec<Fault>,
 }
 
-async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<StreamState, Fault>>) -> FromServers {
+async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<StreamSummary, Fault>>) -> FromServers {
     let mut faults = Vec::new();
     if relay.polls() {
         let (checkpoint, stream) = tokio::join!(Box::pin(polled_checkpoint(relay)), stream);
@@ -364,20 +382,24 @@ async fn ask_servers(relay: &RelayOptions, stream: impl Future<Output = Result<S
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
         let is_unowned = checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.owned);
         let without_relay = is_unowned.then(|| not_running("no relay has the lease for polling"));
-        FromServers { answer: Answer::Polled { polling: true, slot: (), checkpoint, stream }, without_relay, faults }
+        FromServers {
+            answer: StatusResponse::Polled { polling: true, slot: (), checkpoint, stream },
+            without_relay,
+            faults,
+        }
     } else {
         let (slot, stream) = tokio::join!(slot::show(&relay.source.connect, &relay.source.slot), stream);
         let without_relay = slot.as_ref().ok().and_then(|slot| unread_slot(relay, slot.as_ref()));
         let slot = slot.map_err(|fault| faults.push(fault)).ok().flatten().map(Box::new);
         let stream = stream.map_err(|fault| faults.push(fault)).ok();
-        FromServers { answer: Answer::Replicated { slot, stream }, without_relay, faults }
+        FromServers { answer: StatusResponse::Replicated { slot, stream }, without_relay, faults }
     }
 }
 
-/// Names the session for which each relay has to wait. Other faults say if the database is away.
-async fn obstacle(relay: &RelayOptions) -> Option<Problem> {
+/// Reports the session that blocks every relay from starting. An unreachable database is reported separately.
+async fn blocking_session(relay: &RelayOptions) -> Option<Problem> {
     let Fault { message, advice: hint, .. } = CatchUpLock::obstacle(&relay.source).await.ok()??;
-    Some(Problem { hint, ..Problem::new(Part::Relay, "", Condition::Attention, "waiting", message) })
+    Some(Problem { hint, ..Problem::new(SystemPart::Relay, "", Condition::Attention, "waiting", message) })
 }
 
 fn unread_slot(relay: &RelayOptions, slot: Option<&SlotState>) -> Option<Problem> {
@@ -389,28 +411,29 @@ fn unread_slot(relay: &RelayOptions, slot: Option<&SlotState>) -> Option<Problem
 }
 
 fn not_running(what: &str) -> Problem {
-    let hint = hint!("start it: {}; if it runs, its log says what it does or waits for", Remedy::StartRelay);
-    Problem::new(Part::Relay, "", Condition::Stuck, "not running", what).hint(hint)
+    let hint =
+        hint!("start it: {}; if it is running, its log shows what it is doing or waiting for", Remedy::StartRelay);
+    Problem::new(SystemPart::Relay, "", Condition::Stuck, "not running", what).hint(hint)
 }
 
 fn gap_problem(fault: Fault) -> Problem {
     let what = format!("events may be missing: {} [{}]", fault.summary(), fault.code);
-    Problem { hint: fault.advice, ..Problem::new(Part::Relay, "", Condition::Stuck, "gap", what) }
+    Problem { hint: fault.advice, ..Problem::new(SystemPart::Relay, "", Condition::Stuck, "gap", what) }
 }
 
-/// Asks the running relay the question of a path such as `/livez`, and reports the text of its answer.
+/// Requests a health endpoint of the running relay, such as `/livez`, and reports the response body.
 pub fn probe(config: &Config, path: String) -> Operation<'_, String> {
     Box::pin(async move {
         let (yes, text) = running_relay::probe(config, &path).await.unwrap_or_else(|why| (false, why + "\n"));
-        Ok(Outcome::of(text).shows_fault(!yes))
+        Ok(OperationOutcome::of(text).shows_fault(!yes))
     })
 }
 
-/// Asks the process of a container whether it responds, and reports the text of its answer.
+/// Checks the liveness of the process in a container, and reports the response body.
 pub fn probe_container(values: &Effective) -> Operation<'_, String> {
     Box::pin(async move {
         let (yes, text) = running_relay::probe_container(values).await.unwrap_or_else(|why| (false, why + "\n"));
-        Ok(Outcome::of(text).shows_fault(!yes))
+        Ok(OperationOutcome::of(text).shows_fault(!yes))
     })
 }
 
@@ -425,12 +448,12 @@ async fn polled_checkpoint(relay: &RelayOptions) -> Result<PolledCheckpoint, Fau
     })
 }
 
-async fn stream_state(relay: &RelayOptions) -> Result<StreamState, Fault> {
+async fn stream_state(relay: &RelayOptions) -> Result<StreamSummary, Fault> {
     let (nats, name) = (&relay.nats, &relay.stream.stream);
     let client = waljet_jetstream::connect(nats).await?;
     let tail = waljet_jetstream::read_tail(&client, nats, name, &relay.stream.subject_space).await?;
     let server = client.server_info();
-    Ok(StreamState {
+    Ok(StreamSummary {
         name: name.clone(),
         last_sequence: tail.sequence,
         last_position: tail.position.map(|position| position.to_string()),

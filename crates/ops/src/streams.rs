@@ -1,7 +1,7 @@
-//! How commands and the status page read streams.
+//! Gives commands and the status page read access to streams, from NATS or from PostgreSQL.
 //!
-//! The built-in NATS server of `waljet serve` has only the newest events, and only its own machine can reach it. So all
-//! that it cannot give comes from the [`Archive`] in PostgreSQL. No caller has to know where a message came from.
+//! The built-in NATS server of `waljet serve` holds only the newest events, and is reachable only from its own machine.
+//! Everything else is read from the [`Archive`] in PostgreSQL. Callers need not know where a message came from.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(crate) struct Streams {
     space: SubjectSpace,
 }
 
-/// A stream with the consumers that NATS keeps. Those of a built-in server are seen only beside its process.
+/// A stream with its durable consumers. Those of a built-in server are visible only on the same machine.
 #[derive(Clone, Debug)]
 pub(crate) struct DurableConsumers {
     pub(crate) last_sequence: u64,
@@ -83,7 +83,7 @@ impl Streams {
         Stream::observe_with(access, space, after, waljet_jetstream::failed).await
     }
 
-    /// Finds a stream, to see it as the owner of a consumer with these subjects does.
+    /// Opens a stream with the same view that the owner of a consumer with these subjects has.
     pub(crate) async fn broker(&self, name: &str, subjects: Vec<String>) -> Result<Broker, Fault> {
         match self.client().await? {
             Some(client) => Box::pin(Broker::find(self.requests(client), Some(name.to_owned()), subjects)).await,
@@ -91,7 +91,7 @@ impl Streams {
         }
     }
 
-    /// Finds a stream, to read whole events.
+    /// Opens a stream for reading complete events.
     pub(crate) async fn events(&self, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Stream, Fault> {
         match self.client().await? {
             Some(client) => Box::pin(Stream::open(self.requests(client), name, subjects)).await,
@@ -104,7 +104,7 @@ impl Streams {
             Some(client) => waljet_jetstream::durable_consumers(client, &self.nats, name, now()).await?,
             None => Vec::new(),
         };
-        // After the consumers, so that none seems to be ahead of it.
+        // Read the stream after the consumers, so that no consumer appears to be ahead of it.
         let times = Arc::new(self.open_after(name, u64::MAX).await?);
         Ok(DurableConsumers { last_sequence: times.bounds.last, consumers, times })
     }
@@ -120,7 +120,7 @@ impl Streams {
             let what =
                 format!("waljet serve has no stream {name:?}: its built-in NATS server keeps only its own events");
             Fault::new(STREAM_MISSING, what)
-                .hint("to read other streams, give waljet serve a shared server in NATS_URL")
+                .hint("to read other streams, set NATS_URL of waljet serve to a shared NATS server")
         })
     }
 }

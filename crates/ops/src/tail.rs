@@ -1,4 +1,4 @@
-//! The events of the stream as they arrive.
+//! `waljet tail`: follows the stream, and reports events as they arrive.
 
 mod fields;
 
@@ -24,22 +24,25 @@ pub(crate) use self::fields::Templates;
 use crate::Redaction;
 use crate::type_filter::{check_type, names_type};
 
-/// The pause before a lost connection is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+#[doc(hidden)]
+pub use crate::compat::tail::*;
+
+/// The delay before reconnecting after a lost connection.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Where to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begin {
-    /// With the last messages that the stream already has: this many.
+    /// Begin with this many of the messages that are already in the stream.
     Last(u64),
-    /// With the first event that was committed at this time or later.
+    /// Begin with the first event that was committed at this time or later.
     Since(Timestamp),
 }
 
 /// Which events are wanted.
 #[derive(Debug)]
 pub struct TailRequest {
-    /// Where it begins.
+    /// Where to begin.
     pub begin: Begin,
     /// A filter of subjects.
     pub subject: Option<String>,
@@ -47,7 +50,7 @@ pub struct TailRequest {
     pub aggregate: Option<String>,
     /// The type of the events.
     pub event_type: Option<String>,
-    /// It ends after this number of events.
+    /// Stop after this number of events.
     pub count: Option<u64>,
     /// What is hidden. With `None`, headers and payload stay as they were sent.
     pub redaction: Option<Redaction>,
@@ -55,24 +58,24 @@ pub struct TailRequest {
 
 /// One event.
 #[derive(Debug, Serialize)]
-pub struct Event {
-    /// Its place in the stream.
+pub struct TailedEvent {
+    /// The stream sequence.
     pub sequence: u64,
-    /// Its subject.
+    /// The subject.
     pub subject: String,
-    /// What headers and subject say about it.
+    /// The event's fields, as derived from the headers and the subject.
     #[serde(flatten)]
     pub fields: Fields,
     commit_time: Option<String>,
     position: Option<String>,
-    /// The run, if it is a copy.
+    /// The name of the replay run, if the message is a replayed copy.
     pub replay: Option<String>,
     /// The values of a repeated header are joined with commas.
     headers: BTreeMap<String, String>,
     /// `None` if it is not UTF-8.
     pub payload: Option<String>,
     payload_base64: Option<String>,
-    /// What could not be read since the event before this one. Wanted events may be among it.
+    /// The ranges that could not be read since the previous event. They may contain matching events.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<Absent>,
     /// The size of the payload.
@@ -80,13 +83,13 @@ pub struct Event {
     pub bytes: u64,
 }
 
-/// Passes events to `each`, until there were enough or it is stopped.
+/// Calls `each` for every matching event, until the requested count is reached or the process shuts down.
 pub fn tail<'a>(
     relay: &'a RelayOptions,
     request: TailRequest,
     mut shutdown: Shutdown,
     reporter: &'a dyn Reporter,
-    each: &'a mut dyn FnMut(&Event) -> Result<(), Failure>,
+    each: &'a mut dyn FnMut(&TailedEvent) -> Result<(), Failure>,
 ) -> Job<'a, ()> {
     Box::pin(async move {
         if let Some(warning) = check_type(request.event_type.as_deref())? {
@@ -119,7 +122,7 @@ pub fn tail<'a>(
                     }
                     tokio::select! {
                         () = shutdown.draining() => break,
-                        () = sleep(AGAIN) => continue,
+                        () = sleep(RECONNECT_DELAY) => continue,
                     }
                 }
                 next => next?,
@@ -136,7 +139,7 @@ pub fn tail<'a>(
             let fields = templates.read(&message);
             if request.matches(&fields) {
                 let left_out = std::mem::take(&mut left_out);
-                each(&Event { left_out, ..Event::new(&message, fields, request.redaction.as_ref()) })?;
+                each(&TailedEvent { left_out, ..TailedEvent::new(&message, fields, request.redaction.as_ref()) })?;
                 passed += 1;
             } else if request.lacks_field(&fields) && !std::mem::replace(&mut has_warned, true) {
                 reporter.remark(
@@ -150,7 +153,7 @@ pub fn tail<'a>(
     })
 }
 
-/// Notes a range for the next event. A person hears of it at once, since no such event may come.
+/// Records an unreadable range for the next event, and reports it at once, because no further event may arrive.
 fn leave_out(left_out: &mut Vec<Absent>, absent @ Absent { from, to, reason }: Absent, reporter: &dyn Reporter) {
     if let Some(earlier) = left_out.iter_mut().find(|earlier| earlier.reason == reason) {
         earlier.to = to;
@@ -166,7 +169,7 @@ fn leave_out(left_out: &mut Vec<Absent>, absent @ Absent { from, to, reason }: A
 }
 
 impl Begin {
-    /// Returns the first sequence to read. It is before the kept events if some that are gone may be wanted, too.
+    /// Returns the first sequence to read. It precedes the retained events if expired ones may have matched too.
     async fn find(self, events: &mut Stream) -> Result<u64, Fault> {
         match self {
             Self::Last(count) => {
@@ -208,7 +211,7 @@ impl TailRequest {
     }
 }
 
-impl Event {
+impl TailedEvent {
     /// Describes a message. Without a redaction, its headers and its payload stay as they were sent.
     pub fn new(message: &Message, fields: Fields, redaction: Option<&Redaction>) -> Self {
         let mut all = BTreeMap::<String, String>::new();

@@ -1,8 +1,8 @@
-//! The endpoints of webhooks: list, show, test, pause, resume, send again and remove.
+//! `waljet targets`: lists, shows, tests, pauses, resumes and removes webhook targets, and resends their events.
 
-pub(crate) mod monitor;
 pub(crate) mod patterns;
 mod settings_page;
+pub(crate) mod status_tracker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,40 +22,43 @@ use waljet_job::{Failure, halt};
 use waljet_stream::reader::Bounds;
 use waljet_stream::{Event, Message};
 
-pub use self::monitor::WebhooksStatus;
 use self::patterns::of_patterns;
 pub use self::settings_page::{
     AttemptReport, Attempts, DeadLettersDiscarded, DeadLettersResent, EventResent, TargetState,
 };
-use crate::loss::Loss;
+pub use self::status_tracker::WebhooksStatus;
+use crate::loss::LostEventCount;
 use crate::streams::Streams;
 use crate::webhooks::{attempts, prepared};
-use crate::{Effect, Operation, Outcome, Redaction};
+use crate::{Effect, Operation, OperationOutcome, Redaction};
 
-/// How long a resend counts the messages that are left.
-const COUNT_LIMIT: Duration = Duration::from_secs(10);
+#[doc(hidden)]
+pub use crate::compat::targets::*;
 
-/// The targets of the outbox's database.
+/// How long a resend may spend counting the messages that the stream still has.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The operations on the webhook targets in the outbox database.
 #[derive(Debug)]
-pub struct Targets<'a> {
+pub struct TargetOperations<'a> {
     pub(crate) config: &'a Config,
     pub(crate) store: waljet_deliver::Targets,
     pub(crate) source: Arc<OnceCell<Source>>,
     pub(crate) viewer: Viewer,
 }
 
-/// Who asks, and so which targets exist.
+/// The kind of caller, which determines the visible targets.
 #[derive(Debug)]
 pub(crate) enum Viewer {
-    /// All of them.
+    /// An operator, who sees all targets.
     Operator,
-    /// Those of the table, and only those of a tenant if it names one. It uses the keys of a running deliverer.
+    /// A service. It sees only targets from the table, of `tenant` if set, and uses the keys of a running deliverer.
     Service { tenant: Option<String>, prepared: Arc<Prepared> },
 }
 
 /// A target with its settings and its state.
 #[derive(Clone, Debug, Serialize)]
-pub struct Target {
+pub struct TargetReport {
     /// The host of its URL.
     pub host: Option<String>,
     /// Whether its events wait.
@@ -66,10 +69,10 @@ pub struct Target {
     pub secret_version: i32,
     /// When it was added.
     pub created_at: Time,
-    /// Its settings.
+    /// The target's settings.
     #[serde(flatten)]
     pub options: TargetOptions,
-    /// Its name, state and counters.
+    /// The target's name, state and counters.
     #[serde(flatten)]
     pub status: TargetStatus,
 }
@@ -79,10 +82,10 @@ pub struct Target {
 pub struct TargetDetails {
     /// The target.
     #[serde(flatten)]
-    pub target: Target,
-    /// Its attempts.
+    pub target: TargetReport,
+    /// The most recent delivery attempts.
     pub attempts: Vec<Attempt>,
-    /// How many older ones are kept.
+    /// How many older attempts are stored.
     pub more_attempts: usize,
 }
 
@@ -95,13 +98,13 @@ pub struct TargetSecret {
     secret_version: i32,
 }
 
-/// The result of a pause, or of its end.
+/// The result of pausing or resuming a target.
 #[derive(Debug, Serialize)]
 pub struct Pause {
     /// The target.
     pub name: String,
     paused: bool,
-    /// The events that have waited, at the end of a pause.
+    /// The number of waiting events, when the target is resumed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting: Option<u64>,
 }
@@ -112,11 +115,11 @@ pub struct Resend {
     /// The target.
     pub name: String,
     after_sequence: u64,
-    /// Its events are among this many messages.
+    /// The number of stream messages in the resent range, including those for other targets.
     pub messages: u64,
-    /// How many of these are gone, if they were counted.
+    /// How many of these messages are gone, if they were counted.
     missing: Option<u64>,
-    /// Whether some of these are gone, or earlier ones of that time may have expired.
+    /// Whether some messages in the range are gone, or earlier ones from the requested time may have expired.
     pub partial: bool,
 }
 
@@ -125,11 +128,11 @@ pub struct Resend {
 pub struct Removal {
     /// The target.
     pub name: String,
-    /// Its events that the deliverer has read, and that wait.
+    /// The number of waiting events that the deliverer has already read.
     pub waiting: u64,
-    /// Those that the deliverer has not read yet, if a dry run could count them.
+    /// The number of events that the deliverer has not read yet, if a dry run could count them.
     pub unread: Option<u64>,
-    /// Its dead letters.
+    /// The number of dead letters.
     pub dead_letters: u64,
     /// `false` in a dry run.
     pub removed: bool,
@@ -153,7 +156,7 @@ pub struct GapAcceptance {
     pub accepted: bool,
 }
 
-impl Target {
+impl TargetReport {
     pub(crate) fn new(row: TargetRow, status: TargetStatus) -> Self {
         let host = row.host();
         let TargetRow { paused, configured, secret_version, created_at, options, .. } = row;
@@ -161,9 +164,9 @@ impl Target {
     }
 }
 
-impl<'a> Targets<'a> {
-    /// Returns those that the service may manage through the connections of a running deliverer: the targets of the
-    /// table, or only those of one tenant.
+impl<'a> TargetOperations<'a> {
+    /// Creates the operations for a service, using the connections of a running deliverer. They cover the targets in
+    /// the table, or only those of one tenant.
     pub fn of_service(
         config: &'a Config,
         (store, source): (waljet_deliver::Targets, Arc<OnceCell<Source>>),
@@ -172,27 +175,27 @@ impl<'a> Targets<'a> {
         Self { config, store, source, viewer: Viewer::Service { tenant, prepared } }
     }
 
-    /// Connects when it is first used.
+    /// Creates the operations for an operator. Connects on first use.
     pub fn new(config: &'a Config) -> Self {
         let store = waljet_deliver::Targets::new(&config.relay.source.connect);
         Self { config, store, source: Arc::default(), viewer: Viewer::Operator }
     }
 
     /// Lists all targets, in the order of their names.
-    pub fn list(&self) -> Operation<'_, Vec<Target>> {
+    pub fn list(&self) -> Operation<'_, Vec<TargetReport>> {
         Box::pin(async move {
             let mut all = Vec::new();
             let mut problems = Vec::new();
             let add = |row: TargetRow, status| {
                 problems.extend(of_patterns(&row).map(|problem| problem.line()));
-                all.push(Target::new(row.with(&self.config.deliver.options), status));
+                all.push(TargetReport::new(row.with(&self.config.deliver.options), status));
             };
             self.store.each(add).await?;
             let none = all.is_empty().then_some(
                 "there are no targets; add one: INSERT INTO waljet.target (name, url) VALUES ('acme', \
                  'https://acme.example/hooks')",
             );
-            Ok(Outcome::of(all).remarks(none).remarks(problems).remarks(self.without_deliverer().await?))
+            Ok(OperationOutcome::of(all).remarks(none).remarks(problems).remarks(self.without_deliverer().await?))
         })
     }
 
@@ -215,9 +218,10 @@ impl<'a> Targets<'a> {
                 )
             });
             let problem = of_patterns(&row).map(|problem| problem.line());
-            let outcome = Outcome::of(TargetDetails { target: Target::new(row, status), attempts, more_attempts })
-                .remarks(more)
-                .remarks(problem);
+            let outcome =
+                OperationOutcome::of(TargetDetails { target: TargetReport::new(row, status), attempts, more_attempts })
+                    .remarks(more)
+                    .remarks(problem);
             Ok(outcome.remarks(unread).remarks(dead).remarks(self.without_deliverer().await?))
         })
     }
@@ -230,7 +234,7 @@ impl<'a> Targets<'a> {
             let secret = TargetSecret { name: name.to_owned(), secret: prepared.secret(row)?, secret_version };
             // The role may be allowed to read only the targets.
             let other_key = self.store.other_key(&prepared).await.ok().flatten();
-            Ok(Outcome::of(secret).remarks(other_key.map(|fault| format!("warning: {}", fault.summary()))))
+            Ok(OperationOutcome::of(secret).remarks(other_key.map(|fault| format!("warning: {}", fault.summary()))))
         })
     }
 
@@ -240,7 +244,8 @@ impl<'a> Targets<'a> {
             // Without the key, nobody would learn the new secret.
             self.prepared()?;
             self.store.rotate(&self.find(name).await?.0).await?;
-            let previous = "the previous secret signs, too, for 24 hours; to end that now, rotate once more";
+            let previous =
+                "requests are also signed with the previous secret for 24 hours; to end that now, rotate once more";
             Ok(self.secret(name).await?.remark(previous))
         })
     }
@@ -250,7 +255,7 @@ impl<'a> Targets<'a> {
         Box::pin(async move {
             let prepared = self.prepared()?;
             if self.store.other_key(&prepared).await?.is_none() {
-                return Ok(Outcome::of(KeyAcceptance { key_changed: false, accepted: false }));
+                return Ok(OperationOutcome::of(KeyAcceptance { key_changed: false, accepted: false }));
             }
             let accepted = effect.is_confirmed();
             if accepted {
@@ -260,7 +265,7 @@ impl<'a> Targets<'a> {
                 "give each receiver its new secret ({}), and set stored credentials again",
                 command("targets secret NAME")
             );
-            let outcome = Outcome::of(KeyAcceptance { key_changed: true, accepted }).remark(next);
+            let outcome = OperationOutcome::of(KeyAcceptance { key_changed: true, accepted }).remark(next);
             Ok(outcome.and(effect.confirm("the new master key would be accepted")))
         })
     }
@@ -273,7 +278,7 @@ impl<'a> Targets<'a> {
             if accepted {
                 self.store.accept_loss().await?;
             }
-            let outcome = Outcome::of(GapAcceptance { events_lost, accepted });
+            let outcome = OperationOutcome::of(GapAcceptance { events_lost, accepted });
             Ok(if events_lost { outcome.and(effect.confirm("the loss of events would be accepted")) } else { outcome })
         })
     }
@@ -286,16 +291,17 @@ impl<'a> Targets<'a> {
                 let why = reason.explain(attempt.status);
                 halt(TARGET, format!("target {name:?} has not accepted the test event: {why}"))
             });
-            Ok(Outcome::of(self.shown(&attempt)).missing(refused.into_iter().collect()))
+            Ok(OperationOutcome::of(self.shown(&attempt)).missing(refused.into_iter().collect()))
         })
     }
 
-    /// Lets the events of a target wait.
+    /// Pauses a target, so that its events wait.
     pub fn pause(&'a self, name: &'a str) -> Operation<'a, Pause> {
         Box::pin(async move {
             self.store.pause(&self.find(name).await?.0).await?;
-            let until = hint!("its events wait until: {}", command(format!("targets resume {}", shell_operand(name))));
-            Ok(Outcome::of(Pause { name: name.to_owned(), paused: true, waiting: None }).remark(until))
+            let until =
+                hint!("its events wait until you run: {}", command(format!("targets resume {}", shell_operand(name))));
+            Ok(OperationOutcome::of(Pause { name: name.to_owned(), paused: true, waiting: None }).remark(until))
         })
     }
 
@@ -304,7 +310,7 @@ impl<'a> Targets<'a> {
         Box::pin(async move {
             let (row, TargetStatus { name, waiting, .. }) = self.find(name).await?;
             self.store.resume(&row).await?;
-            let outcome = Outcome::of(Pause { name, paused: false, waiting: Some(waiting) });
+            let outcome = OperationOutcome::of(Pause { name, paused: false, waiting: Some(waiting) });
             Ok(outcome.remarks(self.without_deliverer().await?))
         })
     }
@@ -325,12 +331,13 @@ impl<'a> Targets<'a> {
             // A customer's request must not read the whole stream.
             let is_counted = matches!(self.viewer, Viewer::Operator)
                 && matches!(
-                    timeout(COUNT_LIMIT, stream.read(after + 1..last + 1, &mut |_| found += 1)).await,
+                    timeout(COUNT_TIMEOUT, stream.read(after + 1..last + 1, &mut |_| found += 1)).await,
                     Ok(Ok(_))
                 );
             let missing = is_counted.then(|| messages.saturating_sub(found));
             let partial = has_expired || missing > Some(0);
-            let outcome = Outcome::of(Resend { name: row.name, after_sequence: after, messages, missing, partial });
+            let outcome =
+                OperationOutcome::of(Resend { name: row.name, after_sequence: after, messages, missing, partial });
             let outcome = outcome.shows_fault(partial && missing == Some(messages));
             Ok(outcome.remarks(younger).remarks(expired).remarks(self.without_deliverer().await?))
         })
@@ -341,11 +348,11 @@ impl<'a> Targets<'a> {
         Box::pin(async move {
             let (row, TargetStatus { name, waiting, dead_letters, .. }) = self.find(name).await?;
             if row.configured && self.config.deliver.options.targets.iter().any(|target| target.name == name) {
-                let fault = halt(TARGET, format!("target {name:?} is in the configuration, so it would come back"));
+                let fault = halt(TARGET, format!("target {name:?} is in the configuration, so it would be recreated"));
                 let deploy = if self.config.servers.is_store_elsewhere { ", start waljet serve again" } else { "" };
                 return Err(fault.hint(format!("remove it from [[targets]]{deploy}, then repeat this command")).into());
             }
-            let loss = Loss::count(effect, Box::pin(self.unread(&row))).await;
+            let loss = LostEventCount::count(effect, Box::pin(self.unread(&row))).await;
             let removed = effect.is_confirmed();
             if removed {
                 self.store.remove(&row).await?;
@@ -355,7 +362,7 @@ impl<'a> Targets<'a> {
                  deliverer has not read yet",
                 waiting + dead_letters
             );
-            Ok(Outcome::of(Removal { name, waiting, unread: loss.events(), dead_letters, removed })
+            Ok(OperationOutcome::of(Removal { name, waiting, unread: loss.events(), dead_letters, removed })
                 .remarks(loss.remark())
                 .and(effect.confirm(&what)))
         })
@@ -376,7 +383,7 @@ impl<'a> Targets<'a> {
         Ok(count)
     }
 
-    /// Finds a target. One of the configuration gets its row now, if no deliverer has seen it yet.
+    /// Finds a target. Inserts the row of a configured target if no deliverer has done so yet.
     async fn find(&self, name: &str) -> Result<(TargetRow, TargetStatus), Fault> {
         if let Viewer::Service { tenant, .. } = &self.viewer {
             let is_visible =
@@ -396,10 +403,10 @@ impl<'a> Targets<'a> {
         Ok((row.with(options), status))
     }
 
-    /// Decodes the id and the type of an attempt, and hides values in its answer.
+    /// Decodes the event id and type of an attempt, and redacts its response body.
     fn shown(&self, attempt: &Attempt) -> Attempt {
         let [event_id, event_type] = attempt.id_and_type().map(Into::into);
-        let response = attempt.response.as_deref().map(|answer| Redaction::of(self.config).text(answer).into());
+        let response = attempt.response.as_deref().map(|body| Redaction::of(self.config).text(body).into());
         Attempt { event_id, event_type, response, ..*attempt }
     }
 

@@ -1,6 +1,6 @@
-//! What an operator sees of timers: problems, metrics, the check, and one timer in a trace.
+//! Monitoring of timers: their problems, metrics and checks, and the lookup of a timer for `waljet trace`.
 //!
-//! All of it is read from the database. So late timers are also seen if the relay hangs, is paused, or does not run.
+//! Everything is read from the database, so late timers are detected even if the relay hangs, is paused or is down.
 
 mod list;
 mod resume;
@@ -16,40 +16,43 @@ pub use waljet_postgres::timers::{Filter, Timer};
 use waljet_postgres::timers::{Late, MOST_COUNTED, Plan, TimerOptions, Timers};
 use waljet_relay::{RelayOptions, TimerMode};
 
-pub use self::list::{Listed, Listing, list};
+pub use self::list::{TimerEntry, TimerListing, list};
 pub use self::resume::{Resumed, resume};
 use crate::Redaction;
-use crate::cache::{Cache, Reader, Schedule};
+use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};
-use crate::problem::{Condition, Part, Problem};
+use crate::problem::{Condition, Problem, SystemPart};
 
-/// A timer is overdue so many seconds after its time, and stuck after so many.
-const OVERDUE: f64 = 5.0;
-const STUCK: f64 = 60.0;
+#[doc(hidden)]
+pub use crate::compat::timers::*;
 
-/// How long a scrape waits for a reading. The reading goes on, for the next one.
-const SCRAPE_WAIT: Duration = Duration::from_millis(500);
+/// How many seconds after its due time a timer counts as overdue, and as stuck.
+const OVERDUE_SECONDS: f64 = 5.0;
+const STUCK_SECONDS: f64 = 60.0;
+
+/// How long a scrape waits for the timers. After a timeout, the read continues and serves the next scrape.
+const SCRAPE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The argument is `None` if the timers cannot be read.
 const METRICS: [Metric<Option<Late>>; 3] = [
     ("waljet_timers_readable", "1 if the relay can read the timers.", |late| Some(late.is_some().into())),
-    ("waljet_timers_overdue_seconds", "For how long the first timer that has not fired is due.", |late| {
+    ("waljet_timers_overdue_seconds", "How long the oldest timer that has not fired has been due.", |late| {
         late.as_ref().map(|late| late.overdue_seconds)
     }),
-    ("waljet_timers_refused", "Timers that the outbox has refused.", |late| {
+    ("waljet_timers_refused", "Timers whose insert into the outbox was rejected.", |late| {
         late.as_ref().map(|late| late.refused as f64)
     }),
 ];
 
-/// Has the last reading of the timers.
-pub(crate) struct TimerMonitor(Cache<Reading>);
+/// Caches the latest state of the timers.
+pub(crate) struct TimerStatusTracker(Cache<TimerSample>);
 
 #[derive(Clone, Debug, Default)]
-struct Reading {
+struct TimerSample {
     /// `None` if the role may not read the timers.
     late: Option<Late>,
-    /// Why the role cannot move timers, and what helps. It is only looked for if something is wrong.
-    obstacle: Option<(String, Hint)>,
+    /// Why the role cannot move due timers into the outbox, with a hint. Checked only if something is wrong.
+    block_reason: Option<(String, Hint)>,
 }
 
 struct TimerReader {
@@ -57,16 +60,16 @@ struct TimerReader {
     session: Option<Timers>,
 }
 
-impl TimerMonitor {
-    /// Reads only when somebody asks.
+impl TimerStatusTracker {
+    /// Creates a tracker that reads only on request.
     pub(crate) fn start(config: &Config) -> Self {
         let options = config.relay.timers();
-        Self(Cache::start(Schedule::OnDemand, move || TimerReader { options: options.clone(), session: None }))
+        Self(Cache::start(RefreshSchedule::OnDemand, move || TimerReader { options: options.clone(), session: None }))
     }
 
     /// Returns what needs attention.
     pub(crate) async fn problems(&self) -> Vec<Problem> {
-        self.0.read().await.map_or_else(|why| vec![unread(why)], judge)
+        self.0.read().await.map_or_else(|why| vec![unread(why)], problems_of)
     }
 
     /// Appends the metrics. They have values only if the relay has seen a timer, so that a scrape opens no connection
@@ -74,71 +77,71 @@ impl TimerMonitor {
     pub(crate) async fn write_metrics(&self, are_used: bool, text: &mut String) {
         let mut families = Families::new(&METRICS);
         if are_used {
-            // A slow reading counts at the next scrape.
-            let _ = tokio::time::timeout(SCRAPE_WAIT, self.0.read()).await;
+            // The result of a slow read appears in the next scrape.
+            let _ = tokio::time::timeout(SCRAPE_TIMEOUT, self.0.read()).await;
             if let Some(last) = self.0.last() {
-                families.add(&[], &last.result.as_ref().ok().and_then(|reading| reading.late.clone()));
+                families.add(&[], &last.result.as_ref().ok().and_then(|sample| sample.late.clone()));
             }
         }
         families.write(text);
     }
 }
 
-impl Reader for TimerReader {
-    type Value = Reading;
+impl SampleReader for TimerReader {
+    type Value = TimerSample;
 
-    async fn read(&mut self) -> Result<Reading, Fault> {
-        let none = Reading { late: Some(Late::default()), obstacle: None };
+    async fn read(&mut self) -> Result<TimerSample, Fault> {
+        let none = TimerSample { late: Some(Late::default()), block_reason: None };
         let Some(options) = &self.options else { return Ok(none) };
         let timers = match self.session.take() {
             Some(timers) => timers,
             None => Timers::connect(options).await?,
         };
-        let reading = if timers.are_used().await? && !timers.yields().await? { read(&timers).await? } else { none };
+        let sample = if timers.are_used().await? && !timers.yields().await? { read(&timers).await? } else { none };
         self.session = Some(timers);
-        Ok(reading)
+        Ok(sample)
     }
 }
 
-async fn read(timers: &Timers) -> Result<Reading, Fault> {
+async fn read(timers: &Timers) -> Result<TimerSample, Fault> {
     let late = match timers.late().await {
         Err(fault) if fault.code == PRIVILEGE && timers.has_role_of_relay().await? => None,
         late => Some(late?),
     };
-    let mut reading = Reading { late, obstacle: None };
-    if reading.late.as_ref().is_none_or(|late| late.overdue_seconds >= OVERDUE)
+    let mut sample = TimerSample { late, block_reason: None };
+    if sample.late.as_ref().is_none_or(|late| late.overdue_seconds >= OVERDUE_SECONDS)
         && let Plan::Blocked(fault) = timers.plan().await?
         && (fault.code != PRIVILEGE || timers.has_role_of_relay().await?)
     {
-        reading.obstacle = Some((fault.message, fault.advice.unwrap_or_default()));
+        sample.block_reason = Some((fault.message, fault.advice.unwrap_or_default()));
     }
-    Ok(reading)
+    Ok(sample)
 }
 
-/// The error of a refusal may quote a value of the event, so only `waljet trace` shows it.
-fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
-    let problem = |condition, state, what: String| Problem::new(Part::Timers, "", condition, state, what);
+/// Derives the problems. The error of a rejected insert may quote event data, so only `waljet trace` shows it.
+fn problems_of(TimerSample { late, block_reason }: TimerSample) -> Vec<Problem> {
+    let problem = |condition, state, what: String| Problem::new(SystemPart::Timers, "", condition, state, what);
     let Some(Late { overdue, overdue_seconds, refused, refused_id, paused }) = late else {
-        return vec![match obstacle {
+        return vec![match block_reason {
             Some((why, hint)) => unread(why).hint(hint!("if the relay has this role, {}", hint)),
             None => unread("the role may not read waljet.timer"),
         }];
     };
-    let overdue = (overdue_seconds >= OVERDUE).then(|| {
+    let overdue = (overdue_seconds >= OVERDUE_SECONDS).then(|| {
         let since = format_duration(Duration::from_secs(overdue_seconds.min(u32::MAX.into()) as u64));
         let what = format!("{} overdue, the first one for {since}", count(overdue));
-        match obstacle {
+        match block_reason {
             Some((why, hint)) => problem(Condition::Stuck, "overdue", format!("{what}: {why}")).hint(hint),
-            None => {
-                problem(if overdue_seconds < STUCK { Condition::Attention } else { Condition::Stuck }, "overdue", what)
-                    .hint(
-                        "a timer waits while no relay runs, while the relay is paused, or while a transaction holds it",
-                    )
-            }
+            None => problem(
+                if overdue_seconds < STUCK_SECONDS { Condition::Attention } else { Condition::Stuck },
+                "overdue",
+                what,
+            )
+            .hint("a timer waits while no relay runs, while the relay is paused, or while a transaction holds it"),
         }
     });
     let refused = refused_id.map(|id| {
-        let what = format!("{} refused by the outbox, and tried again", count(refused));
+        let what = format!("{} rejected by the outbox, and being retried", count(refused));
         problem(Condition::Stuck, "refused", what).hint(command(format!("trace {id}")))
     });
     let paused = (paused > 0).then(|| {
@@ -149,7 +152,13 @@ fn judge(Reading { late, obstacle }: Reading) -> Vec<Problem> {
 }
 
 fn unread(why: impl Into<Hint>) -> Problem {
-    Problem::new(Part::Timers, "", Condition::Unknown, "not seen", hint!("cannot be read from here: {}", why.into()))
+    Problem::new(
+        SystemPart::Timers,
+        "",
+        Condition::Unknown,
+        "not seen",
+        hint!("cannot be read from here: {}", why.into()),
+    )
 }
 
 fn count(timers: u64) -> String {
@@ -160,11 +169,11 @@ fn count(timers: u64) -> String {
     }
 }
 
-/// Checks that the relay can move timers. The other checks report a database that does not answer.
+/// Checks that the relay can move due timers into the outbox. Other checks report an unreachable database.
 pub(crate) async fn check(config: &Config) -> Vec<Check> {
     let Some(options) = config.relay.timers() else { return Vec::new() };
     let Ok(timers) = Timers::connect(&options).await else { return Vec::new() };
-    // A service without an outbox table needs to hear of timers only if it sets one.
+    // A service without an outbox table needs this check only if it sets timers.
     if options.outbox.is_none() && !timers.are_used().await.unwrap_or(false) {
         return Vec::new();
     }
@@ -174,7 +183,7 @@ pub(crate) async fn check(config: &Config) -> Vec<Check> {
     {
         check = Some(Check::good(name, format!("not in use, and not ready for use ({message})")));
     }
-    // A role that can get around a policy is a risk before it does so.
+    // A role that can bypass a row-level security policy through timers is a risk even before it sets one.
     check.into_iter().chain(timers.check_policies().await.ok().flatten()).collect()
 }
 
@@ -210,15 +219,15 @@ mod tests {
 
     #[test]
     fn a_timer_is_late_after_some_seconds_and_stuck_after_a_minute_or_if_nothing_can_move_it() {
-        let conditions = |overdue_seconds, obstacle: Option<&str>| {
+        let conditions = |overdue_seconds, block_reason: Option<&str>| {
             let late = Some(Late { overdue: 1, overdue_seconds, ..Late::default() });
-            let obstacle = obstacle.map(|why| (why.to_owned(), Hint::default()));
-            judge(Reading { late, obstacle }).iter().map(|problem| problem.condition).collect::<Vec<_>>()
+            let block_reason = block_reason.map(|why| (why.to_owned(), Hint::default()));
+            problems_of(TimerSample { late, block_reason }).iter().map(|problem| problem.condition).collect::<Vec<_>>()
         };
         assert_eq!(conditions(0.2, None), []);
-        assert_eq!(conditions(OVERDUE, None), [Condition::Attention]);
-        assert_eq!(conditions(STUCK, None), [Condition::Stuck]);
-        assert_eq!(conditions(OVERDUE, Some("no grant")), [Condition::Stuck]);
-        assert_eq!(judge(Reading::default())[0].condition, Condition::Unknown);
+        assert_eq!(conditions(OVERDUE_SECONDS, None), [Condition::Attention]);
+        assert_eq!(conditions(STUCK_SECONDS, None), [Condition::Stuck]);
+        assert_eq!(conditions(OVERDUE_SECONDS, Some("no grant")), [Condition::Stuck]);
+        assert_eq!(problems_of(TimerSample::default())[0].condition, Condition::Unknown);
     }
 }

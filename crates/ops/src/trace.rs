@@ -1,10 +1,10 @@
-//! Where events are, from the table to each effect.
+//! `waljet trace`: finds events, and follows them from the outbox table to each consumer and webhook target.
 //!
-//! 1. `search` finds the events that are [`Wanted`]: in the timers, the `outbox`, the relay's dead letters and the
-//!    stream. It also asks the rows of consumers and targets, and for an unknown id the streams of other services. All
-//!    that these have of one event is a `finding`.
-//! 2. `effects` follows the findings to each consumer and target.
-//! 3. The result is the [`Trace`] of one event, or a [`Listing`] of several.
+//! 1. `search` finds the [`Wanted`] events in the timers, the outbox, the relay's dead letters and the stream. It also
+//!    checks the rows of consumers and targets and, for an unknown id, the streams of other services. Everything found
+//!    about one event is collected in a `FoundEvent`.
+//! 2. `effects` determines the state of these events in each consumer and target.
+//! 3. The result is the [`Trace`] of one event, or an [`EventListing`] of several.
 
 mod content;
 mod effects;
@@ -27,20 +27,25 @@ use waljet_job::{Reporter, Silent};
 use waljet_stream::reader::Detail;
 
 pub use self::content::Content;
-pub use self::effects::{Effects, PassedOver, Step, StepState};
-use self::effects::{Thoroughness, follow};
-use self::finding::Finding;
-pub use self::finding::{Letter, State};
+pub use self::effects::{EffectStep, Effects, PassedOver, StepState};
+use self::effects::{TraceDepth, follow};
+use self::finding::FoundEvent;
+pub use self::finding::{EventState, Letter};
 use self::found_message::FoundMessage;
-pub use self::names::Names;
-pub use self::report::{InStream, InTable, ListedTimer, Listing, Readiness, RelayAnswer, ReplayedCopy, Summary, Trace};
+pub use self::names::EventNames;
+pub use self::report::{
+    EventListing, InStream, InTable, ListedTimer, Readiness, RelayResponse, ReplayedCopy, Summary, Trace,
+};
 use self::search::{Results, open_stream};
 pub use self::search::{SearchRequest, Searched};
 pub use self::stored::{StoredEvents, stored};
 pub use self::wanted::Wanted;
 use crate::consumers::given_up;
-use crate::problem::why_unread;
-use crate::{Operation, Outcome, Redaction};
+use crate::problem::explain_read_failure;
+use crate::{Operation, OperationOutcome, Redaction};
+
+#[doc(hidden)]
+pub use crate::compat::trace::*;
 
 /// What a search for a text has found.
 #[derive(Debug, Serialize)]
@@ -48,11 +53,11 @@ use crate::{Operation, Outcome, Redaction};
 pub enum SearchResult {
     /// The text is the id of an event.
     Event(Box<Trace>),
-    /// It is an aggregate.
-    Aggregate(Box<Listing>),
+    /// The text is an aggregate.
+    Aggregate(Box<EventListing>),
 }
 
-/// How one event is named.
+/// Identifies one event.
 #[derive(Clone, Debug)]
 pub enum EventName {
     /// By its id, or by that of its row.
@@ -66,13 +71,13 @@ pub enum EventName {
 pub struct TraceRequest {
     /// The event.
     pub event: EventName,
-    /// How long the stream is searched for it.
+    /// The timeout for searching the stream.
     pub patience: Duration,
     /// Whether its headers and its payload are shown, except for what `dead_letter.redact` names.
     pub content: bool,
 }
 
-/// Traces the event with the wanted id. If there is none, and an aggregate is wanted, too, lists that one's events.
+/// Traces the event with the wanted id. If there is none, and the text may be an aggregate, lists its events.
 pub fn look_up<'a>(
     config: &'a Config,
     request: &'a SearchRequest,
@@ -80,14 +85,14 @@ pub fn look_up<'a>(
 ) -> Operation<'a, SearchResult> {
     Box::pin(async move {
         let mut results = Box::pin(search::run(config, request, None, reporter)).await?;
-        // A text without a slash is more likely the id of an event, whose row may be gone. Only all of the stream says.
+        // A text without a slash is more likely an event id, whose row may be gone. Only a full scan can rule that out.
         let is_unknown_id = results.is_empty() && request.wanted.id().is_some_and(|id| !id.contains('/'));
         if let Some(whole) = request.for_the_id().filter(|_| is_unknown_id && !results.is_whole()) {
             results = Box::pin(search::run(config, &whole, None, reporter)).await?;
         }
         Ok(match request.wanted.id() {
             Some(id) if results.has_the_id() || is_unknown_id || request.wanted.aggregate().is_none() => {
-                // Events and aggregates that are numbered share their ids.
+                // A number can be both an event id and an aggregate id.
                 let is_ambiguous = results.has_the_id() && id.bytes().all(|byte| byte.is_ascii_digit());
                 let other = is_ambiguous
                     .then(|| hint!("for the aggregates with this id: {}", command(format!("trace --aggregate {id}"))));
@@ -102,7 +107,7 @@ pub fn look_up<'a>(
 }
 
 /// Lists the wanted events, each with its state in the consumers and targets that want it.
-pub fn list<'a>(config: &'a Config, request: &'a SearchRequest) -> Operation<'a, Listing> {
+pub fn list<'a>(config: &'a Config, request: &'a SearchRequest) -> Operation<'a, EventListing> {
     Box::pin(async move { Ok(Box::pin(all(config, search::run(config, request, None, &Silent).await?)).await) })
 }
 
@@ -128,7 +133,7 @@ pub fn trace(config: &Config, TraceRequest { event, patience, content }: TraceRe
 }
 
 /// Names the gaps at which the relay or the deliverer may have given up an event that the stream lacks.
-async fn gaps_of_its_time(config: &Config, finding: &Finding) -> Vec<String> {
+async fn gaps_of_its_time(config: &Config, finding: &FoundEvent) -> Vec<String> {
     let written = finding.row.as_ref().and_then(|found| found.row.created_at).filter(|_| finding.message.is_none());
     let Some(written) = written else { return Vec::new() };
     let mut gaps = given_up::read_of_relay_and_deliverer(&config.relay.source.connect).await.unwrap_or_default();
@@ -137,20 +142,22 @@ async fn gaps_of_its_time(config: &Config, finding: &Finding) -> Vec<String> {
 }
 
 /// Reports the event that has the wanted id.
-async fn one(config: &Config, id: &str, mut results: Results) -> Outcome<Trace> {
+async fn one(config: &Config, id: &str, mut results: Results) -> OperationOutcome<Trace> {
     let redaction = Redaction::of(config);
     warn_of_checkpoint(&mut results);
     let timer = results.take_timer();
-    let finding = results.take_finding().unwrap_or_else(|| Finding::of_timer(id, timer.as_ref()));
+    let finding = results.take_finding().unwrap_or_else(|| FoundEvent::of_timer(id, timer.as_ref()));
     let state = match finding.state(results.is_whole()) {
-        State::Unknown if timer.is_some() => State::Scheduled,
+        EventState::Unknown if timer.is_some() => EventState::Scheduled,
         state => state,
     };
-    let followed = Box::pin(follow(config, std::slice::from_ref(&finding), Thoroughness::OneEvent)).await;
+    let followed = Box::pin(follow(config, std::slice::from_ref(&finding), TraceDepth::OneEvent)).await;
     let mut event = Summary::of(&finding, state, &redaction);
     (event.names.id, event.effects) = (id.to_owned(), followed.effects.into_iter().next().unwrap_or_default());
     let is_refused = timer.as_ref().is_some_and(|timer| timer.refusal.is_some());
-    let is_fine = matches!(state, State::Stored | State::Replayed | State::Pending | State::Scheduled) && !is_refused;
+    let is_fine =
+        matches!(state, EventState::Stored | EventState::Replayed | EventState::Pending | EventState::Scheduled)
+            && !is_refused;
     results.warnings.extend(Box::pin(gaps_of_its_time(config, &finding)).await.into_iter().map(Hint::from));
     let remarks = remarks(&followed.unread, &results.warnings);
     let trace = Trace {
@@ -159,45 +166,47 @@ async fn one(config: &Config, id: &str, mut results: Results) -> Outcome<Trace> 
         table: InTable::of(&config.relay, &finding, results.refusal.as_ref()),
         stream: InStream::of(&config.relay, &finding),
         copies: finding.copies.iter().map(ReplayedCopy::of).collect(),
-        relay: if state == State::Pending { Some(RelayAnswer::ask(config).await) } else { None },
+        relay: if state == EventState::Pending { Some(RelayResponse::ask(config).await) } else { None },
         searched: results.searched,
         unread: followed.unread,
         warnings: results.warnings,
         content: None,
     };
-    Outcome::of(trace).remarks(remarks).shows_fault(!is_fine)
+    OperationOutcome::of(trace).remarks(remarks).shows_fault(!is_fine)
 }
 
 /// Reports all events that were found.
-async fn all(config: &Config, mut results: Results) -> Outcome<Listing> {
+async fn all(config: &Config, mut results: Results) -> OperationOutcome<EventListing> {
     warn_of_checkpoint(&mut results);
     let (redaction, is_whole) = (Redaction::of(config), results.is_whole());
     let Results { findings, timers, searched, mut warnings, refusal, .. } = results;
     warnings.extend(refusal.as_ref().map(outbox_unread));
     let findings = findings.in_order();
-    let followed = Box::pin(follow(config, &findings, Thoroughness::List)).await;
-    let summary = |(finding, effects): (&Finding, _)| Summary {
+    let followed = Box::pin(follow(config, &findings, TraceDepth::List)).await;
+    let summary = |(finding, effects): (&FoundEvent, _)| Summary {
         effects,
         ..Summary::of(finding, finding.state(is_whole), &redaction)
     };
     let events: Vec<_> = findings.iter().zip(followed.effects).map(summary).collect();
-    let waits = events.iter().any(|event| event.state == State::Pending);
-    let relay = if waits { Some(RelayAnswer::ask(config).await) } else { None };
+    let waits = events.iter().any(|event| event.state == EventState::Pending);
+    let relay = if waits { Some(RelayResponse::ask(config).await) } else { None };
     let timers: Vec<_> = timers.into_iter().map(|timer| ListedTimer::of(timer, &redaction)).collect();
     let (is_empty, remarks) = (events.is_empty() && timers.is_empty(), remarks(&followed.unread, &warnings));
-    let listing = Listing { events, timers, relay, searched, unread: followed.unread, warnings };
-    Outcome::of(listing).remarks(remarks).shows_fault(is_empty)
+    let listing = EventListing { events, timers, relay, searched, unread: followed.unread, warnings };
+    OperationOutcome::of(listing).remarks(remarks).shows_fault(is_empty)
 }
 
-/// Without the checkpoint, an event that waits for the relay looks like a missing one.
+/// Warns if the checkpoint is unreadable: without it, an event that the relay has yet to publish looks missing.
 fn warn_of_checkpoint(results: &mut Results) {
     let matters = results.findings.all.iter().any(|found| found.row.is_some() && found.message.is_none());
     let unread = results.outbox.as_ref().and_then(|outbox| outbox.unread.as_ref()).filter(|_| matters);
-    results.warnings.extend(unread.map(|fault| hint!("a missing event may still be pending: {}", why_unread(fault))));
+    results
+        .warnings
+        .extend(unread.map(|fault| hint!("a missing event may still be pending: {}", explain_read_failure(fault))));
 }
 
 fn outbox_unread(fault: &Fault) -> Hint {
-    hint!("the outbox could not be read: {}", why_unread(fault))
+    hint!("the outbox could not be read: {}", explain_read_failure(fault))
 }
 
 fn remarks(unread: &[Hint], warnings: &[Hint]) -> Vec<Hint> {

@@ -1,17 +1,17 @@
-//! What `--type` selects. The rule for ids and aggregates is in [`waljet_event::pasted`].
+//! Validates and matches the `--type` filter. The rules for ids and aggregates are in [`waljet_event::pasted`].
 
 use waljet_config::error::CONFIG_VALUE;
 use waljet_event::{check_pattern, matches_pattern};
 use waljet_job::{Failure, halt};
 
-/// What a command says that has found nothing. It cannot know why.
+/// The remark for a command that has found nothing, and cannot know why.
 pub const HOW_TO_ASK: &str =
-    "name an event by its id, an aggregate as order/42 or as 42, and a type as order.created or as 'order.*'";
+    "specify an event by its id, an aggregate as order/42 or as 42, and a type as order.created or as 'order.*'";
 
-/// Refuses a type that is written in the style of another system, and so would select nothing without a word. If a real
-/// type can have that form, it returns a warning instead.
+/// Rejects a type pattern in the syntax of another system, which would silently match nothing. If a real type could
+/// have that form, returns a warning instead.
 ///
-/// A command about stored things calls this only if it has found none, since a dead letter can have any type.
+/// A command that lists stored items calls this only after finding none, because a dead letter can have any type.
 pub(crate) fn check_type(wanted: Option<&str>) -> Result<Option<String>, Failure> {
     let Some(wanted) = wanted else { return Ok(None) };
     let Err(why) = check_pattern(wanted) else { return Ok(None) };
@@ -31,7 +31,7 @@ pub(crate) fn names_type(wanted: &str, aggregate_type: Option<&[u8]>, event_type
         || wanted.contains('*') && matches_pattern(wanted, &String::from_utf8_lossy(&full_type(aggregate_type, own)))
 }
 
-/// An event type that begins with its aggregate type is the whole type already.
+/// Joins the aggregate type and the event type, unless the event type already begins with the aggregate type.
 pub(crate) fn full_type(aggregate_type: Option<&[u8]>, event_type: &[u8]) -> Vec<u8> {
     let Some(aggregate_type) = aggregate_type.filter(|name| !name.is_empty()) else { return event_type.to_vec() };
     let prefix = [aggregate_type, b"."].concat();

@@ -1,6 +1,6 @@
-//! `waljet wait`: returns when each event that was committed before has had its effects.
+//! `waljet wait`: returns once every event committed before the call has been fully processed.
 //!
-//! It reads only what the parts have stored, so it works wherever they run. One *round* follows the way of an event:
+//! It polls only what the parts have stored, so it works wherever they run. One *round* follows the path of an event:
 //!
 //! 1. The timers that were due at its beginning have become rows of the outbox.
 //! 2. The relay has stored everything that was committed by then. That gives the end of the stream.
@@ -26,25 +26,28 @@ use waljet_jetstream::error::UNREACHABLE;
 use waljet_job::{Job, Progress, Reporter};
 use waljet_postgres::SqlSession;
 
-use self::consumers::Consumers;
-use self::relay::Relay;
-pub use self::report::{State, Unfinished, Waited};
-use self::targets::Targets;
-use crate::overview::Part;
+use self::consumers::ConsumerProgress;
+use self::relay::RelayProgress;
+pub use self::report::{Unfinished, UnfinishedState, Waited};
+use self::targets::TargetProgress;
+use crate::overview::SystemPart;
 use crate::streams::Streams;
-use crate::{Outcome, served};
+use crate::{OperationOutcome, served};
 
-/// The pause between two looks is this fraction of the time since the start, within these limits.
-const SLOW_DOWN: u32 = 40;
-const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+#[doc(hidden)]
+pub use crate::compat::wait::*;
+
+/// The polling interval is the elapsed time divided by this number, clamped to the limits below.
+const BACKOFF_DIVISOR: u32 = 40;
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What to wait for.
 #[derive(Clone, Copy, Debug)]
-pub struct Request {
+pub struct WaitRequest {
     /// After this time, what still waits is reported.
     pub timeout: Duration,
-    /// Whether the events count that are committed meanwhile. Those of handlers cannot be told from others.
+    /// Whether to also wait for events committed meanwhile. Those of handlers cannot be told apart from others.
     pub follows: bool,
 }
 
@@ -52,32 +55,35 @@ pub struct Request {
 type Ends = BTreeMap<String, u64>;
 
 /// Why a wait ends before everything is finished.
-enum Ended {
+enum WaitError {
     TimedOut(Vec<Unfinished>),
     Failed(Fault),
 }
 
-/// Repeats looks until the time is over.
-struct Patience {
+/// Polls with a growing interval until the timeout expires.
+struct Poller {
     began: Instant,
     timeout: Duration,
     progress: Box<dyn Progress>,
 }
 
-/// Waits, and reports the dead letters, and whatever still waits when the time is over.
-pub fn wait<'a>(config: &'a Config, request: Request, reporter: &'a dyn Reporter) -> Job<'a, Outcome<Waited>> {
+/// Waits, then reports the dead letters and anything that is still pending at the timeout.
+pub fn wait<'a>(
+    config: &'a Config,
+    request: WaitRequest,
+    reporter: &'a dyn Reporter,
+) -> Job<'a, OperationOutcome<Waited>> {
     Box::pin(async move {
         if let Some(fault) = served::unseen_consumers(config) {
             return Err(fault.into());
         }
-        let mut patience =
-            Patience { began: Instant::now(), timeout: request.timeout, progress: reporter.begin("wait") };
+        let mut poller = Poller { began: Instant::now(), timeout: request.timeout, progress: reporter.begin("wait") };
         let database = SqlSession::connect(&config.relay.source.connect).await?;
         let streams = Streams::new(config);
         let mut parts = Parts {
-            relay: Relay::new(config, &database, &streams),
-            consumers: Consumers::new(config, &streams),
-            targets: Targets::new(config, &database, &streams),
+            relay: RelayProgress::new(config, &database, &streams),
+            consumers: ConsumerProgress::new(config, &streams),
+            targets: TargetProgress::new(config, &database, &streams),
         };
         // The NATS server of `waljet serve` is only on its machine, so waiting for it would not help.
         if !config.relay.has_own_broker
@@ -86,48 +92,48 @@ pub fn wait<'a>(config: &'a Config, request: Request, reporter: &'a dyn Reporter
         {
             return Err(served::not_found().into());
         }
-        let mut unfinished = match Box::pin(parts.rounds(request, &mut patience)).await {
+        let mut unfinished = match Box::pin(parts.rounds(request, &mut poller)).await {
             Ok(dead_letters) => dead_letters,
-            Err(Ended::TimedOut(unfinished)) => unfinished,
-            Err(Ended::Failed(fault)) => return Err(fault.into()),
+            Err(WaitError::TimedOut(unfinished)) => unfinished,
+            Err(WaitError::Failed(fault)) => return Err(fault.into()),
         };
         Box::pin(parts.consumers.list_events(&mut unfinished)).await;
         let done = unfinished.is_empty();
-        Ok(Outcome::of(Waited { done, unfinished }).shows_fault(!done))
+        Ok(OperationOutcome::of(Waited { done, unfinished }).shows_fault(!done))
     })
 }
 
 struct Parts<'a> {
-    relay: Relay<'a>,
-    consumers: Consumers<'a>,
-    targets: Targets<'a>,
+    relay: RelayProgress<'a>,
+    consumers: ConsumerProgress<'a>,
+    targets: TargetProgress<'a>,
 }
 
 impl Parts<'_> {
     /// Returns the dead letters, once nothing else is left.
-    async fn rounds(&mut self, request: Request, patience: &mut Patience) -> Result<Vec<Unfinished>, Ended> {
+    async fn rounds(&mut self, request: WaitRequest, poller: &mut Poller) -> Result<Vec<Unfinished>, WaitError> {
         let mut before: Option<Ends> = None;
         loop {
-            let (ends, mut dead_letters) = Box::pin(self.round(patience)).await?;
+            let (ends, mut dead_letters) = Box::pin(self.round(poller)).await?;
             if !request.follows || before.as_ref() == Some(&ends) {
                 return Ok(dead_letters);
             }
-            if before.replace(ends).is_some() && patience.is_over() {
+            if before.replace(ends).is_some() && poller.is_over() {
                 let what = "the earlier events are finished, but new events keep arriving";
                 let hint = hint!(
                     "stop the services that publish, or wait only for earlier events: {}",
                     command("wait --no-follow")
                 );
-                dead_letters.push(Unfinished::waiting(Part::Outbox, "", what).hint(hint));
-                return Err(Ended::TimedOut(dead_letters));
+                dead_letters.push(Unfinished::waiting(SystemPart::Outbox, "", what).hint(hint));
+                return Err(WaitError::TimedOut(dead_letters));
             }
         }
     }
 
-    async fn round(&mut self, patience: &mut Patience) -> Result<(Ends, Vec<Unfinished>), Ended> {
+    async fn round(&mut self, poller: &mut Poller) -> Result<(Ends, Vec<Unfinished>), WaitError> {
         let Self { relay, consumers, targets } = self;
         let began = Instant::now();
-        patience.until_finished(async || Box::pin(relay.due_timers(began)).await).await?;
+        poller.until_finished(async || Box::pin(relay.due_timers(began)).await).await?;
 
         let (mut mark, mut end) = (None, 0);
         let of_relay = async || {
@@ -137,7 +143,7 @@ impl Parts<'_> {
             };
             Box::pin(relay.unfinished(mark, &mut end)).await
         };
-        let mut dead_letters = patience.until_finished(of_relay).await?;
+        let mut dead_letters = poller.until_finished(of_relay).await?;
 
         let mut ends = Ends::from([(relay.stream_name().to_owned(), end)]);
         let of_readers = async || {
@@ -146,31 +152,31 @@ impl Parts<'_> {
             unfinished.extend(Box::pin(targets.unfinished(end)).await?);
             Ok(unfinished)
         };
-        dead_letters = patience.until_finished(of_readers).await?;
+        dead_letters = poller.until_finished(of_readers).await?;
         Ok((ends, dead_letters))
     }
 }
 
-impl Patience {
-    /// Looks until only dead letters are left, and returns these. A server that is away may come back in time.
+impl Poller {
+    /// Polls until only dead letters are left, and returns them. Transient errors are retried until the timeout.
     async fn until_finished(
         &mut self,
-        mut look: impl AsyncFnMut() -> Result<Vec<Unfinished>, Fault>,
-    ) -> Result<Vec<Unfinished>, Ended> {
+        mut poll: impl AsyncFnMut() -> Result<Vec<Unfinished>, Fault>,
+    ) -> Result<Vec<Unfinished>, WaitError> {
         loop {
-            let (reason, ended) = match look().await {
-                Ok(found) => match found.iter().find(|one| one.state == State::Waiting) {
-                    Some(first) => (first.line(), Ended::TimedOut(found)),
+            let (reason, ended) = match poll().await {
+                Ok(found) => match found.iter().find(|one| one.state == UnfinishedState::Waiting) {
+                    Some(first) => (first.line(), WaitError::TimedOut(found)),
                     None => return Ok(found),
                 },
-                Err(fault) if fault.action == Action::Retry => (fault.summary().into(), Ended::Failed(fault)),
-                Err(fault) => return Err(Ended::Failed(fault)),
+                Err(fault) if fault.action == Action::Retry => (fault.summary().into(), WaitError::Failed(fault)),
+                Err(fault) => return Err(WaitError::Failed(fault)),
             };
             if self.is_over() {
                 return Err(ended);
             }
             self.progress.waits_for(Some(reason));
-            sleep((self.began.elapsed() / SLOW_DOWN).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
+            sleep((self.began.elapsed() / BACKOFF_DIVISOR).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! What the deliverer and the operations on targets both take from the configuration: the keys, and the stream.
+//! Setup shared by the deliverer and the operations on targets: loads the keys, and opens the stream.
 
 use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
@@ -15,7 +15,7 @@ use crate::streams::Streams;
 pub fn prepared(config: &Config) -> Result<Prepared, Failure> {
     // The usual hint would create another key, with which no receiver could verify a request.
     let lacks_key = config.servers.is_store_elsewhere && config.deliver.options.master_key.is_none();
-    let hint = "the database does not have the master key; set WALJET_DELIVER__MASTER_KEY to that of waljet serve";
+    let hint = "the database does not have the master key; set WALJET_DELIVER__MASTER_KEY to the key of waljet serve";
     Prepared::new(config.deliver.options.clone())
         .map_err(|fault| Failure::usage([if lacks_key { fault.hint(hint) } else { fault }]))
 }
@@ -58,7 +58,7 @@ pub(crate) async fn attempts(
     AttemptLog::of(targets, nats.get_or_try_init(|| source(config)).await?, target).await
 }
 
-/// Returns a warning and its hint, if messages lack what targets select them by.
+/// Returns a warning and its hint if messages lack the headers by which targets select events.
 pub fn missing_headers(config: &Config) -> Option<(&'static str, &'static str)> {
     let sent = [config.relay.headers.aggregate_type, config.relay.headers.event_type, config.relay.headers.tenant_id];
     sent.contains(&FromColumn::Never).then_some((

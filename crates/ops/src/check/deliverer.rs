@@ -1,4 +1,4 @@
-//! What `waljet check` says about webhooks.
+//! The webhook checks of `waljet check`: the master key, the targets, and the retention of the stream.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     let is_elsewhere = config.servers.is_store_elsewhere;
     let mut checks = vec![match master_key(config).await {
         Err(_) if is_elsewhere && config.deliver.options.master_key.is_none() => {
-            Check::good("master key", "not checked, since only the process has it")
+            Check::good("master key", "not checked, because only the running process has the key")
         }
-        Ok(()) => Check::good("master key", "it and the files of targets can be read"),
+        Ok(()) => Check::good("master key", "the key and the files of the targets can be read"),
         Err(fault) => Check::fault("master key", fault),
     }];
     checks.push(targets(config, duty).await.unwrap_or_else(|fault| Check::fault(TARGETS, fault)));
@@ -36,7 +36,7 @@ const RETENTION: &str = "waiting events";
 
 async fn master_key(config: &Config) -> Result<(), Fault> {
     let prepared = Prepared::new(config.deliver.options.clone())?;
-    // If the tables cannot be read, the check of the targets says so.
+    // If the tables cannot be read, the `targets` check reports that.
     let other = Targets::new(&config.relay.source.connect).other_key(&prepared).await.ok().flatten();
     other.map_or(Ok(()), Err)
 }
@@ -61,17 +61,17 @@ async fn retention(config: &Config) -> Result<Check, Fault> {
     let source = source(config).await?;
     source.check().await?;
     let Some(kept) = source.keeps_for().await? else { return Ok(Check::good(RETENTION, "the stream has no max_age")) };
-    let outage = config.deliver.options.limits.longest_outage;
+    let max_outage = config.deliver.options.limits.longest_outage;
     let (stream, time) = (&config.relay.stream.stream, format_duration(Duration::from_secs(kept.as_secs())));
     let what =
-        format!("stream {stream:?} keeps them for {time}, and a target may fail for {}", format_duration(outage));
-    if kept >= outage {
+        format!("stream {stream:?} keeps them for {time}, and a target may fail for {}", format_duration(max_outage));
+    if kept >= max_outage {
         return Ok(Check::good(RETENTION, what));
     }
     let hint = format!(
-        "raise its max_age (nats stream edit {} --max-age {}) or its size, or lower deliver.max_outage",
+        "raise the stream's max_age (nats stream edit {} --max-age {}) or its size limit, or lower deliver.max_outage",
         shell_word(stream),
-        format_duration(outage)
+        format_duration(max_outage)
     );
-    Ok(Check::warning(RETENTION, format!("{what}: they can expire"), hint))
+    Ok(Check::warning(RETENTION, format!("{what}: they can expire before they are delivered"), hint))
 }

@@ -1,4 +1,4 @@
-//! What `waljet check` says about the databases of the dispatcher.
+//! The checks of `waljet check` for the databases that the dispatcher serves.
 
 use futures_util::future::join_all;
 use waljet_config::Config;
@@ -7,8 +7,8 @@ use waljet_dispatch::error::{POOLER, TABLES};
 use waljet_fault::{Check, Fault};
 use waljet_postgres::{Duty, check_dispatcher, check_journal_reader, dispatcher_grants};
 
-/// Checks each database of `dispatch.databases`, whose roles are the dispatcher's. Otherwise it checks that of
-/// `postgres.url`, whose role has this `duty`.
+/// Checks each database in `dispatch.databases`, whose roles always run the dispatcher. If that key is not set, checks
+/// the database of `postgres.url`; `duty` says whether its role is known to run the dispatcher.
 pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
     let is_named = config.dispatch.names_databases;
     let (duty, mut checks) = (if is_named { Duty::Certain } else { duty }, Vec::new());
@@ -22,7 +22,8 @@ pub(super) async fn check(config: &Config, duty: Duty) -> Vec<Check> {
             Err(fault) if fault.code == waljet_postgres::error::POOLER && duty == Duty::Certain => {
                 let (address, name) = (database.addresses(), database.dbname());
                 let what = format!("database {address}/{name} is behind a pooler, expected a direct connection");
-                let fault = Fault::new(POOLER, what).hint("set dispatch.databases to the URL of the server itself");
+                let fault = Fault::new(POOLER, what)
+                    .hint("set dispatch.databases to a URL that connects directly to PostgreSQL");
                 Some(Check::fault("dispatcher", fault))
             }
             // The checks of the relay report the other faults of its database.

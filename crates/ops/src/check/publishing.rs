@@ -1,4 +1,4 @@
-//! Asks a running relay whether it publishes. No check of settings finds a full disk, or a relay with an old password.
+//! Asks a running relay whether it is publishing. Configuration checks cannot detect a full disk or a stale password.
 
 use waljet_config::Config;
 use waljet_fault::{Action, Check, Fault, hint};
@@ -6,23 +6,23 @@ use waljet_jetstream::error::ACK_TIMEOUT;
 use waljet_postgres::error::SLOT_ACTIVE;
 
 use crate::running_relay::{self, RunningRelay};
-use crate::status::ways_out_of_serial;
+use crate::status::serial_mode_hint;
 
 const NAME: &str = "publishing";
 const PUBLISHER_MODE: &str = "publisher mode";
 
-/// A relay that is not ready and has waited so long for an acknowledgement stores nothing, also between two faults.
+/// An unready relay counts as stalled once it has waited this long for an acknowledgement, even between two errors.
 const STALLED_SECONDS: f64 = 9.0;
 
-/// Adds what the running relay of this stream reports to the `checks` of NATS. If `has_fault`, another check has
-/// probably named the cause of a relay's failure to read.
+/// Adds the report of this stream's running relay to the NATS `checks`. If `has_fault` is set, another check has
+/// probably already explained why the relay cannot read.
 pub(super) async fn add_to(checks: &mut Vec<Check>, config: &Config, has_fault: bool) {
     let Ok((relay, _)) = running_relay::status(config).await else { return };
-    // The relay on this machine may be that of another service.
+    // The relay on this machine may belong to another service.
     if relay.details.nats.stream != config.relay.stream.stream {
         return;
     }
-    if let Some(hint) = ways_out_of_serial(&config.relay, &relay)
+    if let Some(hint) = serial_mode_hint(&config.relay, &relay)
         && let Some(mode) = checks.iter_mut().find(|check| check.name == PUBLISHER_MODE)
     {
         *mode = Check::warning(PUBLISHER_MODE, "auto has fallen back to serial in the running relay", hint);
@@ -31,7 +31,7 @@ pub(super) async fn add_to(checks: &mut Vec<Check>, config: &Config, has_fault: 
     checks.extend(sink_failure(relay).or(source));
 }
 
-/// Returns a warning if the relay cannot read its events, although it is no standby.
+/// Returns a warning if the relay cannot read events, although it is not a standby.
 fn source_failure(RunningRelay { ready, details, .. }: &RunningRelay) -> Option<Check> {
     let fault = details.source.fault.as_ref().filter(|fault| !ready && fault.code != SLOT_ACTIVE.name())?;
     let hint = details.hint.clone().unwrap_or_else(|| hint::command("status"));
@@ -50,6 +50,6 @@ fn sink_failure(RunningRelay { ready, details, .. }: RunningRelay) -> Option<Che
     let why = details.sink.fault.map(|fault| fault.message).or(details.reason).unwrap_or_default();
     let fault =
         Fault::acting(code.unwrap_or(ACK_TIMEOUT), Action::Retry, format!("the running relay stores no events: {why}"));
-    let hint = details.hint.unwrap_or_else(|| "read the log of nats-server, whose disk may be full".into());
+    let hint = details.hint.unwrap_or_else(|| "check the log of nats-server; its disk may be full".into());
     Some(Check::fault(NAME, fault.hint(hint)))
 }

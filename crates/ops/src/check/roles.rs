@@ -1,4 +1,4 @@
-//! Which role does what. Relay, dispatcher and deliverer may share a role, or have one each.
+//! Checks which part a PostgreSQL role runs. Relay, dispatcher and deliverer may share a role, or have one each.
 
 use waljet_config::Config;
 use waljet_fault::{Check, Code, Fault, Finding, Remedy};
@@ -13,10 +13,10 @@ use crate::running_relay;
 /// The codes with which the checks of a relay report that its role lacks a privilege.
 const NOT_GRANTED: [Code; 3] = [PRIVILEGE, CHECKPOINT_MISSING, DEAD_LETTERS_UNAVAILABLE];
 
-/// The checks that then advise to grant the privileges for timers, or to poll.
+/// The checks whose hints only make sense for the relay's role: to grant the privileges for timers, or to poll.
 const ADVICE_FOR_A_RELAY: [&str; 2] = ["timers", "source"];
 
-/// The condition that the role may look at the relay, and has nothing else of one.
+/// An SQL condition: the role can read the relay's checkpoint, but has none of the other privileges of a relay.
 const ONLY_READS: &str = "has_table_privilege('waljet.checkpoint', 'SELECT') \
     AND NOT has_table_privilege('waljet.checkpoint', 'INSERT, UPDATE') \
     AND NOT (SELECT rolreplication FROM pg_roles WHERE rolname = current_user)";
@@ -30,7 +30,7 @@ pub(super) struct Duties {
 impl Duties {
     /// The configuration does not say which parts run beside the relay, so this also asks a relay that is running.
     pub(super) async fn of(config: &Config, with: Parts) -> Self {
-        // The relay on this machine may be that of another service.
+        // The relay on this machine may belong to another service.
         let running = running_relay::status(config).await.ok().map(|(relay, _)| relay.details);
         let parts = running.filter(|relay| relay.nats.stream == config.relay.stream.stream).unwrap_or_default().parts;
         let duty = |is_named: bool, name: &str| {
@@ -40,8 +40,8 @@ impl Duties {
     }
 }
 
-/// If the role is that of a reader, or of a separate dispatcher or deliverer, replaces the advice to give it the
-/// privileges of a relay by one fault that asks for the relay's role. Returns whether it is that of a reader.
+/// Handles a read-only role, or the role of a separate dispatcher or deliverer. Instead of hints to grant it the
+/// relay's privileges, reports one fault that asks for the relay's role. Returns whether the role is read-only.
 pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<Check>) -> bool {
     let is_refusal =
         |check: &Check| matches!(&check.finding, Finding::Fault(fault) if NOT_GRANTED.contains(&fault.code));
@@ -49,7 +49,7 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
     let (connect, of_relay) = (&relay.source.connect, other_role_of_relay(relay).await);
     let only_reads = async { SqlSession::connect(connect).await?.holds("read the privileges", ONLY_READS).await };
     let (purpose, name) = match &of_relay {
-        Some(name) => ("is that of a dispatcher or a deliverer", format!(" {name:?}")),
+        Some(name) => ("belongs to a dispatcher or a deliverer", format!(" {name:?}")),
         None if only_reads.await.unwrap_or(false) => ("may only read", String::new()),
         None => return false,
     };
@@ -64,7 +64,7 @@ pub(super) async fn name_the_relays_role(relay: &RelayOptions, checks: &mut Vec<
     of_relay.is_none()
 }
 
-/// Returns the role that can run the relay, if the connected one cannot, and is set up for another part.
+/// Returns the role that can run the relay, if the connected role cannot and is set up for another part.
 async fn other_role_of_relay(relay: &RelayOptions) -> Option<String> {
     let connect = &relay.source.connect;
     let Holders { lacking, others, .. } = Holders::of(connect, &grants_of_relay(relay).ok()?).await.ok()?;
@@ -78,7 +78,7 @@ async fn other_role_of_relay(relay: &RelayOptions) -> Option<String> {
     None
 }
 
-/// Names the roles that can read or write events. The other checks report a database that does not answer.
+/// Lists the roles that can read or write events. An unreachable database is reported by the other checks.
 pub(super) async fn with_access(relay: &RelayOptions) -> Vec<Check> {
     let outboxes: Vec<_> = relay.tables().map(|(table, name)| (name.clone(), table.columns.payload.clone())).collect();
     check_access(&relay.source, &outboxes).await.unwrap_or_default()

@@ -6,10 +6,11 @@ use waljet_postgres::installation::{Installation, Relays};
 use waljet_postgres::sql::quote_literal;
 use waljet_relay::RelayOptions;
 
-/// The name of this check, and of the one for slots that nobody reads.
+/// The name of this check, which it shares with the check for inactive slots.
 pub(super) const NAME: &str = "other slots";
 
-/// Returns a warning if a checkpoint shows such a slot. Other checks report checkpoints that cannot be read.
+/// Returns a warning if a checkpoint shows a second slot for this table and stream. Ignores unreadable checkpoints,
+/// which other checks report.
 pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
     let (configured, stream) = (&relay.source.slot, &relay.stream.stream);
     let installation = Installation::inspect(&relay.source).await.ok()?;
@@ -17,7 +18,7 @@ pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
     let mut with_slots = others.iter().filter(|other| other.is_active.is_some() && other.publication.is_some());
     let other = with_slots.find(|other| !other.has_other_tables)?;
     let (slot, risk) = (&other.slot, "events can be stored twice, and out of order");
-    // The slot that is in use stays.
+    // Advise keeping the slot that is in use.
     let (kept, spare) = if own.is_none() || other.is_active? { (slot, configured) } else { (configured, slot) };
     let mut hint = format!("give all relays and commands of this table the same slot, with --slot {kept}");
     if installation.usable_slots().await.ok()?.contains(spare) {
@@ -25,6 +26,6 @@ pub(super) async fn check(relay: &RelayOptions) -> Option<Check> {
         hint =
             format!("{hint}; then drop the other one ({DROP_SLOT_WARNING}): SELECT pg_drop_replication_slot({spare});");
     }
-    let what = format!("slot {slot:?} also leads from this outbox to stream {stream:?}: {risk}");
+    let what = format!("slot {slot:?} is also used to publish this outbox to stream {stream:?}: {risk}");
     Some(Check::warning(NAME, what, hint))
 }

@@ -1,4 +1,4 @@
-//! The checks with which a `waljet serve` that stands by finds out whether its parts would start.
+//! The checks with which a standby `waljet serve` verifies that it could take over as the leader.
 
 use std::time::{Duration, Instant};
 
@@ -14,28 +14,28 @@ use waljet_relay::preflight::Preflight;
 
 use super::dispatcher;
 
-/// How long passed checks of the servers count while the catalogue stays the same. They need several logins.
-const PASSED_FOR: Duration = Duration::from_secs(3600);
+/// How long passed checks are cached while the system catalog is unchanged. Repeating them takes several logins.
+const PASSED_CHECKS_TTL: Duration = Duration::from_secs(3600);
 
 /// The checks of one standby.
 #[derive(Debug, Default)]
 pub struct StandbyChecks {
-    /// The version of the catalogue before the servers have last passed them, and when that was.
+    /// The catalog version read before the checks last passed, and the time at which they passed.
     passed: Option<(String, Instant)>,
 }
 
 impl StandbyChecks {
-    /// Returns the first fault that a person would have to fix. A gap is none: only the leader can try to close it.
-    /// Neither is a temporary fault, such as that the leader has the slot.
+    /// Returns the first fault that an operator would have to fix. Ignores gaps, which only the leader can try to
+    /// repair, and transient faults, such as the leader holding the slot.
     pub fn could_lead<'a>(&'a mut self, config: &'a Config) -> Call<'a, Result<(), Fault>> {
         Box::pin(async move {
             if config.deliver.is_used() {
                 Prepared::new(config.deliver.options.clone())?;
             }
-            // The version says nothing about other servers. If it cannot be read, the checks explain why.
+            // The catalog version covers only one server. If it cannot be read, the checks explain why.
             let has_one_server = config.relay.has_own_broker && !config.dispatch.names_databases;
             let version = if has_one_server { catalog_version(&config.relay.source).await.ok() } else { None };
-            self.passed.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_FOR);
+            self.passed.take_if(|(then, at)| version.as_ref() != Some(then) || at.elapsed() >= PASSED_CHECKS_TTL);
             if self.passed.is_none() {
                 let is_complete = check_servers(config).await?;
                 self.passed = version.filter(|_| is_complete).map(|version| (version, Instant::now()));
@@ -45,7 +45,7 @@ impl StandbyChecks {
     }
 }
 
-/// Returns `false` if a temporary fault may have hidden a lasting one.
+/// Runs the server checks. Returns `false` if a transient fault may have hidden a permanent one.
 fn check_servers(config: &Config) -> Call<'_, Result<bool, Fault>> {
     Box::pin(async move {
         let Preflight { postgres, nats, .. } = Preflight::make(&config.relay, &SharedControl::default()).await;

@@ -12,20 +12,20 @@ use waljet_postgres::installation::original_streams;
 use waljet_postgres::{ConnectOptions, Duty};
 use waljet_stream::{Broker, ConnectionLost, Cursor, Part, Refused, Requests, STREAM, Selection};
 
-use crate::consumers::reading::connect;
+use crate::consumers::reader::connect;
 
-/// Names each consumer whose stream neither this configuration nor a running dispatcher serves.
+/// Reports each consumer whose stream is served neither by this configuration nor by a running dispatcher.
 pub(super) async fn of_consumers(config: &Config, duty: Duty) -> Vec<Check> {
     let (options, mut checks) = (&config.dispatch.options, Vec::new());
-    let ask = |database| unserved(options, database);
+    let ask = |database| unserved_consumers(options, database);
     // Other checks report a database that cannot be read.
     for faults in join_all(options.databases.iter().map(ask)).await.into_iter().flatten() {
-        checks.extend(faults.into_iter().map(|fault| failed("consumer", fault, duty)));
+        checks.extend(faults.into_iter().map(|fault| fault_or_warning("consumer", fault, duty)));
     }
     checks
 }
 
-async fn unserved(options: &Options, database: &ConnectOptions) -> Result<Vec<Fault>, Fault> {
+async fn unserved_consumers(options: &Options, database: &ConnectOptions) -> Result<Vec<Fault>, Fault> {
     let tables = connect(database).await?;
     let (rows, declarations) = (tables.consumers().await?, tables.declarations().await?);
     let mut faults = Vec::new();
@@ -52,24 +52,25 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
     let mut checks = Vec::new();
     for stream in streams {
         let name = format!("stream {stream:?}");
-        checks.push(match Box::pin(try_reading(&client, nats, stream)).await {
+        checks.push(match Box::pin(probe_read_access(&client, nats, stream)).await {
             Ok(Some(created)) if originals.contains(&created) => Check::warning(
                 name,
-                "this database is a copy, and dispatch.streams names a stream of its original",
+                "this database is a copy, but dispatch.streams lists a stream that the original database uses",
                 original_stream_hint(),
             ),
             Ok(_) => Check::good(name, "the dispatcher can read it"),
             Err(fault) if fault.code == STREAM_MISSING => {
-                // With the code of the relay's stream, the summary would advise `waljet init` for this service.
+                // With the `STREAM_MISSING` code, the summary would advise `waljet init` for this service.
                 let fault = Fault::new(STREAM, format!("stream {stream:?} of dispatch.streams does not exist"));
-                failed(
+                fault_or_warning(
                     &name,
-                    fault.hint(hint!("run {} for the service that publishes there, or correct the name", Init)),
+                    fault
+                        .hint(hint!("run {} for the service that publishes to this stream, or correct the name", Init)),
                     duty,
                 )
             }
-            Err(fault) if fault.advice.is_none() => failed(&name, fault.hint(SILENCE_HINT), duty),
-            Err(fault) => failed(&name, fault, duty),
+            Err(fault) if fault.advice.is_none() => fault_or_warning(&name, fault.hint(SILENCE_HINT), duty),
+            Err(fault) => fault_or_warning(&name, fault, duty),
         });
         checks.extend(check_for_readers(&client, nats, stream, 1).await.unwrap_or_default());
     }
@@ -78,15 +79,15 @@ pub(super) async fn of_other_services(config: &Config, duty: Duty) -> Vec<Check>
 
 /// Checks the relay's own stream for workers and webhooks. Other checks report a stream that cannot be reached.
 pub(super) async fn of_own_readers(config: &Config, delivers: bool) -> Vec<Check> {
-    /// How many consumers of NATS the deliverer may have at once.
+    /// The maximum number of NATS consumers that the deliverer has at once.
     const OF_DELIVERER: i64 = 5;
     let (nats, stream) = (&config.relay.nats, &config.relay.stream.stream);
     let Ok(client) = Box::pin(waljet_jetstream::connect(nats)).await else { return Vec::new() };
     check_for_readers(&client, nats, stream, if delivers { OF_DELIVERER } else { 1 }).await.unwrap_or_default()
 }
 
-/// Makes the requests with which a dispatcher reads a stream, and returns when the stream was created.
-async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Option<Timestamp>, Fault> {
+/// Sends the same requests as a dispatcher that reads the stream. Returns the creation time of the stream.
+async fn probe_read_access(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Option<Timestamp>, Fault> {
     let times = open_stream(client, nats, (stream, ">"), None, 0).await?;
     times.next(">", times.bounds.last + 1).await?;
     let requests = Requests::new(client.clone(), &nats.js_prefix());
@@ -103,7 +104,7 @@ async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Resul
                 read => read,
             }
         }
-        // The user has the permission. A limit for consumers may be reached only now, while the dispatcher reads.
+        // A reply shows that the user has the permission. A running dispatcher may be using up the consumer limit.
         Err(Refused::Answered(..)) => Ok(()),
         Err(refused) => Err(refused),
     };
@@ -112,7 +113,7 @@ async fn try_reading(client: &Client, nats: &NatsOptions, stream: &str) -> Resul
 }
 
 /// A dispatcher in another process may have other settings and another user, so its faults are only warnings here.
-fn failed(name: &str, fault: Fault, duty: Duty) -> Check {
+fn fault_or_warning(name: &str, fault: Fault, duty: Duty) -> Check {
     if duty == Duty::Certain {
         Check::fault(name, fault)
     } else {

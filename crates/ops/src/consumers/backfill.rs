@@ -1,6 +1,6 @@
-//! Gives a consumer of workers the events of a type that it has passed over.
+//! `waljet consumers backfill`: gives a consumer the earlier events of a type that it skipped for lack of a handler.
 //!
-//! This operation counts them and stores a request. The dispatcher does the rest, also if it starts only later.
+//! This operation only counts the events and stores a request. The dispatcher delivers them, even if it starts later.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,28 +16,28 @@ use waljet_fault::{Fault, Hint, hint};
 use waljet_job::{Reporter, halt, now};
 
 use super::Consumers;
-use super::location::{Location, locate_unless, nothing_to_do};
+use super::location::{Location, locate_unless, succeed_unchanged};
 use super::polling::poll;
-use super::reading::report_of;
+use super::reader::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE};
 use crate::problem::events;
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, OperationOutcome};
 
 /// How long `drop-type` waits for the dispatcher.
-const FOR_DISPATCHER: Duration = Duration::from_secs(10);
+const DISPATCHER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which earlier events a consumer is to get.
+/// A request for earlier events of one type or pattern.
 #[derive(Clone, Copy, Debug)]
 pub struct BackfillRequest<'a> {
     /// The consumer.
     pub name: &'a str,
     /// A type or pattern.
     pub pattern: &'a str,
-    /// Only the events that were committed since this time, but also those in doubt.
+    /// Limits the backfill to events committed since this time. Also includes the events in doubt (possibly processed).
     pub since: Option<Timestamp>,
 }
 
-/// The earlier events that a consumer gets.
+/// The result of a backfill request.
 #[derive(Debug, Default, Serialize)]
 pub struct Backfilled {
     /// The consumer.
@@ -45,22 +45,23 @@ pub struct Backfilled {
     /// The type or pattern.
     #[serde(rename = "type")]
     pub pattern: String,
-    /// Their number.
+    /// The number of events that the consumer gets.
     pub events: u64,
-    /// The events from before the record of dropped types. They are among `events` only if a time was given.
+    /// Events from before dropped types were recorded, which may have been processed. `events` includes them only if a
+    /// time was given.
     pub in_doubt: u64,
     /// `false` in a dry run.
     pub requested: bool,
 }
 
-/// A type or pattern of the command, and the declared one that includes it.
-struct Target<'a> {
+/// A requested type or pattern, and the declared pattern that includes it.
+struct BackfillPattern<'a> {
     pattern: &'a str,
     declared: &'a TypeRange,
 }
 
 impl Consumers {
-    /// Counts the events that a consumer has passed over, and asks its dispatcher for them.
+    /// Counts the events that a consumer has skipped, and asks the dispatcher to deliver them.
     pub fn backfill<'a>(
         &'a self,
         request: BackfillRequest<'a>,
@@ -73,7 +74,7 @@ impl Consumers {
             let unchanged = Backfilled { name: name.to_owned(), pattern: pattern.to_owned(), ..Backfilled::default() };
             let location = match locate_unless(&self.databases, name, BTreeSet::is_empty).await? {
                 Ok(location) => location,
-                Err(why) => return nothing_to_do(why, effect, unchanged),
+                Err(why) => return succeed_unchanged(why, effect, unchanged),
             };
             let name = &*location.name;
             let subscription = subscription_of(&location).await?;
@@ -82,7 +83,7 @@ impl Consumers {
             let counted_since =
                 if subscription.recorded_since.is_some() { since } else { subscription.earliest(since) };
             let wanted: Vec<_> = targets.iter().map(|target| target.range(counted_since)).collect();
-            // The first types of a consumer have passed over nothing, and a new environment may have no stream yet.
+            // A consumer's first types have skipped nothing, and a new environment may have no stream yet.
             let Count { passed_over, in_doubt, is_partial } =
                 if targets.iter().all(|target| target.declared.since <= counted_since) {
                     Count::default()
@@ -94,32 +95,36 @@ impl Consumers {
 
             let mut remarks = Vec::from_iter(about_doubt(&subscription, in_doubt, since).map(Hint::from));
             if is_partial {
-                remarks.push("some events of that time, of any type, were deleted; no backfill can give them".into());
+                remarks
+                    .push("some events of that time, of any type, were deleted; no backfill can deliver them".into());
             }
-            let is_useful = |target: &&Target<'_>| !target.is_narrower() || given > 0;
+            let is_useful = |target: &&BackfillPattern<'_>| !target.is_narrower() || given > 0;
             let requests: Vec<_> = targets.iter().filter(is_useful).map(|target| target.request(since)).collect();
-            if given > 0 && targets.iter().any(Target::is_narrower) {
+            if given > 0 && targets.iter().any(BackfillPattern::is_narrower) {
                 remarks.push(hint!("the backfill adds {pattern:?} to the consumer's declared types"));
             }
             let requested = effect.is_confirmed();
             if requested && location.tables.request_backfills(name, &requests).await? < requests.len() && given > 0 {
                 let what = format!("an earlier backfill of {pattern:?} for consumer {name:?} is not finished");
                 return Err(halt(CONSUMER_IN_USE, what)
-                    .hint(hint!("repeat the command after: {}", command("wait")))
+                    .hint(hint!("wait for it to finish with {}, then repeat the command", command("wait")))
                     .into());
             }
             if requested && given > 0 {
-                remarks.push(hint!("the dispatcher gives them to the workers; to wait for that: {}", command("wait")));
+                remarks.push(hint!(
+                    "the dispatcher sends these events to the workers; to wait for that: {}",
+                    command("wait")
+                ));
             }
             let what = format!("consumer {name:?} would get {} of {pattern:?}", events(given));
             let (name, pattern) = (name.to_owned(), pattern.to_owned());
             let report = Backfilled { name, pattern, events: given, in_doubt, requested };
-            Ok(Outcome::of(report).remarks(remarks).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report).remarks(remarks).and(effect.confirm(&what)))
         })
     }
 }
 
-impl<'a> Target<'a> {
+impl<'a> BackfillPattern<'a> {
     fn is_narrower(&self) -> bool {
         self.pattern != self.declared.pattern
     }
@@ -139,15 +144,17 @@ impl<'a> Target<'a> {
 async fn subscription_of(Location { name, tables, consumer, declaration }: &Location) -> Result<Subscription, Fault> {
     let Some(declaration) = declaration else {
         let what =
-            format!("consumer {name:?} reads the stream itself, so waljet does not know what it has passed over");
-        let hint = "give the new subject a consumer of its own: under a new name, it begins with the first event";
+            format!("consumer {name:?} reads the stream itself, so waljet does not know which events it has skipped");
+        let hint =
+            "create a separate consumer for the new subject: a consumer with a new name starts at the first event";
         return Err(halt(CONSUMER, what).hint(hint));
     };
     let mut subscription = tables.subscription(name, consumer.as_ref()).await?;
     if !subscription.has_record {
         let what =
             format!("the tables of consumer {name:?} are too old for a backfill, expected those of waljet 0.5.0");
-        return Err(halt(CONSUMER, what).hint(hint!("as the owner of schema waljet: {}", command("init --consumer"))));
+        return Err(halt(CONSUMER, what)
+            .hint(hint!("upgrade them as the owner of schema waljet: {}", command("init --consumer"))));
     }
     if declaration.crew.is_none() {
         // The next dispatcher notices the drops at this position.
@@ -157,22 +164,26 @@ async fn subscription_of(Location { name, tables, consumer, declaration }: &Loca
     Ok(subscription)
 }
 
-/// Returns the pattern itself if a declared one includes it, or else the declared ones that it includes.
-fn targets<'a>(name: &str, pattern: &'a str, subscription: &'a Subscription) -> Result<Vec<Target<'a>>, Fault> {
+/// Returns `pattern` itself if a declared pattern includes it, and otherwise the declared patterns that it includes.
+fn targets<'a>(
+    name: &str,
+    pattern: &'a str,
+    subscription: &'a Subscription,
+) -> Result<Vec<BackfillPattern<'a>>, Fault> {
     let declared = || subscription.types.iter().map(|state| &state.range);
     if let Some(declared) = declared().find(|range| range.pattern == pattern) {
-        return Ok(vec![Target { pattern, declared }]);
+        return Ok(vec![BackfillPattern { pattern, declared }]);
     }
     check_pattern(pattern).map_err(|why| halt(CONSUMER, format!("the type {pattern:?} {why}")).hint(why.hint()))?;
     if let Some(declared) = declared().find(|range| matches_pattern(&range.pattern, pattern)) {
-        return Ok(vec![Target { pattern, declared }]);
+        return Ok(vec![BackfillPattern { pattern, declared }]);
     }
     let included = declared().filter(|range| matches_pattern(pattern, &range.pattern));
-    let targets: Vec<_> = included.map(|declared| Target { pattern: &declared.pattern, declared }).collect();
+    let targets: Vec<_> = included.map(|declared| BackfillPattern { pattern: &declared.pattern, declared }).collect();
     if targets.is_empty() {
         let known: Vec<_> = declared().map(|range| &range.pattern).collect();
         let what = format!("consumer {name:?} has no handler for {pattern:?}; it has declared {known:?}");
-        return Err(halt(CONSUMER, what).hint("name one of these, or start a worker with that handler"));
+        return Err(halt(CONSUMER, what).hint("specify one of these types, or start a worker with that handler"));
     }
     Ok(targets)
 }
@@ -181,8 +192,9 @@ fn about_doubt(subscription: &Subscription, in_doubt: u64, since: Option<i64>) -
     let recorded_since = commit_time(Timestamp(subscription.recorded_since.filter(|_| in_doubt > 0)?.min(now().0)))?;
     let result = if since.is_some() { "--since includes them" } else { "to include them, add --since TIME" };
     Some(format!(
-        "in doubt: {} from before {recorded_since}. If the consumer has processed them, with a type that was dropped \
-         before the upgrade or without a dispatcher, their effects would repeat; {result}",
+        "in doubt: {} from before {recorded_since}. The consumer may have processed them already, under a \
+         type that was dropped before the upgrade or without a dispatcher, and then their effects would \
+         repeat; {result}",
         events(in_doubt)
     ))
 }
@@ -194,14 +206,14 @@ pub(super) fn check_drop(name: &str, subscription: &Subscription, pattern: &str)
         "the backfill of {pattern:?} for consumer {name:?} is not finished, and {other:?} would miss its events"
     );
     let hint =
-        hint!("let a worker run, and repeat the command when this shows no backfill: {}", command("consumers --json"));
+        hint!("keep a worker running, and repeat the command when {} shows no backfill", command("consumers --json"));
     Err(halt(CONSUMER_IN_USE, what).hint(hint))
 }
 
-/// Waits until the dispatcher has noticed a dropped type. A backfill can give only the events that it reads after that.
+/// Waits until the dispatcher has noticed a dropped type. A later backfill covers only events read after that point.
 pub(super) async fn wait_for_drop(at: &Location, crew: Option<&Crew>) -> Result<(), Fault> {
     if crew.and_then(report_of).is_some_and(|report| report.runs_backfills) {
-        poll(FOR_DISPATCHER, || at.subscription(), |read| read.unnoticed_drops().is_empty()).await?;
+        poll(DISPATCHER_TIMEOUT, || at.subscription(), |read| read.unnoticed_drops().is_empty()).await?;
     }
     Ok(())
 }

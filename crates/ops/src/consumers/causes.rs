@@ -1,4 +1,4 @@
-//! Why the events of a consumer wait. The commands, the page and the metrics all take it from here.
+//! Diagnoses why a consumer's events are waiting. The commands, the status page and the metrics all use these rules.
 
 use serde::Serialize;
 use waljet_dispatch::backfill::repair_command;
@@ -9,15 +9,15 @@ use waljet_fault::Remedy::{CatchUp, Init, StartDispatcher};
 use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint, shell_operand, shell_option, shell_word};
 
-use super::handlers::{Handler, HandlerState};
+use super::handlers::{HandlerState, HandlerSummary};
 use super::{ConsumerState, WorkersState};
 use crate::problem::Condition::{self, Attention, Stuck};
 use crate::problem::{dead_letters, events};
 
-/// The code of a consumer that is ahead of its stream.
+/// The error code for a consumer whose position is beyond the end of its stream.
 pub(crate) const WENT_BACK: &str = "consumer-stream-went-back";
 
-/// The causes whose events have an error.
+/// The causes whose events have failed with an error.
 pub(crate) const DEAD_LETTERS: &str = "dead letters";
 pub(crate) const RETRYING: &str = "retrying";
 
@@ -26,30 +26,30 @@ pub(super) const ALL_TYPES: &str = "*";
 /// The code of a consumer that has stopped because a restore may have lost the declaration of a type.
 pub(super) const TYPE_UNSURE: &str = "consumer-type-unsure";
 
-/// The cause whose events do not wait, but were passed over.
+/// The cause for events that were skipped, and so are not waiting.
 const SKIPPED: &str = "skipped events";
 
-/// One reason why events wait. It has no value of an event.
+/// One reason why events are waiting. It never contains event data.
 #[derive(Clone, Debug, Serialize)]
-pub struct Cause {
+pub struct WaitCause {
     /// A word or two, such as `down`. Scripts and alerts rely on these.
     pub cause: &'static str,
-    /// The same in a sentence.
+    /// A sentence that describes the cause.
     pub what: String,
-    /// What helps.
+    /// What the operator can do.
     pub hint: Option<Hint>,
-    /// How bad it is. `None` if it is normal for as long as no event is late.
+    /// The severity. `None` if the cause is normal as long as no event is late.
     #[serde(skip)]
     pub(crate) condition: Option<Condition>,
     /// Whether `waljet dead-letters list` shows the events.
     #[serde(skip)]
     pub(crate) has_events: bool,
-    /// The types and patterns whose events it holds back. Empty if it does not depend on the type.
+    /// The types and patterns whose events are delayed. Empty if the cause applies to all types.
     #[serde(skip)]
     types: Vec<String>,
 }
 
-impl Cause {
+impl WaitCause {
     fn normal(cause: &'static str, what: impl Into<String>) -> Self {
         Self { cause, what: what.into(), hint: None, condition: None, has_events: false, types: Vec::new() }
     }
@@ -62,13 +62,13 @@ impl Cause {
         Self { types: types.to_vec(), ..self }
     }
 
-    /// Returns whether it holds back any event of a type, and not only certain ones that have failed.
-    pub(crate) fn holds_back(&self, event_type: &str) -> bool {
+    /// Returns whether this cause delays all events of a type, and not only individual events that have failed.
+    pub(crate) fn delays_type(&self, event_type: &str) -> bool {
         let matches = |pattern: &String| matches_pattern(pattern, event_type);
         !self.has_events && self.cause != SKIPPED && (self.types.is_empty() || self.types.iter().any(matches))
     }
 
-    /// Returns the type or pattern that an operator can resume to end it for the events of a type.
+    /// Returns the type or pattern that an operator can resume to clear this cause for `event_type`.
     pub(crate) fn resumed_by(&self, event_type: &str) -> Option<&str> {
         let resumable = [HandlerState::Paused, HandlerState::PausedByHandler, HandlerState::Down].map(<&str>::from);
         let own = self.types.iter().find(|pattern| matches_pattern(pattern, event_type))?;
@@ -76,11 +76,11 @@ impl Cause {
     }
 }
 
-/// Finds all causes. Those that stop the most events come first.
-pub(crate) fn of(consumer: &ConsumerState) -> Vec<Cause> {
-    let standstill = standstill(consumer);
-    let is_running = standstill.is_none();
-    let mut causes = Vec::from_iter(standstill);
+/// Returns all causes for a consumer, starting with those that block the most events.
+pub(crate) fn of(consumer: &ConsumerState) -> Vec<WaitCause> {
+    let stop_cause = stop_cause(consumer);
+    let is_running = stop_cause.is_none();
+    let mut causes = Vec::from_iter(stop_cause);
     if let Some(workers) = &consumer.of_workers {
         causes.extend(workers.paused_types.iter().map(|pattern| pause(&consumer.name, pattern, workers)));
         causes.extend(workers.rival_stream.as_ref().map(|rival| unnamed_stream(consumer, rival)));
@@ -93,25 +93,32 @@ pub(crate) fn of(consumer: &ConsumerState) -> Vec<Cause> {
     causes
 }
 
-fn standstill(consumer: &ConsumerState) -> Option<Cause> {
+/// Returns the cause that stops the whole consumer, if there is one.
+fn stop_cause(consumer: &ConsumerState) -> Option<WaitCause> {
     let (cause, what, hint) = match (&consumer.of_workers, consumer.gap) {
         (workers, Some(code)) => {
             let accept = command(format!("consumers accept-gap {}", shell_operand(&consumer.name)));
-            let then =
-                if workers.is_some() { accept } else { "start the service: its error says how to continue".into() };
+            let then = if workers.is_some() {
+                accept
+            } else {
+                "start the service, whose error explains how to continue".into()
+            };
             let (what, hint) = if code == TYPE_UNSURE {
                 ("a restore may have lost the declaration of a type", then)
             } else {
                 let repair = if code == WENT_BACK { CatchUp.into() } else { command("repair") };
-                ("events may be missing in the stream", hint!("first: {}; if the gap stays: {}", repair, then))
+                (
+                    "events may be missing in the stream",
+                    hint!("first run {}; if events are still missing: {}", repair, then),
+                )
             };
-            return Some(Cause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
+            return Some(WaitCause::problem(Stuck, "gap", format!("{what} [{code}]"), hint));
         }
         (Some(WorkersState { workers: None, named_stream: Some(stream), lacks_stream, is_in_copy, .. }), _) => {
             return Some(unserved_stream(&consumer.name, stream, *lacks_stream, *is_in_copy));
         }
         (Some(WorkersState { workers: None, .. }), _) => {
-            return Some(Cause::problem(
+            return Some(WaitCause::problem(
                 Stuck,
                 "no dispatcher",
                 "no dispatcher serves it",
@@ -120,63 +127,70 @@ fn standstill(consumer: &ConsumerState) -> Option<Cause> {
         }
         (Some(WorkersState { obstacle: Some(why), .. }), _) => {
             let owner = consumer.owner.as_deref().unwrap_or_default();
-            let what = format!("its dispatcher {owner} gets no events to the workers: {why}");
-            let hint = "read the log of that process; if a dispatcher that stands by reaches NATS, stop this one";
-            return Some(Cause::problem(Stuck, "stalled", what, hint));
+            let what = format!("its dispatcher {owner} cannot send events to the workers: {why}");
+            let hint = "check the log of that dispatcher; if a standby dispatcher can reach NATS, stop this \
+                dispatcher so that the standby takes over";
+            return Some(WaitCause::problem(Stuck, "stalled", what, hint));
         }
         (Some(WorkersState { workers: Some(0), .. }), _) => ("no worker", "it has no worker", "start a worker"),
         (None, _) if consumer.owner.is_none() => ("not running", "its service is not running", "start the service"),
         _ => return None,
     };
-    Some(Cause::problem(Stuck, cause, what, hint))
+    Some(WaitCause::problem(Stuck, cause, what, hint))
 }
 
-fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: bool) -> Cause {
+fn unserved_stream(consumer: &str, stream: &str, is_missing: bool, is_in_copy: bool) -> WaitCause {
     if is_missing {
         let hint = hint!(
-            "run {} for the service that publishes there; if the name is wrong, correct it in the workers, and \
-             run: {}",
+            "run {} for the service that publishes to this stream; if the name is wrong, correct it in the workers, \
+             and run: {}",
             Init,
             command(format!("consumers move --stream STREAM {}", shell_operand(consumer)))
         );
-        Cause::problem(Stuck, "no stream", format!("it names stream {stream:?}, which does not exist"), hint)
+        WaitCause::problem(
+            Stuck,
+            "no stream",
+            format!("it is configured for stream {stream:?}, which does not exist"),
+            hint,
+        )
     } else {
         let hint = hint!(
             "{}; if the configuration has the stream, start a dispatcher: {}",
             not_served_hint(consumer, is_in_copy),
             StartDispatcher
         );
-        Cause::problem(Stuck, "no dispatcher", format!("no dispatcher serves it with its stream {stream:?}"), hint)
+        WaitCause::problem(Stuck, "no dispatcher", format!("no dispatcher serves it with its stream {stream:?}"), hint)
     }
 }
 
-fn unnamed_stream(ConsumerState { name, stream, .. }: &ConsumerState, rival: &str) -> Cause {
+fn unnamed_stream(ConsumerState { name, stream, .. }: &ConsumerState, rival: &str) -> WaitCause {
     let what = format!(
-        "its workers name no stream; it reads {stream:?} only because that dispatcher saw it first, and another one \
-         has {rival:?}"
+        "its workers name no stream; it reads {stream:?} only because the dispatcher of that stream saw it \
+         first, while another dispatcher reads {rival:?}"
     );
     let hint = hint!(
-        "name the right one in its workers, and with: {}",
+        "specify the correct stream in its workers, and run: {}",
         command(format!("consumers move --stream STREAM {}", shell_operand(name)))
     );
-    Cause::problem(Attention, "unnamed stream", what, hint)
+    WaitCause::problem(Attention, "unnamed stream", what, hint)
 }
 
-fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> Cause {
+fn pause(consumer: &str, pattern: &String, workers: &WorkersState) -> WaitCause {
     let paused = if pattern == ALL_TYPES { "it" } else { pattern };
     let is_ignored = workers.workers.is_some() && !workers.confirmed_pauses.contains(pattern);
     let ignored = if is_ignored { ", but its dispatcher has not confirmed that" } else { "" };
     // The tables do not say who has paused a consumer, and `waljet copy` pauses all.
     let who = if workers.is_in_copy && pattern == ALL_TYPES { "waljet copy or an operator" } else { "an operator" };
     let what = format!("{who} has paused {paused}{ignored}");
-    Cause::problem(Attention, "paused", what, resume_command(consumer, pattern)).of_types(std::slice::from_ref(pattern))
+    WaitCause::problem(Attention, "paused", what, resume_command(consumer, pattern))
+        .of_types(std::slice::from_ref(pattern))
 }
 
-fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
+fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<WaitCause> {
     let mut causes = Vec::new();
     if let Some(reason) = &workers.returning {
-        let what = format!("its workers return their tasks: {reason}");
-        causes.push(Cause::problem(Stuck, "tasks returned", what, "read the log of the workers"));
+        let what = format!("its workers return their tasks unprocessed: {reason}");
+        causes.push(WaitCause::problem(Stuck, "tasks returned", what, "check the log of the workers"));
     }
     if !workers.unserved_types.is_empty() {
         let what = format!("no worker has a handler for {}", workers.unserved_types.join(", "));
@@ -185,88 +199,89 @@ fn of_workers(consumer: &str, workers: &WorkersState) -> Vec<Cause> {
             _ => "TYPE".to_owned(),
         };
         let drop = command(format!("consumers drop-type {} {pattern}", shell_operand(consumer)));
-        let hint = hint!("start one, or: {}", drop);
-        causes.push(Cause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
+        let hint = hint!("start a worker with this handler, or drop the type: {}", drop);
+        causes.push(WaitCause::problem(Stuck, "no handler", what, hint).of_types(&workers.unserved_types));
     }
     causes.extend(workers.handlers.iter().filter_map(|handler| of_handler(consumer, handler)));
     if workers.is_move_limit_reached {
-        let what = "its database holds as many waiting events as it may, so they hold back others in the stream";
-        let hint = "let the waiting events take effect, or raise dispatch.max_moved_events";
-        causes.push(Cause::problem(Attention, "move limit", what, hint));
+        let what = "its database has reached the limit for waiting events, so they delay other events in the stream";
+        let hint = "let the workers process the waiting events, or raise dispatch.max_moved_events";
+        causes.push(WaitCause::problem(Attention, "move limit", what, hint));
     }
     causes
 }
 
-fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<Cause> {
+fn of_late_type(consumer: &str, late: &LateType, workers: &WorkersState) -> Option<WaitCause> {
     let pattern = &late.pattern;
     let cause = match &late.backfill {
         Some(_) if workers.workers > Some(0) && !workers.runs_backfills => {
             let what = format!("the backfill of {pattern} waits for a dispatcher of waljet 0.5.0 or later");
-            Cause::problem(Attention, "backfill", what, "upgrade the dispatchers")
+            WaitCause::problem(Attention, "backfill", what, "upgrade the dispatchers")
         }
         Some(backfill) if workers.is_search_stalled && backfill.is_searching() => {
             let what = format!("the backfill of {pattern} cannot read the stream after message {}", backfill.after);
-            Cause::problem(Stuck, "backfill", what, "read the log of the dispatcher, which keeps trying")
+            WaitCause::problem(Stuck, "backfill", what, "check the log of the dispatcher, which keeps retrying")
         }
         Some(Backfill { after, to: Some(to), .. }) => {
-            Cause::normal("backfill", format!("the backfill of {pattern} is at message {} of {to}", after.min(to)))
+            WaitCause::normal("backfill", format!("the backfill of {pattern} is at message {} of {to}", after.min(to)))
         }
-        Some(_) => Cause::normal("backfill", format!("the backfill of {pattern} has not started yet")),
+        Some(_) => WaitCause::normal("backfill", format!("the backfill of {pattern} has not started yet")),
         None => {
             let what = format!("the first events of {pattern} came before its handler, and were skipped");
-            Cause::problem(Attention, SKIPPED, what, repair_command(consumer, pattern, late.skipped?))
+            WaitCause::problem(Attention, SKIPPED, what, repair_command(consumer, pattern, late.skipped?))
         }
     };
     Some(cause.of_types(std::slice::from_ref(pattern)))
 }
 
-fn of_handler(consumer: &str, handler: &Handler) -> Option<Cause> {
+fn of_handler(consumer: &str, handler: &HandlerSummary) -> Option<WaitCause> {
     let (state, name) = (handler.state.into(), format!("the handler for {}", handler.name()));
     let cause = match (handler.state, &handler.limits) {
         (HandlerState::Working | HandlerState::Retrying | HandlerState::Paused, _) => return None,
         (HandlerState::Down, _) if handler.down_tenants > 0 => {
             let count = handler.down_tenants;
             let what = format!("{name} is down for {count} of its tenants: their circuit breakers are open");
-            Cause::problem(Stuck, state, what, list_command(consumer))
+            WaitCause::problem(Stuck, state, what, list_command(consumer))
         }
         (HandlerState::Down, _) => {
             let what = format!("{name} is down: it fails for every aggregate, so its circuit breaker is open");
-            Cause::problem(Stuck, state, what, list_command(consumer))
+            WaitCause::problem(Stuck, state, what, list_command(consumer))
         }
         (HandlerState::PausedByHandler, _) => {
-            Cause::normal(state, format!("{name} has asked for a pause{}", handler.until()))
+            WaitCause::normal(state, format!("{name} has asked for a pause{}", handler.until()))
         }
         (HandlerState::Conflicts, _) => {
-            Cause::normal(state, format!("the transactions of {name} conflict, so fewer run at once"))
+            WaitCause::normal(state, format!("the transactions of {name} conflict, so fewer run at once"))
         }
-        (HandlerState::Limited, Some(limits)) => Cause::normal(state, format!("{name} is limited to {limits}")),
-        (HandlerState::Limited, None) => Cause::normal(state, format!("{name} is limited")),
+        (HandlerState::Limited, Some(limits)) => WaitCause::normal(state, format!("{name} is limited to {limits}")),
+        (HandlerState::Limited, None) => WaitCause::normal(state, format!("{name} is limited")),
     };
     Some(cause.of_types(&handler.types))
 }
 
-fn failures(consumer: &ConsumerState) -> impl Iterator<Item = Cause> {
+fn failures(consumer: &ConsumerState) -> impl Iterator<Item = WaitCause> {
     let ConsumerState { dead_letters: dead, behind_dead_letters, failing, postponed, .. } = *consumer;
     let list = list_command(&consumer.name);
-    // Nothing waits for a passed dead letter, and jobs that fail for good are usual. After a day, it is only a remark.
+    // A dead letter that later events bypass blocks nothing, and such failures are common. After a day, it is a remark.
     let condition = if dead > consumer.passed { Stuck } else { Attention };
     let causes = [
-        (dead > consumer.passed_long_ago)
-            .then(|| Cause::problem(condition, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())),
+        (dead > consumer.passed_long_ago).then(|| {
+            WaitCause::problem(condition, DEAD_LETTERS, dead_letters(dead, behind_dead_letters), list.clone())
+        }),
         (failing > 0).then(|| {
-            Cause::problem(
+            WaitCause::problem(
                 Attention,
                 RETRYING,
                 format!("{} failed; more attempts follow", events(failing)),
                 list.clone(),
             )
         }),
-        (postponed > 0).then(|| Cause {
+        (postponed > 0).then(|| WaitCause {
             hint: Some(list.clone()),
-            ..Cause::normal("postponed", format!("a handler has postponed {}", events(postponed)))
+            ..WaitCause::normal("postponed", format!("a handler has postponed {}", events(postponed)))
         }),
     ];
-    causes.into_iter().flatten().map(|cause| Cause { has_events: true, ..cause })
+    causes.into_iter().flatten().map(|cause| WaitCause { has_events: true, ..cause })
 }
 
 /// Returns the command that ends a pause.

@@ -11,12 +11,12 @@ use waljet_config::Config;
 use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
 
-use super::reading::{connect, database_name};
+use super::reader::{connect, database_name};
 
-/// The pause between two cleanups of a database.
+/// The interval between two cleanups of a database.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until the process stops. Each database has its own task, so one that does not answer delays no other.
+/// Runs until the process stops. Each database has its own task, so an unreachable one does not delay the others.
 pub async fn run(config: &Config, mut shutdown: Shutdown) {
     let mut tasks = JoinSet::new();
     for database in &config.consumer_databases {

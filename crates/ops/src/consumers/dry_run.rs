@@ -1,4 +1,4 @@
-//! Counts the events that a command would take from a consumer.
+//! Counts the events that a consumer would lose through a command, for the command's dry run.
 
 use waljet_dispatch::{Place, Subscription};
 use waljet_event::matches_pattern;
@@ -7,7 +7,7 @@ use waljet_stream::Event;
 
 use super::Consumers;
 use super::location::Location;
-use super::unread::Unread;
+use super::unread::UnreadEvents;
 
 impl Consumers {
     /// Counts all events of a consumer in its stream.
@@ -16,7 +16,7 @@ impl Consumers {
         Ok(self.unread(at, &subscription).await?.with_backfills().all(|_, _| true).await?.count())
     }
 
-    /// Counts the events that it gets only because of a pattern, in the stream and in the database.
+    /// Counts the events that the consumer gets only because of `pattern`, in the stream and in the database.
     pub(super) async fn count_only_of(&self, at: &Location, pattern: &str) -> Result<u64, Fault> {
         let before = at.subscription().await?;
         let (after, mut unread) = (without(&before, pattern), self.unread(at, &before).await?.with_backfills());
@@ -42,7 +42,7 @@ impl Consumers {
             .count())
     }
 
-    /// Returns the sequences after its position that it gets only because a backfill has lowered the time of a pattern.
+    /// Returns the unread sequences that the consumer gets only because a backfill moved the start of `pattern` back.
     pub(super) async fn backfilled_ahead(
         &self,
         at: &Location,
@@ -64,18 +64,22 @@ impl Consumers {
         Ok(sequences)
     }
 
-    /// Returns its stream, or the one that its first dispatcher will give it.
+    /// Returns the consumer's stream, or the stream that its first dispatcher will assign to it.
     pub(super) fn stream_name<'a>(&'a self, Location { consumer, declaration, .. }: &'a Location) -> &'a str {
         let named = || declaration.as_ref()?.settings.as_ref()?.stream.as_ref();
         consumer.as_ref().map(|row| &row.stream).or_else(named).unwrap_or(&self.relay.stream.stream)
     }
 
-    pub(super) async fn unread<'a>(&'a self, at: &'a Location, of: &'a Subscription) -> Result<Unread<'a>, Fault> {
-        Unread::open(&self.streams, &at.tables, at.consumer.as_ref(), (self.stream_name(at), of)).await
+    pub(super) async fn unread<'a>(
+        &'a self,
+        at: &'a Location,
+        of: &'a Subscription,
+    ) -> Result<UnreadEvents<'a>, Fault> {
+        UnreadEvents::open(&self.streams, &at.tables, at.consumer.as_ref(), (self.stream_name(at), of)).await
     }
 }
 
-/// Returns what is left when a pattern is dropped. A narrower type inherits its time, and so keeps all its events.
+/// Returns the subscription without `pattern`. A narrower type inherits its start time, and so keeps all its events.
 fn without(before: &Subscription, pattern: &str) -> Subscription {
     let mut after = before.clone();
     after.types.retain(|other| other.range.pattern != pattern);

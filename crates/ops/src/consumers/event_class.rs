@@ -1,7 +1,7 @@
-//! Sorts messages into classes whose members get the same verdict from each consumer, as long as they are ahead of it.
+//! Groups unread messages into equivalence classes: each consumer either wants all messages of a class, or none.
 //!
-//! So a count asks a thousand consumers once for each class, and not for each message. Whatever a verdict compares has
-//! to be a part of the class.
+//! A count then evaluates each of possibly a thousand subscriptions once per class, not once per message. Invariant:
+//! every property that a subscription tests must be part of the class.
 
 use std::collections::BTreeSet;
 
@@ -13,18 +13,18 @@ use waljet_stream::{Event, StreamPosition, WrittenRow};
 #[derive(Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Class {
     pub(super) event_type: String,
-    /// Whether it has each of the subjects.
+    /// For each subscribed subject filter, whether it matches the message.
     subjects: Vec<bool>,
     tenant: Option<String>,
     replay: Option<String>,
     is_marker: bool,
-    /// The last of the times, and of the sequences, that it has reached.
+    /// The latest of the subscriptions' start times that the message has reached. `after` is the same for sequences.
     since: Option<i64>,
     after: Option<u64>,
     alone: Option<u64>,
 }
 
-/// The values that some subscriptions name.
+/// Assigns classes, based on the subjects, tenants, times and sequences that a set of subscriptions mentions.
 #[derive(Debug, Default)]
 pub(super) struct Classifier<'a> {
     subjects: BTreeSet<&'a str>,
@@ -51,7 +51,7 @@ impl<'a> Classifier<'a> {
     pub(super) fn class_of(&self, event: &Event, position: StreamPosition) -> Class {
         let time = CommitTime::of(event, position.stored_at).at;
         let next = self.times.range(time.saturating_add(1)..).next();
-        // If the transaction of a row may have outlasted a declaration, its event has a class of its own.
+        // If the row's transaction may have committed after a declaration, the event gets a class of its own.
         let is_alone =
             WrittenRow::of(event).zip(next).is_some_and(|(row, next)| row.may_be_committed_since(*next, None));
         Class {

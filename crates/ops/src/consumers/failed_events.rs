@@ -9,16 +9,16 @@ use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, SqlSession};
 
 use super::Consumers;
-use super::reading::database_name;
+use super::reader::database_name;
 use crate::Redaction;
 
-/// So many failed events of a consumer are listed.
-const MOST_LISTED: usize = 5;
+/// The maximum number of failed events that are listed for one consumer.
+const MAX_LISTED: usize = 5;
 
-/// Some failed events. Scripts rely on the member names.
+/// A sample of a consumer's failed events. Scripts rely on the field names.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct FailedEvents {
-    /// The first ones, if the role may read them.
+    /// The first failed events, if the role may read them.
     pub events: Vec<ListedEvent>,
     /// How many more there are.
     pub more_events: u64,
@@ -27,12 +27,12 @@ pub struct FailedEvents {
 /// An event that has failed.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct ListedEvent {
-    /// Its id.
+    /// The event id.
     pub id: String,
-    /// Its type, unless an older program has stored it.
+    /// The event type. `None` if an older release stored the event.
     #[serde(rename = "type")]
     pub event_type: Option<String>,
-    /// Why its last attempt has failed.
+    /// The error of the last attempt.
     pub error: String,
 }
 
@@ -52,27 +52,27 @@ impl fmt::Display for ListedEvent {
 
 /// Which events are listed.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum FailedEventKind {
     Dead,
     Failing,
     FailingOrPostponed,
 }
 
 /// Reads the events of any number of consumers, with one connection to each database.
-pub(crate) struct Lister {
+pub(crate) struct FailedEventLister {
     databases: Vec<(ConnectOptions, Option<SqlSession>)>,
     redaction: Redaction,
 }
 
-impl Lister {
+impl FailedEventLister {
     pub(crate) fn new(config: &Config) -> Self {
         let databases = Consumers::new(config, None).databases.into_iter().map(|database| (database, None)).collect();
         Self { databases, redaction: Redaction::of(config) }
     }
 
-    /// A report is right without the events, and a watcher may not read them. So any fault gives `None`, and that
-    /// database is not asked again.
-    pub(crate) async fn list(&mut self, database: &str, consumer: &str, kind: Kind) -> Option<FailedEvents> {
+    /// Lists the failed events of one consumer. The list is optional, and a watcher role may not read it. So any error
+    /// returns `None`, and the database is not queried again.
+    pub(crate) async fn list(&mut self, database: &str, consumer: &str, kind: FailedEventKind) -> Option<FailedEvents> {
         let index = self.databases.iter().position(|(known, _)| database_name(known) == database)?;
         let (options, session) = self.databases.swap_remove(index);
         let session = match session {
@@ -95,11 +95,11 @@ impl Lister {
     }
 }
 
-fn query(consumer: &str, kind: Kind) -> String {
+fn query(consumer: &str, kind: FailedEventKind) -> String {
     let is_of_kind = match kind {
-        Kind::Dead => "dead",
-        Kind::Failing => "NOT dead AND attempts > 0 AND NOT is_postponed",
-        Kind::FailingOrPostponed => "NOT dead AND (attempts > 0 OR is_postponed)",
+        FailedEventKind::Dead => "dead",
+        FailedEventKind::Failing => "NOT dead AND attempts > 0 AND NOT is_postponed",
+        FailedEventKind::FailingOrPostponed => "NOT dead AND (attempts > 0 OR is_postponed)",
     };
     format!(
         "WITH failed AS MATERIALIZED (
@@ -110,8 +110,8 @@ fn query(consumer: &str, kind: Kind) -> String {
                 SELECT json_build_object(
                     'id', event_id, 'type', convert_from(event_type, 'UTF8'), 'error', coalesce(reason, ''))
                 FROM waljet.consumer_event
-                WHERE number = ANY (ARRAY(TABLE failed ORDER BY number LIMIT {MOST_LISTED})) ORDER BY number),
-            'more_events', greatest((SELECT count(*) FROM failed) - {MOST_LISTED}, 0))",
+                WHERE number = ANY (ARRAY(TABLE failed ORDER BY number LIMIT {MAX_LISTED})) ORDER BY number),
+            'more_events', greatest((SELECT count(*) FROM failed) - {MAX_LISTED}, 0))",
         quote_literal(consumer)
     )
 }

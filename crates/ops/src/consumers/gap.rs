@@ -1,4 +1,4 @@
-//! Lets a consumer of workers continue after its stream has lost events.
+//! `waljet consumers accept-gap`: lets a consumer of workers resume after its stream has lost events (a gap).
 
 mod advice;
 mod loss;
@@ -9,16 +9,17 @@ use waljet_fault::Fault;
 use waljet_pipeline::journal::Holes;
 use waljet_relay::{RelayOptions, journal};
 
-use self::advice::{Advice, Cost};
-use self::loss::Loss;
+use self::advice::{GapAdvice, GapCost};
+use self::loss::GapLoss;
 use super::{Consumers, given_up};
-use crate::{Effect, Outcome};
+use crate::{Effect, OperationOutcome};
 
-/// What the numbers of an advice do not say.
-const ORDER_AND_REPEATS: &str = "copies take effect after later events of their aggregates. Unless the workers have the \
-    option inbox, an event that has left the stream takes effect again if a replay or a catch-up brings it back";
+/// A caveat that applies in addition to the counts of missed and repeated events.
+const ORDER_AND_REPEATS: &str = "replayed copies take effect after later events of their aggregates. Unless \
+    the workers use the inbox option, an event that is no longer in the stream takes effect again if a replay or \
+    a catch-up publishes it again";
 
-/// What an operator says about a gap.
+/// An operator's decision about a gap.
 #[derive(Clone, Copy, Debug)]
 pub struct GapDecision<'a> {
     /// The consumer.
@@ -36,35 +37,35 @@ pub struct GapAcceptance {
     pub name: String,
     /// The id of the gap.
     pub gap: String,
-    /// The runs of `waljet replay` whose copies it gets from now on.
+    /// The runs of `waljet replay` whose copies the consumer gets from now on.
     pub replays: Vec<String>,
-    /// The most events that it misses if it continues like this; `None` if that is not known.
+    /// The maximum number of events that the consumer misses with this decision; `None` if unknown.
     pub missed: Option<u64>,
-    /// The most events that may take effect twice; `None` if that is not known.
+    /// The maximum number of events that may take effect twice; `None` if unknown.
     pub repeated: Option<u64>,
     /// `false` in a dry run.
     pub accepted: bool,
 }
 
-/// Says what the decision costs, and accepts the gap if that is confirmed.
+/// Reports how many events the decision misses or repeats, and accepts the gap unless this is a dry run.
 pub(super) async fn accept(
     Consumers { relay, streams, .. }: &Consumers,
     (tables, consumer): (&ConsumerTables, Option<&ConsumerRow>),
     GapDecision { name, replays, .. }: GapDecision<'_>,
     gap: String,
     effect: Effect,
-) -> Result<Outcome<GapAcceptance>, Fault> {
+) -> Result<OperationOutcome<GapAcceptance>, Fault> {
     // This comes first, because the position moves as soon as the gap is accepted.
     let finished_ahead = match consumer {
         Some(consumer) => tables.finished_ahead(consumer).await?,
         None => 0,
     };
-    let loss = Box::pin(Loss::find(relay, streams, consumer, replays)).await;
+    let loss = Box::pin(GapLoss::find(relay, streams, consumer, replays)).await;
     let position = consumer.map_or(0, |consumer| consumer.position);
-    let advice = Advice { name, position, finished_ahead, start: loss::start(consumer), loss };
+    let advice = GapAdvice { name, position, finished_ahead, start: loss::start(consumer), loss };
     let fills = !replays.is_empty();
     let cost = if fills { advice.cost_with_replay() } else { advice.cost_without_replay() };
-    let Cost { missed, repeated } = cost;
+    let GapCost { missed, repeated } = cost;
     let stays_open = fills && advice.cannot_be_filled();
 
     let accepted = effect.is_confirmed();
@@ -87,7 +88,7 @@ pub(super) async fn accept(
     let how = if fills { "with the copies" } else { "without a replay" };
     let result = format!("if it continues {how}, consumer {name:?} {}", cost.text());
     let report = GapAcceptance { name: name.to_owned(), gap, replays: replays.to_vec(), missed, repeated, accepted };
-    Ok(Outcome::of(report)
+    Ok(OperationOutcome::of(report)
         .remarks(remarks)
         .remark(ORDER_AND_REPEATS)
         .remarks(accepted.then(|| format!("consumer {name:?} continues {how}: it {}", cost.text())))
@@ -95,7 +96,7 @@ pub(super) async fn accept(
         .and(effect.confirm(&result)))
 }
 
-/// Returns the holes of the consumer's stream, unless it has passed them all.
+/// Returns the holes (lost messages) in the consumer's stream, unless the consumer is already past all of them.
 async fn unread_holes(relay: &RelayOptions, consumer: Option<&ConsumerRow>) -> Result<Option<Holes>, Fault> {
     let Some(consumer) = consumer.filter(|consumer| consumer.stream == relay.stream.stream) else { return Ok(None) };
     Ok(journal::holes(relay).await?.filter(|holes| holes.last_sequence > consumer.position))

@@ -1,4 +1,4 @@
-//! Applies the `--accept-gap` of a process, or of a repair, to the consumers of workers.
+//! Applies the `--accept-gap` flag of a starting process, or of `waljet repair`, to the consumers of workers.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use waljet_postgres::ConnectOptions;
 use waljet_stream::gap::can_begin;
 
 use super::given_up;
-use super::reading::{ahead_of, connect, database_name};
+use super::reader::{ahead_of, connect, database_name};
 use crate::streams::Streams;
 
-/// For how long gaps count as found at the start. A dispatcher takes a consumer over within half of this time.
-const START_LASTS: Duration = Duration::from_secs(30);
-/// The pause between two looks for gaps.
-const LOOK: Duration = Duration::from_millis(500);
+/// How long after startup `--accept-gap` applies. A dispatcher takes over a consumer within half of this time.
+const STARTUP_WINDOW: Duration = Duration::from_secs(30);
+/// The interval between two checks for gaps.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Does what `waljet consumers accept-gap` does, for each consumer of a database that stops at a gap at the start.
-pub async fn accept(database: &ConnectOptions, monitor: &Monitor) {
+/// Accepts the gap of each consumer in `database` that stops at one during startup, like `waljet consumers accept-gap`.
+pub async fn accept(database: &ConnectOptions, dispatcher: &Monitor) {
     let name = database_name(database);
-    while monitor.status().databases.get(&name) != Some(&true) {
-        sleep(LOOK).await;
+    while dispatcher.status().databases.get(&name) != Some(&true) {
+        sleep(POLL_INTERVAL).await;
     }
-    let (deadline, mut tables, mut has_failed) = (Instant::now() + START_LASTS, None, false);
+    let (deadline, mut tables, mut has_failed) = (Instant::now() + STARTUP_WINDOW, None, false);
     while Instant::now() < deadline {
         if let Err(fault) = Box::pin(accept_gaps(database, &mut tables)).await
             && !std::mem::replace(&mut has_failed, true)
@@ -40,11 +40,11 @@ pub async fn accept(database: &ConnectOptions, monitor: &Monitor) {
                 "could not accept the gaps of consumers; retrying"
             );
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Keeps the connection in `kept`, unless there is a fault.
+/// Accepts all current gaps. Reuses the connection in `kept`, and drops it after an error.
 async fn accept_gaps(database: &ConnectOptions, kept: &mut Option<ConsumerTables>) -> Result<(), Fault> {
     let tables = match kept.take() {
         Some(tables) => tables,

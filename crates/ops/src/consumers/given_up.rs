@@ -1,7 +1,7 @@
-//! The events without which a consumer, the relay or the deliverer has continued after a gap. `status` and `trace` show them.
+//! Records the events that a consumer, the relay or the deliverer gave up when an operator accepted a gap.
 //!
-//! The note of a consumer is a line of JSON among its `accepted_gaps`. A dispatcher only looks for the ids of its own gaps
-//! there, so it ignores the notes.
+//! `waljet status` and `waljet trace` show these records. For a consumer, the record is a JSON entry in its
+//! `accepted_gaps`. A dispatcher searches that list only for gap ids, so it ignores the JSON entries.
 
 use std::fmt;
 
@@ -14,8 +14,8 @@ use waljet_job::now;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{ConnectOptions, accepted_gaps, notes_of_given_up};
 
-use super::reading::database_name;
-use crate::problem::{Part, events};
+use super::reader::database_name;
+use crate::problem::{SystemPart, events};
 
 /// The first and the last time at which some rows were inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,18 +33,18 @@ impl Span {
 /// A gap that was accepted and not filled. Scripts rely on the member names.
 #[derive(Clone, Debug, Serialize)]
 pub struct GivenUp {
-    /// Who has continued: a consumer, the relay, or the webhooks.
-    pub part: Part,
-    /// The consumer, if it was one.
+    /// The part that continued: a consumer, the relay, or the deliverer.
+    pub part: SystemPart,
+    /// The name of the consumer; empty for other parts.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub consumer: String,
-    /// Its database.
+    /// The database that holds the record.
     pub database: String,
     /// The id of the gap.
     pub gap: String,
     /// When the gap was accepted.
     pub accepted_at: Timestamp,
-    /// The most events that it has missed, if that is known.
+    /// The maximum number of missed events, if known.
     pub events: Option<u64>,
     /// When the rows of these events were inserted, if the outbox still had any.
     #[serde(skip)]
@@ -52,12 +52,12 @@ pub struct GivenUp {
 }
 
 impl GivenUp {
-    /// Names who has continued, such as `consumer billing`.
+    /// Names the part that continued, such as `consumer billing`.
     #[must_use]
     pub fn who(&self) -> String {
         match self.part {
-            Part::Relay => "the relay".to_owned(),
-            Part::Webhooks => "the deliverer".to_owned(),
+            SystemPart::Relay => "the relay".to_owned(),
+            SystemPart::Webhooks => "the deliverer".to_owned(),
             _ => format!("consumer {}", self.consumer),
         }
     }
@@ -66,11 +66,11 @@ impl GivenUp {
 impl fmt::Display for GivenUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = commit_time(self.accepted_at).unwrap_or_default();
-        write!(f, "at {at}, it continued after a gap without {}", at_most(self.events))
+        write!(f, "at {at}, it continued after a gap without {}", upper_bound_text(self.events))
     }
 }
 
-/// The stored form. Its times are microseconds since 1970.
+/// The stored form of a [`GivenUp`]. Times are microseconds since 1970.
 #[derive(Serialize, Deserialize)]
 struct Note {
     gave_up: String,
@@ -79,8 +79,8 @@ struct Note {
     rows: Option<(i64, i64)>,
 }
 
-/// Names an upper limit of events.
-pub(super) fn at_most(count: Option<u64>) -> String {
+/// Formats an upper bound on a number of events.
+pub(super) fn upper_bound_text(count: Option<u64>) -> String {
     match count {
         None => "an unknown number of events".to_owned(),
         Some(0) => "no event".to_owned(),
@@ -88,7 +88,7 @@ pub(super) fn at_most(count: Option<u64>) -> String {
     }
 }
 
-/// Notes that a consumer misses events. Call it before the gap is accepted, so that no failure can hide them.
+/// Records that a consumer misses events. Call this before accepting the gap, so that a failure cannot hide the loss.
 pub(crate) async fn note(
     tables: &ConsumerTables,
     consumer: &str,
@@ -103,14 +103,14 @@ pub(crate) async fn note(
 
 /// Reads the notes of all consumers in a database.
 pub(crate) async fn read(database: &ConnectOptions) -> Result<Vec<GivenUp>, Fault> {
-    Ok(parse(database, Part::Consumer, accepted_gaps(database).await?))
+    Ok(parse(database, SystemPart::Consumer, accepted_gaps(database).await?))
 }
 
 /// Reads the notes of the relays, of the deliverer, or else of the consumers.
-pub(crate) async fn read_of(database: &ConnectOptions, part: Part) -> Result<Vec<GivenUp>, Fault> {
+pub(crate) async fn read_of(database: &ConnectOptions, part: SystemPart) -> Result<Vec<GivenUp>, Fault> {
     let notes = match part {
-        Part::Relay => notes_of_given_up(database, "journal").await?,
-        Part::Webhooks => notes_of_given_up(database, "delivery").await?,
+        SystemPart::Relay => notes_of_given_up(database, "journal").await?,
+        SystemPart::Webhooks => notes_of_given_up(database, "delivery").await?,
         _ => return read(database).await,
     };
     Ok(parse(database, part, notes.into_iter().map(|note| (String::new(), note))))
@@ -119,7 +119,7 @@ pub(crate) async fn read_of(database: &ConnectOptions, part: Part) -> Result<Vec
 /// Reads the notes of the relays and of the deliverer in the database of the outbox, as far as the role may.
 pub(crate) async fn read_of_relay_and_deliverer(database: &ConnectOptions) -> Result<Vec<GivenUp>, Fault> {
     let mut all = Vec::new();
-    for part in [Part::Relay, Part::Webhooks] {
+    for part in [SystemPart::Relay, SystemPart::Webhooks] {
         match read_of(database, part).await {
             Err(fault) if fault.code == PRIVILEGE => {}
             notes => all.extend(notes?),
@@ -129,11 +129,15 @@ pub(crate) async fn read_of_relay_and_deliverer(database: &ConnectOptions) -> Re
 }
 
 /// Parses notes, each with the name of its consumer.
-fn parse(database: &ConnectOptions, part: Part, notes: impl IntoIterator<Item = (String, String)>) -> Vec<GivenUp> {
+fn parse(
+    database: &ConnectOptions,
+    part: SystemPart,
+    notes: impl IntoIterator<Item = (String, String)>,
+) -> Vec<GivenUp> {
     let mut all: Vec<GivenUp> = Vec::new();
     for (consumer, entry) in notes {
         let Ok(Note { gave_up: gap, at, events, rows }) = serde_json::from_str(&entry) else { continue };
-        // A command that failed after its note was repeated.
+        // A command that failed after writing its note was repeated. Keep only the latest note.
         all.retain(|earlier| earlier.consumer != consumer || earlier.gap != gap);
         let time = Timestamp::from_unix_micros;
         let rows = rows.map(|(first, last)| Span { first: time(first), last: time(last) });

@@ -1,4 +1,4 @@
-//! The handlers of a consumer's workers, as operators see them.
+//! The state and limits of a consumer's handlers, as reported to operators.
 
 use serde::Serialize;
 use waljet_dispatch::{HandlerReport, Hindrance, Report};
@@ -7,52 +7,52 @@ use waljet_event::{Timestamp, matches_pattern};
 
 /// A handler with its limits. Scripts rely on the member names.
 #[derive(Clone, Debug, Serialize)]
-pub struct Handler {
-    /// Its types and patterns.
+pub struct HandlerSummary {
+    /// The event types and patterns that the handler processes.
     pub types: Vec<String>,
-    /// Those of them that an operator has paused.
+    /// The entries of `types` that an operator has paused.
     pub paused_types: Vec<String>,
-    /// Such as `10/s`.
+    /// The rate limit, such as `10/s`.
     pub rate: Option<String>,
-    /// How many calls may start at once after a quiet time.
+    /// The burst size: how many calls may start at once after an idle period.
     pub burst: Option<u32>,
-    /// The most calls that run at once.
+    /// The maximum number of concurrent calls.
     pub max_running: Option<usize>,
     /// Whether the limits count for each tenant separately.
     pub per_tenant: bool,
-    /// For how many tenants it is down, if it is not down for all together.
+    /// The number of tenants whose circuit breaker is open, if the handler is not down as a whole.
     pub down_tenants: usize,
-    /// The limits for a person, such as "10/s, 4 at once".
+    /// The limits as text, such as "10/s, 4 at once".
     pub limits: Option<String>,
-    /// Whether its events start.
+    /// Whether the handler is receiving events.
     pub state: HandlerState,
-    /// When the pause ends that it has asked for. If several tenants have one, this is the last.
+    /// The end of the pause that the handler requested. If several tenants are paused, this is the latest end.
     pub paused_until: Option<Timestamp>,
-    /// Its events that wait, in the stream and in the database; `None` if they were not counted.
+    /// The number of waiting events, in the stream and in the database; `None` if they were not counted.
     pub waiting: Option<u64>,
 }
 
-/// Whether the events of a handler start, or why not.
+/// Whether a handler is receiving events, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "&str")]
 pub enum HandlerState {
-    /// Nothing holds them back.
+    /// Nothing delays the handler's events.
     Working,
-    /// The same, but some of them have failed, and are tried again.
+    /// Nothing delays new events, but some events have failed and are being retried.
     Retrying,
-    /// They wait for its limits.
+    /// Events are waiting for the handler's rate limit or concurrency limit.
     Limited,
-    /// Its transactions are in each other's way, so fewer run at once.
+    /// The handler's transactions conflict with each other, so its concurrency is reduced.
     Conflicts,
-    /// It has asked for a pause.
+    /// The handler has requested a pause.
     PausedByHandler,
-    /// It fails for every aggregate.
+    /// The handler fails for every aggregate, so its circuit breaker is open.
     Down,
     /// An operator has paused all its types.
     Paused,
 }
 
-impl Handler {
+impl HandlerSummary {
     /// Returns the handlers in the report of a dispatcher.
     pub fn all(report: &Report) -> Vec<Self> {
         report.handlers.iter().map(|handler| Self::new(handler, &report.paused_types)).collect()
@@ -74,7 +74,7 @@ impl Handler {
             .iter()
             .cloned()
             .chain(burst.map(|calls| format!("bursts of {calls}")))
-            .chain(max_running.map(|most| format!("{most} at once")))
+            .chain(max_running.map(|limit| format!("{limit} at once")))
             .collect();
         let limits = (!limits.is_empty()).then(|| limits.join(", ") + if per_tenant { " for each tenant" } else { "" });
         let (paused_until, waiting) = (report.paused_until.map(Timestamp), None);
@@ -93,7 +93,7 @@ impl Handler {
         }
     }
 
-    /// Takes the types of its consumer's failed events, which only the database knows.
+    /// Marks the handler as retrying if it handles one of `failing_types`, which only the database knows.
     pub(super) fn note_failures(&mut self, failing_types: &[String]) {
         let is_own = |failing: &String| self.types.iter().any(|pattern| matches_pattern(pattern, failing));
         if self.state == HandlerState::Working && failing_types.iter().any(is_own) {
@@ -101,15 +101,15 @@ impl Handler {
         }
     }
 
-    /// Returns words such as " until 2026-12-29T14:00:00Z", if the end of its pause is known.
+    /// Returns a suffix such as " until 2026-12-29T14:00:00Z", if the end of the handler's pause is known.
     #[must_use]
     pub fn until(&self) -> String {
-        // The fractions of a second say nothing to a person.
+        // Omit the fractional seconds, for readability.
         let time = self.paused_until.and_then(commit_time).filter(|_| self.state == HandlerState::PausedByHandler);
         time.and_then(|time| Some(format!(" until {}Z", time.split_once('.')?.0))).unwrap_or_default()
     }
 
-    /// Returns its types as one text.
+    /// Returns the handler's types, separated by commas.
     #[must_use]
     pub fn name(&self) -> String {
         self.types.join(", ")

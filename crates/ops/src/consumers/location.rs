@@ -1,4 +1,4 @@
-//! Finds the database of a consumer by its name. Databases that are down do not keep it from finding the others.
+//! Finds the database that contains a named consumer. An unreachable database does not block the search of the others.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use waljet_fault::{Fault, hint};
 use waljet_job::{Failure, halt};
 use waljet_postgres::ConnectOptions;
 
-use super::reading::{connect, database_name};
+use super::reader::{connect, database_name};
 use crate::error::CONSUMER;
-use crate::{Effect, Outcome};
+use crate::{Effect, OperationOutcome};
 
-/// How long the other databases may take once one has the consumer. They can only show that its name is ambiguous.
-const OTHERS: Duration = Duration::from_secs(2);
+/// How long to wait for the other databases after a match. They can only reveal that the name is ambiguous.
+const AMBIGUITY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a database has under a name. Until a dispatcher has served it, a consumer of workers is only a declaration.
+/// A consumer and its database. Until a dispatcher has served it, a consumer of workers has only a declaration.
 pub(crate) struct Location {
-    /// The present name. The one that was looked for may be an alias, which no table of consumers has.
+    /// The current name. The requested name may be an alias, which does not appear in the consumer tables.
     pub(crate) name: String,
     pub(crate) tables: ConsumerTables,
     pub(crate) consumer: Option<ConsumerRow>,
@@ -35,18 +35,19 @@ impl Location {
         self.tables.subscription(&self.name, self.consumer.as_ref()).await
     }
 
-    /// Returns its declaration, for a command that only applies to a consumer of workers.
+    /// Returns the consumer's declaration, or fails if the consumer does not use workers.
     pub(super) fn declared(&self) -> Result<DeclarationRow, Fault> {
-        let hint = "a service with the crate sets its subjects and accepts gaps in its code";
+        let hint = "this command is only for consumers with workers; a service that uses the waljet-consumer crate \
+            sets its subjects and accepts gaps in its code";
         let undeclared = || halt(CONSUMER, format!("no worker has declared consumer {:?}", self.name)).hint(hint);
         self.declaration.clone().ok_or_else(undeclared)
     }
 }
 
-/// What one database says about a name.
-enum Answer {
+/// The result of searching one database for a consumer.
+enum LookupResult {
     Found(Box<Location>),
-    /// It has only consumers with these names.
+    /// The database contains only the consumers with these names.
     Others(BTreeSet<String>),
 }
 
@@ -62,35 +63,36 @@ pub(crate) async fn locate(databases: &[ConnectOptions], name: &str) -> Result<L
     locate_unless(databases, name, |_| false).await?
 }
 
-/// Ends a command that has not found what it was to change. As a step of a release, it has to work in a new
-/// environment, and when it is repeated. Its dry run fails, so that a person notices a wrong name.
-pub(super) fn nothing_to_do<R>(why: Fault, effect: Effect, report: R) -> Result<Outcome<R>, Failure> {
+/// Ends a command successfully although its object does not exist: as a deployment step, it must work in a new
+/// environment and be idempotent. A dry run fails instead, so that the operator notices a wrong name.
+pub(super) fn succeed_unchanged<R>(why: Fault, effect: Effect, report: R) -> Result<OperationOutcome<R>, Failure> {
     if !effect.is_confirmed() {
         return Err(why.into());
     }
-    Ok(Outcome::of(report).remark(format!("nothing was changed: {}", why.summary())))
+    Ok(OperationOutcome::of(report).remark(format!("nothing was changed: {}", why.summary())))
 }
 
-/// Like [`locate`]. If the name is missing, and `is_expected` holds for the names of all consumers, the fault is the
-/// inner one, for [`nothing_to_do`].
+/// Like [`locate`], but a missing consumer may be acceptable. If `is_expected` returns `true` for the names of the
+/// existing consumers, the fault is returned as the inner error, for [`succeed_unchanged`].
 pub(super) async fn locate_unless(
     databases: &[ConnectOptions],
     name: &str,
     is_expected: impl Fn(&BTreeSet<String>) -> bool,
 ) -> Result<Result<Location, Fault>, Fault> {
-    let mut answers: FuturesUnordered<_> = databases.iter().map(|database| ask(database, name)).collect();
+    let mut results: FuturesUnordered<_> = databases.iter().map(|database| search_database(database, name)).collect();
     let (mut others, mut unread) = (BTreeSet::new(), None);
-    while let Some(answer) = answers.next().await {
-        match answer {
-            Ok(Answer::Found(location)) => {
-                let has_another = answers.any(|answer| std::future::ready(matches!(answer, Ok(Answer::Found(_)))));
-                if timeout(OTHERS, has_another).await == Ok(true) {
+    while let Some(result) = results.next().await {
+        match result {
+            Ok(LookupResult::Found(location)) => {
+                let has_another =
+                    results.any(|result| std::future::ready(matches!(result, Ok(LookupResult::Found(_)))));
+                if timeout(AMBIGUITY_CHECK_TIMEOUT, has_another).await == Ok(true) {
                     let what = format!("several databases have a consumer {name:?}");
-                    return Err(halt(CONSUMER, what).hint("name one of them with --database URL"));
+                    return Err(halt(CONSUMER, what).hint("specify one of them with --database URL"));
                 }
                 return Ok(Ok(*location));
             }
-            Ok(Answer::Others(names)) => others.extend(names),
+            Ok(LookupResult::Others(names)) => others.extend(names),
             Err(fault) => unread = unread.or(Some(fault)),
         }
     }
@@ -99,18 +101,19 @@ pub(super) async fn locate_unless(
     if is_expected(&others) { Ok(Err(missing)) } else { Err(missing) }
 }
 
-/// Says that the databases have only other consumers.
+/// Returns the fault for a consumer that none of the databases contains.
 fn missing(databases: &[ConnectOptions], name: &str, others: &BTreeSet<String>) -> Fault {
     let databases = databases.iter().map(database_name).collect::<Vec<_>>().join(", ");
     let others: Vec<_> = others.iter().map(|name| format!("{name:?}")).collect();
     let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
     halt(CONSUMER, format!("there is no consumer {name:?} in {databases}; found {others}")).hint(hint!(
-        "name the service's database with --database URL; {} moves a durable consumer of NATS",
+        "check the name, or specify the service's database with --database URL; to move a durable NATS \
+         consumer, use {}",
         command("seek")
     ))
 }
 
-async fn ask(database: &ConnectOptions, name: &str) -> Result<Answer, Fault> {
+async fn search_database(database: &ConnectOptions, name: &str) -> Result<LookupResult, Fault> {
     let tables = connect(database).await?;
     let rows = tables.consumers().await?;
     let declarations = tables.declarations().await?;
@@ -122,7 +125,7 @@ async fn ask(database: &ConnectOptions, name: &str) -> Result<Answer, Fault> {
     if consumer.is_none() && declaration.is_none() {
         tables.check_declarations_readable().await?;
         let declared = declarations.into_iter().map(|row| row.name);
-        return Ok(Answer::Others(rows.into_iter().map(|row| row.name).chain(declared).collect()));
+        return Ok(LookupResult::Others(rows.into_iter().map(|row| row.name).chain(declared).collect()));
     }
-    Ok(Answer::Found(Box::new(Location { name, tables, consumer, declaration })))
+    Ok(LookupResult::Found(Box::new(Location { name, tables, consumer, declaration })))
 }

@@ -1,6 +1,6 @@
 //! Pauses and resumes a consumer of workers, or some of its types.
 //!
-//! The operations only change the declaration. The dispatcher reads that, and confirms in its report what it follows.
+//! The operations only change the consumer's declaration. The dispatcher reads it, and confirms in its status report.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use super::Consumers;
 use super::causes::{ALL_TYPES, resume_command};
 use super::location::{Location, locate};
 use super::polling::poll_declaration;
-use super::reading::report_of;
+use super::reader::report_of;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
-use crate::{Operation, Outcome};
+use crate::{Operation, OperationOutcome};
 
-/// The longest pattern, in bytes, and the most pauses. A consumer has the same limits for its declared types.
-const LONGEST_PATTERN: usize = 255;
-const MOST_PAUSES: usize = 1000;
+/// The limits for the length of a pattern and the number of pauses. The same limits apply to declared types.
+const MAX_PATTERN_BYTES: usize = 255;
+const MAX_PAUSES: usize = 1000;
 
 /// What is paused or resumed.
 #[derive(Clone, Copy, Debug)]
@@ -42,32 +42,32 @@ pub struct PauseChange {
     /// The type or pattern that was paused or resumed. `*` is the whole consumer.
     #[serde(rename = "type")]
     pub pattern: String,
-    /// All that is paused now.
+    /// All types and patterns that are paused now.
     pub paused_types: Vec<String>,
-    /// Whether a running dispatcher follows the change.
+    /// Whether a running dispatcher has applied the change.
     pub confirmed: bool,
 }
 
 impl Consumers {
-    /// Lets no more events start until they are resumed. Those that are running finish.
+    /// Pauses the events of a consumer or type until they are resumed. Events that are being processed finish.
     pub fn pause<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
             let (tables, name, paused) = self.pausable(request).await?;
             let request = PauseRequest { name: &name, ..request };
             let (name, pattern) = (request.name, request.pattern());
-            if paused.len() >= MOST_PAUSES && pattern != ALL_TYPES {
-                let what = format!("consumer {name:?} has {MOST_PAUSES} pauses, which is the most");
+            if paused.len() >= MAX_PAUSES && pattern != ALL_TYPES {
+                let what = format!("consumer {name:?} already has {MAX_PAUSES} pauses, which is the maximum");
                 return Err(halt(CONSUMER, what).hint("pause a pattern such as 'order.*' instead").into());
             }
             tables.pause(name, pattern).await?;
-            let outcome = confirmation(&tables, request).await?;
-            let until = hint!("the events wait until: {}", resume_command(name, pattern)).escaped();
+            let outcome = wait_for_confirmation(&tables, request).await?;
+            let until = hint!("the events wait until you run: {}", resume_command(name, pattern)).escaped();
             let until = outcome.faults.is_empty().then_some(until);
             Ok(outcome.remarks(until))
         })
     }
 
-    /// Ends the pauses within a pattern, also those that handlers have asked for, and makes its failed events due.
+    /// Ends all pauses within a pattern, including those requested by handlers, and retries its failed events now.
     pub fn resume<'a>(&'a self, request: PauseRequest<'a>) -> Operation<'a, PauseChange> {
         Box::pin(async move {
             let (tables, name, paused) = self.pausable(request).await?;
@@ -78,35 +78,38 @@ impl Consumers {
             let wider = others.into_iter().filter(|pause| patterns_overlap(pause, pattern)).map(|pause| {
                 let whole = if pause == ALL_TYPES { "the whole consumer" } else { pause };
                 let command = resume_command(name, pause);
-                hint!("events of {pattern} still wait, because {whole} is paused; to end that: {}", command).escaped()
+                hint!("events of {pattern} still wait, because {whole} is paused; to resume it: {}", command).escaped()
             });
-            Ok(confirmation(&tables, request).await?.remarks(wider))
+            Ok(wait_for_confirmation(&tables, request).await?.remarks(wider))
         })
     }
 
-    /// Checks that a request can be followed, and returns the consumer's present name and what is paused now.
+    /// Validates a request. Returns the tables, the consumer's current name, and the currently paused patterns.
     async fn pausable(&self, request: PauseRequest<'_>) -> Result<(ConsumerTables, String, Vec<String>), Fault> {
         let (name, pattern) = (request.name, request.pattern());
-        if !(1..=LONGEST_PATTERN).contains(&pattern.len()) {
-            let what = format!("the type has {} bytes, expected 1 to {LONGEST_PATTERN}", pattern.len());
-            return Err(halt(CONSUMER, what).hint("without a type, the command is about the whole consumer"));
+        if !(1..=MAX_PATTERN_BYTES).contains(&pattern.len()) {
+            let what = format!("the type has {} bytes, expected 1 to {MAX_PATTERN_BYTES}", pattern.len());
+            return Err(halt(CONSUMER, what).hint("omit the type to apply the command to the whole consumer"));
         }
         let Location { name: present, tables, declaration, .. } = locate(&self.databases, name).await?;
         let Some(DeclarationRow { types, pauses, .. }) = declaration else {
-            let what = format!("no worker has declared consumer {name:?}, and only consumers of workers have pauses");
+            let what = format!("no worker has declared consumer {name:?}, and only consumers of workers can be paused");
             let retry = command(format!("dead-letters retry --all --yes {}", shell_option("--consumer", name)));
-            let hint = hint!("to pause a service with the crate, stop it; to try its failed events now: {}", retry);
+            let hint = hint!(
+                "to pause a service that uses the waljet-consumer crate, stop it; to retry its failed events now: {}",
+                retry
+            );
             return Err(halt(CONSUMER, what).hint(hint));
         };
         let Some(pauses) = pauses else {
             let what = format!("the tables of consumer {name:?} are too old for pauses");
             let hint = hint!(
-                "as the owner of schema waljet: {}, with --database URL if you name it here",
+                "upgrade them as the owner of schema waljet: {}, with --database URL if you passed it to this command",
                 command("init --consumer")
             );
             return Err(halt(CONSUMER, what).hint(hint));
         };
-        // A pause can outlive its type, and has to be ended then, too.
+        // A pause can outlive its type, and it must still be possible to end it.
         let is_paused = pauses.types.iter().any(|pause| pause == pattern);
         let is_known = is_paused || types.iter().any(|declared| declared == pattern);
         if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused() && !is_known) {
@@ -114,7 +117,9 @@ impl Consumers {
         }
         if pattern != ALL_TYPES && !is_paused && !types.iter().any(|declared| patterns_overlap(declared, pattern)) {
             let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {types:?}");
-            return Err(halt(CONSUMER, what).hint("name one of these, or no type for the whole consumer"));
+            return Err(
+                halt(CONSUMER, what).hint("specify one of these types, or omit the type for the whole consumer")
+            );
         }
         Ok((tables, present, pauses.types))
     }
@@ -126,25 +131,28 @@ impl<'a> PauseRequest<'a> {
     }
 }
 
-/// Waits until the running dispatcher follows the declaration. Without a dispatcher, there is nothing to wait for.
-async fn confirmation(tables: &ConsumerTables, request: PauseRequest<'_>) -> Result<Outcome<PauseChange>, Failure> {
+/// Waits until the running dispatcher has applied the declaration. Returns at once if no dispatcher is running.
+async fn wait_for_confirmation(
+    tables: &ConsumerTables,
+    request: PauseRequest<'_>,
+) -> Result<OperationOutcome<PauseChange>, Failure> {
     let name = request.name;
-    let is_settled = |row: &DeclarationRow| row.crew.is_none() || is_followed(row);
+    let is_settled = |row: &DeclarationRow| row.crew.is_none() || is_applied(row);
     let declaration = poll_declaration((tables, name), request.patience, is_settled).await?;
-    let confirmed = declaration.as_ref().is_some_and(is_followed);
+    let confirmed = declaration.as_ref().is_some_and(is_applied);
     let Some(DeclarationRow { crew, pauses: Some(pauses), .. }) = declaration else {
         return Err(halt(CONSUMER, format!("consumer {name:?} was removed in the meantime")).into());
     };
     let (name, pattern) = (name.to_owned(), request.pattern().to_owned());
-    let outcome = Outcome::of(PauseChange { name, pattern, paused_types: pauses.types, confirmed });
+    let outcome = OperationOutcome::of(PauseChange { name, pattern, paused_types: pauses.types, confirmed });
     Ok(match crew {
-        None => outcome.remark("no dispatcher serves the consumer now; the next one follows the change"),
+        None => outcome.remark("no dispatcher serves the consumer now; the next one will apply the change"),
         Some(_) if confirmed => outcome,
         Some(crew) => outcome.missing(vec![not_confirmed(request, report_of(&crew).is_some())]),
     })
 }
 
-fn is_followed(DeclarationRow { crew, pauses, .. }: &DeclarationRow) -> bool {
+fn is_applied(DeclarationRow { crew, pauses, .. }: &DeclarationRow) -> bool {
     let Some((report, pauses)) = crew.as_ref().and_then(report_of).zip(pauses.as_ref()) else { return false };
     let has_all = |these: &[String], those: &[String]| those.iter().all(|pause| these.contains(pause));
     let (followed, wanted) = (&report.paused_types, &pauses.types);
@@ -155,10 +163,10 @@ fn not_confirmed(PauseRequest { name, patience, .. }: PauseRequest<'_>, knows_pa
     let dispatcher = format!("the change is stored, but the dispatcher of consumer {name:?}");
     if knows_pauses {
         let what = format!("{dispatcher} has not confirmed it within {} s", patience.as_secs());
-        halt(NOT_CONFIRMED, what).hint("repeat the command; the log of the dispatcher says what it waits for")
+        halt(NOT_CONFIRMED, what).hint("repeat the command; the dispatcher's log shows what it is waiting for")
     } else {
-        let what = format!("{dispatcher} is still waiting for its stream, or is too old to know pauses");
-        let hint = "read its log: from waljet 0.3.0 on, it follows the change before it gives out any event";
+        let what = format!("{dispatcher} is still waiting for its stream, or is too old to support pauses");
+        let hint = "check the dispatcher's log; from waljet 0.3.0 on, it applies the change before it sends any event";
         halt(NOT_CONFIRMED, what).hint(hint)
     }
 }

@@ -1,4 +1,4 @@
-//! Waits for what a dispatcher writes to the database.
+//! Polls the database until the dispatcher has written an expected change.
 
 use std::time::Duration;
 
@@ -6,31 +6,31 @@ use tokio::time::{Instant, sleep};
 use waljet_dispatch::store::{ConsumerTables, DeclarationRow};
 use waljet_fault::Fault;
 
-/// The pause between two readings.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The interval between two reads.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reads until a condition holds or the time is over, and returns the last reading.
+/// Calls `read` until `is_done` accepts the value or the timeout expires. Returns the last value.
 pub(super) async fn poll<T, F: Future<Output = Result<T, Fault>>>(
-    patience: Duration,
+    timeout: Duration,
     read: impl Fn() -> F,
     is_done: impl Fn(&T) -> bool,
 ) -> Result<T, Fault> {
     let began = Instant::now();
     loop {
-        let reading = read().await?;
-        if is_done(&reading) || began.elapsed() >= patience {
-            return Ok(reading);
+        let value = read().await?;
+        if is_done(&value) || began.elapsed() >= timeout {
+            return Ok(value);
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The same for the declaration of a consumer. Returns `None` as soon as that is removed.
+/// Polls the declaration of a consumer, like [`poll`]. Returns `None` as soon as the declaration is removed.
 pub(super) async fn poll_declaration(
     (tables, name): (&ConsumerTables, &str),
-    patience: Duration,
+    timeout: Duration,
     is_done: impl Fn(&DeclarationRow) -> bool,
 ) -> Result<Option<DeclarationRow>, Fault> {
     let read = || async { Ok(tables.declarations().await?.into_iter().find(|row| row.name == name)) };
-    poll(patience, read, |row| row.as_ref().is_none_or(&is_done)).await
+    poll(timeout, read, |row| row.as_ref().is_none_or(&is_done)).await
 }

@@ -1,27 +1,27 @@
-//! When a consumer needs attention. These rules read nothing.
+//! Decides when a consumer needs an operator's attention. Does no I/O.
 
 use waljet_event::check_pattern;
 use waljet_fault::hint::command;
 use waljet_fault::{Hint, hint, shell_operand, shell_option};
 
-use super::{Cause, ConsumerState};
+use super::{ConsumerState, WaitCause};
 use crate::problem::Condition::{Attention, Unknown};
-use crate::problem::{Part, Problem, dead_letters, events, late};
+use crate::problem::{Problem, SystemPart, dead_letters, events, late};
 
-/// Some causes are problems at once. The others only explain why an event is late.
+/// Returns the problems of a consumer. Some causes are always problems; the others only explain why an event is late.
 pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
     let problem = |condition, state, what: String| Problem {
         database: Some(consumer.database.clone()),
-        ..Problem::new(Part::Consumer, &consumer.name, condition, state, what)
+        ..Problem::new(SystemPart::Consumer, &consumer.name, condition, state, what)
     };
     let (mut problems, mut explanations) = (Vec::new(), Vec::new());
-    for Cause { cause, what, hint, condition, has_events, .. } in consumer.causes.iter().cloned() {
+    for WaitCause { cause, what, hint, condition, has_events, .. } in consumer.causes.iter().cloned() {
         match condition {
             Some(condition) => problems.push(Problem { hint, has_events, ..problem(condition, cause, what) }),
             None => explanations.push(what),
         }
     }
-    // The oldest event may wait for an operator, and then no limit is the reason.
+    // If the oldest event may be waiting for an operator, a limit is not the explanation.
     if consumer.behind_dead_letters > 0 || consumer.of_workers.as_ref().is_some_and(|of| !of.paused_types.is_empty()) {
         explanations.clear();
     }
@@ -36,7 +36,7 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
             late
         });
     }
-    // Releases before 0.4.0 have accepted such types. Nothing waits for them, so the consumer seems healthy.
+    // Releases before 0.4.0 accepted invalid patterns. They match no event, so the consumer looks healthy.
     for pattern in consumer.of_workers.iter().flat_map(|workers| &workers.types) {
         if let Some(why) = check_pattern(pattern).err().filter(|why| why.is_refused()) {
             let what = format!("its type {pattern:?} {why}, so it probably misses events");
@@ -51,13 +51,13 @@ pub(crate) fn of_consumer(consumer: &ConsumerState) -> Vec<Problem> {
     problems
 }
 
-/// Names the dead letters of a consumer, if none of them is a problem any more.
+/// Returns a remark about a consumer's dead letters, if all of them are too old to count as a problem.
 pub(crate) fn remark(consumer: &ConsumerState) -> Option<Hint> {
     let old = Some(consumer.passed_long_ago).filter(|old| *old > 0 && *old == consumer.dead_letters)?;
     let what = format!("{} from more than a day ago, for which no event waits", dead_letters(old, 0));
     let whose = shell_option("--consumer", &consumer.name);
     let discard = command(format!("dead-letters discard --all --only-dead --reason old {whose}"));
-    Some(Part::Consumer.line(&consumer.name, &what.into(), Some(&hint!("to clear the list: {}", discard))))
+    Some(SystemPart::Consumer.line(&consumer.name, &what.into(), Some(&hint!("to clear the list: {}", discard))))
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ mod tests {
         problems(consumer).iter().map(|problem| problem.state).collect()
     }
 
-    /// Returns a consumer with one worker, whose dispatcher has reported this.
+    /// Returns a consumer with one worker, whose dispatcher has written `report`.
     fn reported(report: &Value) -> ConsumerState {
         let crew = Some(Crew { workers: 1, unserved_types: Vec::new(), report: Some(report.to_string()) });
         let (name, types) = (String::new(), Vec::new());

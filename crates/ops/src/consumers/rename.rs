@@ -8,21 +8,21 @@ use waljet_fault::{Fault, hint, shell_operand};
 use waljet_job::halt;
 
 use super::Consumers;
-use super::location::{Location, locate_unless, nothing_to_do};
+use super::location::{Location, locate_unless, succeed_unchanged};
 use crate::error::CONSUMER;
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, OperationOutcome};
 
-/// The limit of `waljet.add_consumer`, in bytes.
-const LONGEST_NAME: usize = 200;
+/// The maximum length of a name, as enforced by `waljet.add_consumer`.
+const MAX_NAME_BYTES: usize = 200;
 
-/// How the name of a consumer changes.
+/// The result of a rename.
 #[derive(Debug, Serialize)]
 pub struct Rename {
-    /// The name that remains an alias.
+    /// The old name, which remains as an alias.
     pub from: String,
     /// The new name.
     pub to: String,
-    /// `false` in a dry run, unless it is renamed already, and if no consumer has had the old name.
+    /// `false` in a dry run (unless the consumer is already renamed), and if no consumer ever had the old name.
     pub renamed: bool,
 }
 
@@ -36,16 +36,22 @@ impl Consumers {
             let Location { name, tables, .. } =
                 match locate_unless(&self.databases, old, |all| all.is_empty() || all.contains(new)).await? {
                     Ok(location) => location,
-                    Err(why) => return nothing_to_do(why, effect, report(false)),
+                    Err(why) => return succeed_unchanged(why, effect, report(false)),
                 };
-            // The script of a release may run again.
+            // A deployment script may run more than once.
             if name == new {
-                return Ok(Outcome::of(report(true)).remark("it has this name already, so nothing was changed"));
+                return Ok(
+                    OperationOutcome::of(report(true)).remark("it has this name already, so nothing was changed")
+                );
             }
             if !tables.knows_aliases().await? {
                 let what = format!("the tables of consumer {name:?} are too old for a rename");
                 let init = command("init --consumer");
-                let hint = hint!("as the owner of schema waljet: {}, with --database URL if you name it here", init);
+                let hint = hint!(
+                    "upgrade them as the owner of schema waljet: {}, with --database URL if you passed it to \
+                     this command",
+                    init
+                );
                 return Err(halt(CONSUMER, what).hint(hint).into());
             }
             check_free(&tables, &name, new).await?;
@@ -53,36 +59,36 @@ impl Consumers {
                 tables.rename(&name, new).await?;
             }
             let what = format!("consumer {name:?} would be renamed to {new:?}");
-            Ok(Outcome::of(report(effect.is_confirmed())).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report(effect.is_confirmed())).and(effect.confirm(&what)))
         })
     }
 }
 
-/// Whoever removes a former name wants to tidy up, and does not mean the consumer that works under the new one.
+/// Rejects the removal of a former name. The operator wants to tidy up, not to remove the renamed consumer.
 pub(super) fn refuse_removal_of_alias(given: &str, present: &str) -> Result<(), Fault> {
     if given == present {
         return Ok(());
     }
-    let what = format!("{given:?} is a former name of consumer {present:?}, expected its present name");
+    let what = format!("{given:?} is a former name of consumer {present:?}, expected its current name");
     let remove = command(format!("consumers remove {}", shell_operand(present)));
     Err(halt(CONSUMER, what).hint(hint!("an alias needs no removal; to remove the consumer itself: {}", remove)))
 }
 
 fn check_form(old: &str, new: &str) -> Result<(), Fault> {
     let expected = if new == old {
-        "another one than the old name".to_owned()
-    } else if !(1..=LONGEST_NAME).contains(&new.len()) {
-        format!("1 to {LONGEST_NAME} bytes")
+        "a name that differs from the old one".to_owned()
+    } else if !(1..=MAX_NAME_BYTES).contains(&new.len()) {
+        format!("1 to {MAX_NAME_BYTES} bytes")
     } else if new.contains(char::is_control) || new.trim_matches(is_space) != new {
-        "one without control characters, and without white space at its ends".to_owned()
+        "a name without control characters, and without leading or trailing white space".to_owned()
     } else {
         return Ok(());
     };
     let what = format!("the new name is {new:?}, expected {expected}");
-    Err(halt(CONSUMER, what).hint("write it exactly as the new workers have it"))
+    Err(halt(CONSUMER, what).hint("write the name exactly as the new workers specify it"))
 }
 
-/// A consumer may take one of its own former names back.
+/// Fails if the new name is in use. A consumer may reuse one of its own former names.
 async fn check_free(tables: &ConsumerTables, name: &str, new: &str) -> Result<(), Fault> {
     let holder = tables.present_name(new).await?;
     if holder != new && holder != name {

@@ -12,48 +12,47 @@ use waljet_stream::JournalEnd;
 use super::location::locate;
 use super::{Consumers, beyond_the_stream};
 use crate::error::CONSUMER;
-use crate::{Effect, Operation, Outcome};
+use crate::{Effect, Operation, OperationOutcome};
 
-/// Where a consumer is moved.
+/// A request to move a consumer to another stream.
 #[derive(Clone, Copy, Debug)]
 pub struct MoveRequest<'a> {
     /// The consumer.
     pub name: &'a str,
-    /// Its new stream.
+    /// The new stream.
     pub stream: &'a str,
-    /// It begins with the messages that were stored since this time; `None` for the first one.
+    /// The consumer starts with the messages stored since this time; `None` to start at the first message.
     pub since: Option<Timestamp>,
 }
 
-/// How the stream of a consumer changes.
+/// The result of moving a consumer.
 #[derive(Debug, Serialize)]
 pub struct Move {
     /// The consumer.
     pub name: String,
-    /// The stream in which it has had a position, if any.
+    /// The stream in which the consumer had a position, if any.
     pub from: Option<String>,
-    /// Its new stream.
+    /// The new stream.
     pub to: String,
-    /// The messages that it has not read in the old stream, including those of other subjects. `None` if that stream
-    /// cannot be read.
+    /// The number of unread messages in the old stream, including other subjects. `None` if that stream cannot be read.
     pub left_behind: Option<u64>,
-    /// The messages that it reads in the new stream, likewise.
+    /// The number of messages to read in the new stream, including other subjects.
     pub messages: u64,
     /// `false` in a dry run.
     pub moved: bool,
 }
 
-/// Who may work for a consumer.
+/// The role to which a consumer's workers are restricted.
 #[derive(Debug, Serialize)]
 pub struct Binding {
     /// The consumer.
     pub name: String,
-    /// The role whose members may; `None` for every role of a worker.
+    /// The role whose members may run workers; `None` allows every worker role.
     pub role: Option<String>,
 }
 
 impl Consumers {
-    /// Lets a consumer read another stream. If it reads that one already, this only records the stream's name.
+    /// Moves a consumer to another stream. If it already reads that stream, only records the stream's name.
     pub fn move_to<'a>(
         &'a self,
         request: MoveRequest<'a>,
@@ -68,7 +67,7 @@ impl Consumers {
             let lock = if gets_position { Some(tables.hold_clean_up(stream, reporter).await?) } else { None };
             let new = self.streams.open(stream, ">").await.map_err(|fault| {
                 if fault.code == STREAM_MISSING && !self.relay.has_own_broker {
-                    fault.hint("name a stream of the server in nats.url")
+                    fault.hint("specify a stream that exists on the server in nats.url")
                 } else {
                     fault
                 }
@@ -83,15 +82,18 @@ impl Consumers {
                     let what =
                         format!("consumer {name:?} has no position in another stream, so --since has no meaning");
                     return Err(halt(CONSUMER, what)
-                        .hint(hint!("leave it out; {} moves a position", command("consumers rewind")))
+                        .hint(hint!(
+                            "omit --since; to move the position within the same stream, use {}",
+                            command("consumers rewind")
+                        ))
                         .into());
                 }
                 if moved {
                     tables.name_stream(name, stream).await?;
                 }
                 let after = consumer.map_or(new.bounds.first - 1, |row| row.position);
-                let what = format!("consumer {name:?} would name stream {stream:?}");
-                return Ok(Outcome::of(report(Some(0), after)).and(effect.confirm(&what)));
+                let what = format!("consumer {name:?} would be assigned to stream {stream:?}");
+                return Ok(OperationOutcome::of(report(Some(0), after)).and(effect.confirm(&what)));
             };
             let old = self.streams.open(&consumer.stream, ">").await;
             let left_behind = old.ok().map(|old| old.bounds.last.saturating_sub(consumer.position));
@@ -110,7 +112,7 @@ impl Consumers {
             let twice = "if the new stream has events that the consumer has processed in the old one, they take effect \
                 again; --since TIME begins after them. Its waiting events and dead letters stay";
             let what = format!("consumer {name:?} would leave stream {:?}, and read {stream:?}", consumer.stream);
-            Ok(Outcome::of(report(left_behind, sequence)).remark(twice).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report(left_behind, sequence)).remark(twice).and(effect.confirm(&what)))
         })
     }
 
@@ -123,11 +125,11 @@ impl Consumers {
             {
                 let what = format!("the database of consumer {name:?} has no role {role:?}");
                 return Err(halt(CONSUMER, what)
-                    .hint("name the role of its workers, or one of which they are members")
+                    .hint("specify the role of the consumer's workers, or a role of which they are members")
                     .into());
             }
             tables.bind(&name, role).await?;
-            Ok(Outcome::of(Binding { name, role: role.map(str::to_owned) }))
+            Ok(OperationOutcome::of(Binding { name, role: role.map(str::to_owned) }))
         })
     }
 
@@ -137,7 +139,7 @@ impl Consumers {
         let DeclarationRow { name, settings: Some(_), .. } = at.declared()? else {
             let what = format!("the tables of consumer {name:?} are too old for this command");
             let hint = hint!(
-                "as the owner of schema waljet: {}, with --database URL if you name it here",
+                "upgrade them as the owner of schema waljet: {}, with --database URL if you passed it to this command",
                 command("init --consumer")
             );
             return Err(halt(CONSUMER, what).hint(hint));

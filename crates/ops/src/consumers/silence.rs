@@ -1,7 +1,7 @@
-//! Finds the streams about which NATS gives no answer, as it does if the user lacks a permission.
+//! Detects silence: streams about which NATS does not reply at all, which happens if the user lacks a permission.
 //!
-//! The status and a trace give up on a database of consumers sooner than a request to NATS ends. Without this short
-//! test, they would report that the database is silent.
+//! The timeouts of `waljet status` and `waljet trace` for a consumer database are shorter than the timeout of a NATS
+//! request. Without this quick probe, they would wrongly report that the database does not respond.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,35 +13,36 @@ use waljet_jetstream::error::{SILENCE_HINT, TIMEOUT};
 
 use crate::streams::Streams;
 
-/// How long the answers may take. That is less than any reader of consumers waits.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout of the probe. It is shorter than the timeout of any caller that reads consumers.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns those of the streams that are silent. A refusal is an answer, too.
+/// Returns the streams about which NATS does not reply. An error reply counts as a reply.
 pub(super) async fn among(names: BTreeSet<String>, streams: &Streams) -> Result<Vec<String>, Fault> {
     if streams.client().await?.is_none() {
         return Ok(Vec::new());
     }
-    let ask = |stream| unless_answered(stream, streams);
+    let ask = |stream| name_if_silent(stream, streams);
     Ok(join_all(names.into_iter().map(ask)).await.into_iter().flatten().collect())
 }
 
-async fn unless_answered(stream: String, streams: &Streams) -> Option<String> {
-    let is_silent = stays_silent(Box::pin(look_at(&stream, streams))).await;
+async fn name_if_silent(stream: String, streams: &Streams) -> Option<String> {
+    let is_silent = stays_silent(Box::pin(probe_stream(&stream, streams))).await;
     is_silent.then_some(stream)
 }
 
 async fn stays_silent(requests: impl Future) -> bool {
-    timeout(PATIENCE, requests).await.is_err()
+    timeout(RESPONSE_TIMEOUT, requests).await.is_err()
 }
 
 /// Makes both kinds of requests that the lag of a consumer needs.
-async fn look_at(stream: &str, streams: &Streams) -> Result<(), Fault> {
+async fn probe_stream(stream: &str, streams: &Streams) -> Result<(), Fault> {
     let opened = streams.open_after(stream, u64::MAX).await?;
     opened.next(">", opened.bounds.last + 1).await.map(drop)
 }
 
 pub(super) fn fault(stream: &str) -> Fault {
-    let what = format!("NATS has not answered about stream {stream:?} within {} s", PATIENCE.as_secs());
+    let what =
+        format!("NATS did not respond to a request for stream {stream:?} within {} s", RESPONSE_TIMEOUT.as_secs());
     Fault::new(TIMEOUT, what).hint(SILENCE_HINT)
 }
 
@@ -50,12 +51,12 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::cache::{Cache, Reader, Schedule};
+    use crate::cache::{Cache, RefreshSchedule, SampleReader};
 
-    /// Reads a database for half a second, and then asks a NATS that answers after this time.
-    struct Servers(Duration);
+    /// Simulates a database read of half a second, followed by a NATS request that takes the given time.
+    struct SlowNatsReader(Duration);
 
-    impl Reader for Servers {
+    impl SampleReader for SlowNatsReader {
         type Value = bool;
 
         async fn read(&mut self) -> Result<bool, Fault> {
@@ -67,7 +68,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_stream_is_found_before_the_status_gives_up_on_the_database() {
         for (seconds, is_silent) in [(1, false), (3_600, true)] {
-            let cache = Cache::start(Schedule::OnDemand, move || Servers(Duration::from_secs(seconds)));
+            let cache = Cache::start(RefreshSchedule::OnDemand, move || SlowNatsReader(Duration::from_secs(seconds)));
             assert_eq!(cache.read().await, Ok(is_silent));
         }
     }

@@ -1,7 +1,7 @@
-//! Gives up the events of one type that wait for a consumer of workers.
+//! `waljet consumers skip`: discards the events of one type that are waiting for a consumer of workers.
 //!
-//! The dispatcher discards those of the stream as it comes to them, and this operation those of the database. It begins
-//! with these when the dispatcher has confirmed that it stores no further ones.
+//! The dispatcher discards the events in the stream as it reaches them. This operation discards the events in the
+//! database, after the dispatcher has confirmed that it will not store any more of them there.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,18 +18,18 @@ use waljet_job::{halt, now};
 use waljet_stream::{Event, JournalEnd};
 
 use super::Consumers;
-use super::location::{locate_unless, nothing_to_do};
+use super::location::{locate_unless, succeed_unchanged};
 use super::polling::poll_declaration;
-use super::reading::report_of;
+use super::reader::report_of;
 use super::workers::with_first_report;
 use crate::error::{CONSUMER, NOT_CONFIRMED};
 use crate::history::{SKIP, history_entry};
-use crate::{Caller, Effect, Operation, Outcome};
+use crate::{Caller, Effect, Operation, OperationOutcome};
 
-/// How long the dispatcher may be silent.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long to wait for the dispatcher's confirmation.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which events are given up.
+/// Selects the events to skip.
 #[derive(Clone, Debug)]
 pub struct SkipRequest<'a> {
     /// The consumer.
@@ -38,11 +38,11 @@ pub struct SkipRequest<'a> {
     pub pattern: &'a str,
     /// Set if only the events of one tenant are meant.
     pub tenant: Option<&'a str>,
-    /// Who does it, and why.
+    /// Who skips the events, and why.
     pub caller: Caller,
 }
 
-/// The events that a consumer gives up.
+/// The result of a skip.
 #[derive(Debug, Serialize)]
 pub struct Skipped {
     /// The consumer.
@@ -52,7 +52,7 @@ pub struct Skipped {
     pub pattern: String,
     /// The tenant, if one was named.
     pub tenant: Option<String>,
-    /// Their number.
+    /// The number of skipped events.
     pub events: u64,
     /// The timers of this type and tenant that wait, if they can be read. Their events are not skipped.
     pub timers: Option<u64>,
@@ -71,7 +71,7 @@ impl Consumers {
             };
             let at = match locate_unless(&self.databases, name, BTreeSet::is_empty).await? {
                 Ok(location) => location,
-                Err(why) => return nothing_to_do(why, effect, report(name, 0, None, false)),
+                Err(why) => return succeed_unchanged(why, effect, report(name, 0, None, false)),
             };
             let (tables, name) = (&at.tables, &*at.name);
             let declaration = with_first_report(tables, at.declared()?).await?;
@@ -81,19 +81,23 @@ impl Consumers {
             }
             if !declared.iter().any(|known| patterns_overlap(known, pattern)) {
                 let what = format!("consumer {name:?} gets no events of {pattern:?}; it has declared {declared:?}");
-                return nothing_to_do(
-                    halt(CONSUMER, what).hint("name one of these"),
+                return succeed_unchanged(
+                    halt(CONSUMER, what).hint("specify one of these types"),
                     effect,
                     report(name, 0, None, false),
                 );
             }
             let Some(consumer) = &at.consumer else {
-                let what = format!("no dispatcher has served consumer {name:?} yet, so it has no place in a stream");
+                let what = format!("no dispatcher has served consumer {name:?} yet, so it has no position in a stream");
                 let why = halt(CONSUMER, what).hint(hint!("start one: {}", StartDispatcher));
                 // Only in a new environment is it certain that no event waits.
                 let end = self.streams.end(self.stream_name(&at)).await;
                 let is_new = end.map_or_else(|fault| fault.code == STREAM_MISSING, |last| last == 0);
-                return if is_new { nothing_to_do(why, effect, report(name, 0, None, false)) } else { Err(why.into()) };
+                return if is_new {
+                    succeed_unchanged(why, effect, report(name, 0, None, false))
+                } else {
+                    Err(why.into())
+                };
             };
             if declaration.crew.is_some_and(|crew| report_of(&crew).is_none_or(|report| report.last_skip.is_none())) {
                 let what = format!("the dispatcher of consumer {name:?} cannot skip events, expected waljet 0.4.0");
@@ -135,7 +139,7 @@ impl Consumers {
             if skipped {
                 JournalEnd::wait_for(skip.to, || tables.journal_end(&consumer.stream)).await?;
                 tables.write_skip(consumer, &skip).await?;
-                confirmation(tables, name, &skip).await?;
+                wait_for_confirmation(tables, name, &skip).await?;
                 tables.discard_skipped(consumer, &skip).await?;
                 tables.write_skip(consumer, &Skip { is_finished: true, ..skip }).await?;
             }
@@ -147,7 +151,7 @@ impl Consumers {
                 )
             });
             let what = format!("consumer {name:?} would never process {events} events of {pattern:?}");
-            Ok(Outcome::of(report(name, events, timers, skipped))
+            Ok(OperationOutcome::of(report(name, events, timers, skipped))
                 .remarks(uncounted)
                 .remarks(later)
                 .and(effect.confirm_with("--yes --reason TEXT", &what)))
@@ -155,19 +159,19 @@ impl Consumers {
     }
 }
 
-/// Waits until the running dispatcher follows a skip. The next dispatcher does so from its start.
-async fn confirmation(tables: &ConsumerTables, name: &str, skip: &Skip) -> Result<(), Fault> {
-    let is_followed = |row: &DeclarationRow| {
+/// Waits until the running dispatcher has applied a skip. A dispatcher that starts later applies it immediately.
+async fn wait_for_confirmation(tables: &ConsumerTables, name: &str, skip: &Skip) -> Result<(), Fault> {
+    let is_applied = |row: &DeclarationRow| {
         let last_skip = |crew| report_of(crew).and_then(|report| report.last_skip);
         row.crew.as_ref().is_none_or(|crew| last_skip(crew) >= Some(skip.skip_id))
     };
-    if poll_declaration((tables, name), PATIENCE, is_followed).await?.as_ref().is_none_or(is_followed) {
+    if poll_declaration((tables, name), CONFIRMATION_TIMEOUT, is_applied).await?.as_ref().is_none_or(is_applied) {
         return Ok(());
     }
     let what = format!(
         "the skip is stored, but the dispatcher of consumer {name:?} has not confirmed it within {} s, so the \
          events in the database still wait",
-        PATIENCE.as_secs()
+        CONFIRMATION_TIMEOUT.as_secs()
     );
-    Err(halt(NOT_CONFIRMED, what).hint("repeat the command; the log of the dispatcher says what it waits for"))
+    Err(halt(NOT_CONFIRMED, what).hint("repeat the command; the dispatcher's log shows what it is waiting for"))
 }

@@ -1,4 +1,4 @@
-//! Counts the timers whose events a command does not reach, because they have not fired yet.
+//! Counts the pending timers of some event types. They have not fired yet, so a command does not affect their events.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use waljet_postgres::timers::{TimerOptions, Timers};
 
 use super::Consumers;
 
-/// The command also works without the database of the outbox.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout for the count. The command must also work if the outbox database is unreachable.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Consumers {
     /// Counts the waiting timers of some types or patterns in the relay's database. `None` if they cannot be read.
@@ -18,6 +18,6 @@ impl Consumers {
             let timers = Timers::connect(&options).await?;
             if timers.are_used().await? { timers.count_of_types(patterns, tenant).await } else { Ok(0) }
         };
-        timeout(PATIENCE, Box::pin(count)).await.ok()?.ok()
+        timeout(COUNT_TIMEOUT, Box::pin(count)).await.ok()?.ok()
     }
 }

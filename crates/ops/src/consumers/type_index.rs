@@ -1,32 +1,32 @@
-//! The types of the newest messages of a stream, and which consumers get them. NATS can count messages only by their
-//! subjects.
+//! An in-memory index of a stream's newest messages by event type, with the consumers that get each of them. It is
+//! needed because NATS can count messages only by subject.
 
 use std::collections::{HashMap, VecDeque};
 
 use super::event_class::Class;
 
-/// The most messages that an index covers. Each takes eight bytes.
-const MOST_MESSAGES: u64 = 1_000_000;
-/// The most classes that it tells apart.
-const MOST_CLASSES: usize = 10_000;
+/// The maximum number of messages in an index. Each takes eight bytes.
+const MAX_MESSAGES: u64 = 1_000_000;
+/// The maximum number of classes in an index.
+const MAX_CLASSES: usize = 10_000;
 
-/// Has the sequences of each class in a range of the stream, so that no message is read twice.
+/// Stores the sequences of each [`Class`] within a range of the stream, so that no message is read twice.
 #[derive(Debug, Default)]
 pub(super) struct TypeIndex {
     /// The range begins after this sequence.
     after: u64,
-    /// It ends with this one.
+    /// The last sequence of the range.
     pub(super) to: u64,
     /// The last message that was left out because there were too many classes.
     left_out: u64,
-    /// With the indexes of the consumers that get its events, in order.
+    /// For each class: the sorted indexes of the consumers that get its events, and its sequences.
     classes: HashMap<Class, (Vec<usize>, VecDeque<u64>)>,
 }
 
 impl TypeIndex {
-    /// Lets the range begin after a sequence, as far as its size allows that in a stream that ends at `last`.
+    /// Moves the start of the range to just after `sequence`, within the size limit for a stream that ends at `last`.
     pub(super) fn begin_after(&mut self, sequence: u64, last: u64) {
-        let after = sequence.max(last.saturating_sub(MOST_MESSAGES));
+        let after = sequence.max(last.saturating_sub(MAX_MESSAGES));
         // A consumer was rewound, all have passed the range, or the stream has lost its end.
         if !(self.after..=self.to).contains(&after) || self.to > last {
             *self = Self { to: after, ..Self::default() };
@@ -39,30 +39,30 @@ impl TypeIndex {
     }
 
     /// Adds the next message.
-    pub(super) fn add(&mut self, sequence: u64, class: Class, takers: impl FnOnce() -> Vec<usize>) {
+    pub(super) fn add(&mut self, sequence: u64, class: Class, recipients: impl FnOnce() -> Vec<usize>) {
         if let Some((_, sequences)) = self.classes.get_mut(&class) {
             sequences.push_back(sequence);
-        } else if self.classes.len() < MOST_CLASSES {
-            self.classes.insert(class, (takers(), [sequence].into()));
+        } else if self.classes.len() < MAX_CLASSES {
+            self.classes.insert(class, (recipients(), [sequence].into()));
         } else {
             self.left_out = sequence;
         }
         self.to = sequence;
     }
 
-    /// Returns whether it has all messages after a position, up to `last`.
+    /// Returns whether the index contains all messages after `position`, up to `last`.
     pub(super) fn covers(&self, position: u64, last: u64) -> bool {
         self.after.max(self.left_out) <= position && last <= self.to
     }
 
-    /// Counts a consumer's events in each class after a position, without the `finished` ones, which have to be in order.
+    /// Counts a consumer's events in each class after `position`, excluding `finished`, which must be sorted.
     pub(super) fn count<'a>(
         &'a self,
         consumer: usize,
         position: u64,
         finished: &'a [u64],
     ) -> impl Iterator<Item = (&'a str, u64)> {
-        let own = self.classes.iter().filter(move |(_, (takers, _))| takers.binary_search(&consumer).is_ok());
+        let own = self.classes.iter().filter(move |(_, (recipients, _))| recipients.binary_search(&consumer).is_ok());
         own.map(move |(Class { event_type, .. }, (_, sequences))| {
             let later = sequences.range(sequences.partition_point(|sequence| *sequence <= position)..);
             let may_be_finished = later.clone().take_while(|sequence| Some(*sequence) <= finished.last());
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn it_covers_only_the_newest_messages_of_a_long_backlog() {
         let mut index = TypeIndex::default();
-        index.begin_after(0, MOST_MESSAGES + 7);
+        index.begin_after(0, MAX_MESSAGES + 7);
         assert_eq!(index.to, 7);
     }
 }

@@ -1,7 +1,7 @@
 //! Counts the events that wait for each type of a consumer's workers, in the stream and in the database together.
 //!
-//! The dispatcher reads only a little ahead, so it cannot know. Here the headers of the messages are read instead, once
-//! for all consumers of a stream. A consumer without a backlog costs no request.
+//! The dispatcher reads only a short way ahead, so it does not know these counts. This module reads the message headers
+//! instead, once for all consumers of a stream. A consumer without a backlog causes no request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -20,21 +20,21 @@ use super::event_class::Classifier;
 use super::type_index::TypeIndex;
 use crate::streams::Streams;
 
-/// For how long one count reads streams. The next count continues there.
-const READING_TIME: Duration = Duration::from_millis(700);
-/// How much longer the last step may take. Together, that is less than a viewer waits.
-const GRACE: Duration = Duration::from_millis(800);
-/// How many messages are read in one step.
-const STEP: u64 = 4096;
-/// The pause after a refusal. A role or a user may lack the permission for good, and the servers log each request.
-const AFTER_REFUSAL: Duration = Duration::from_secs(60);
+/// How long one count may scan the streams. The next count resumes where this one stopped.
+const SCAN_TIMEOUT: Duration = Duration::from_millis(700);
+/// The extra time for the last batch. Together with [`SCAN_TIMEOUT`], it is below the cache's read timeout.
+const GRACE_PERIOD: Duration = Duration::from_millis(800);
+/// The number of messages that are read in one batch.
+const BATCH_SIZE: u64 = 4096;
+/// The backoff after a rejected request. The permission may be missing permanently, and the servers log each attempt.
+const REJECTION_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The events of a consumer that have had no effect yet, without its dead letters. Scripts rely on the member names.
+/// The counts of a consumer's unprocessed events, excluding dead letters. Scripts rely on the field names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Unprocessed {
-    /// All of them.
+    /// The total number of events.
     pub events: u64,
-    /// Those of each declared type or pattern.
+    /// The number of events for each declared type or pattern.
     pub by_type: BTreeMap<String, u64>,
     /// `false` if there may be more, because a long backlog was not read to its end.
     pub is_complete: bool,
@@ -45,7 +45,7 @@ impl Unprocessed {
         Self { events: 0, by_type: declared.iter().map(|pattern| (pattern.clone(), 0)).collect(), is_complete: true }
     }
 
-    /// Counts events for the most exact pattern that matches their type. Returns whether there is one.
+    /// Adds events to the most specific pattern that matches their type. Returns whether any pattern matches.
     fn add(&mut self, event_type: &str, events: u64) -> bool {
         let matching = self.by_type.iter_mut().filter(|(pattern, _)| matches_pattern(pattern, event_type));
         let Some((_, count)) = matching.max_by_key(|(pattern, _)| (!pattern.contains('*'), pattern.len())) else {
@@ -62,28 +62,28 @@ impl Unprocessed {
         patterns.iter().filter_map(|pattern| self.by_type.get(pattern)).sum()
     }
 
-    /// Writes a number of these events for a person.
+    /// Formats a count, as a lower bound if counting is incomplete.
     #[must_use]
     pub fn text(&self, events: u64) -> String {
         if self.is_complete { events.to_string() } else { format!("at least {events}") }
     }
 }
 
-/// What consumers read: a stream, and the time of its creation.
-type Source = (String, i64);
+/// Identifies a stream by its name and creation time.
+type StreamIdentity = (String, i64);
 
-fn source(row: &ConsumerRow) -> Source {
+fn source(row: &ConsumerRow) -> StreamIdentity {
     (row.stream.clone(), row.stream_created.0)
 }
 
-/// Keeps what it has read of the streams from one count to the next.
+/// Counts unprocessed events incrementally: it keeps its stream indexes from one count to the next.
 #[derive(Debug, Default)]
 pub(super) struct Counter {
-    /// The consumers whose verdicts are in the indexes, each with its name.
+    /// The names and subscriptions of the consumers for which the indexes were built.
     subscriptions: Vec<(String, Subscription)>,
-    indexes: HashMap<Source, TypeIndex>,
-    rests_until: Option<Instant>,
-    /// Why the role may not read the events that only PostgreSQL has.
+    indexes: HashMap<StreamIdentity, TypeIndex>,
+    backoff_until: Option<Instant>,
+    /// The privilege error, if the role may not read the events that only PostgreSQL still has.
     pub(super) refusal: Option<Fault>,
 }
 
@@ -105,18 +105,18 @@ impl Counter {
                 behind.push((row, messages > 0, workers));
             }
         }
-        if self.rests_until.is_some_and(|end| Instant::now() < end) {
+        if self.backoff_until.is_some_and(|end| Instant::now() < end) {
             return;
         }
         let in_stream = behind.iter().filter(|(_, lags, _)| *lags).map(|(row, ..)| *row).collect::<Vec<_>>();
-        let reading = async {
+        let scan = async {
             let ends = self.read_streams(&in_stream, (tables, streams)).await?;
             // This comes second, so that an event which moves into the database meanwhile is counted once.
             let behind: Vec<_> = behind.iter().map(|(row, ..)| *row).collect();
             Ok::<_, Fault>((ends, tables.unfinished_by_type(&behind).await?))
         };
-        let Ok((ends, found)) = Box::pin(reading).await else {
-            *self = Self { rests_until: Some(Instant::now() + AFTER_REFUSAL), ..Self::default() };
+        let Ok((ends, found)) = Box::pin(scan).await else {
+            *self = Self { backoff_until: Some(Instant::now() + REJECTION_BACKOFF), ..Self::default() };
             return;
         };
         let found: HashMap<String, Unfinished> = found.into_iter().collect();
@@ -143,15 +143,15 @@ impl Counter {
         }
     }
 
-    /// Brings the indexes for these consumers up to date. Returns the last sequence of each stream that has answered.
+    /// Updates the indexes for these consumers. Returns the last sequence of each stream that could be read.
     async fn read_streams(
         &mut self,
         rows: &[&ConsumerRow],
         (tables, streams): (&ConsumerTables, &Streams),
-    ) -> Result<HashMap<Source, u64>, Fault> {
+    ) -> Result<HashMap<StreamIdentity, u64>, Fault> {
         if !rows.is_empty() {
-            // All of them, since those that are behind change all the time. So does a backfill that has started, which
-            // has no say about the events ahead.
+            // Index all subscriptions, because the set of lagging consumers changes constantly. A started backfill also
+            // changes constantly, and does not affect unread events, so it is left out.
             let mut subscriptions = tables.watched_subscriptions().await?;
             for own in subscriptions.iter_mut().flat_map(|(_, subscription)| &mut subscription.types) {
                 own.backfill.take_if(|backfill| backfill.to.is_some());
@@ -160,24 +160,23 @@ impl Counter {
                 *self = Self { subscriptions, ..Self::default() };
             }
         }
-        let mut positions = HashMap::<Source, u64>::new();
+        let mut positions = HashMap::<StreamIdentity, u64>::new();
         for row in rows {
             let lowest = positions.entry(source(row)).or_insert(row.position);
             *lowest = row.position.min(*lowest);
         }
         self.indexes.retain(|source, _| positions.contains_key(source));
-        let (deadline, mut ends) = (Instant::now() + READING_TIME, HashMap::new());
+        let (deadline, mut ends) = (Instant::now() + SCAN_TIMEOUT, HashMap::new());
         for (source, position) in positions {
             let index = self.indexes.entry(source.clone()).or_default();
             let mut last = None;
-            let reading =
-                Box::pin(read((index, &self.subscriptions), &source, (position, &mut last), streams, deadline));
-            let result = timeout_at(deadline + GRACE, reading).await;
+            let scan = Box::pin(read((index, &self.subscriptions), &source, (position, &mut last), streams, deadline));
+            let result = timeout_at(deadline + GRACE_PERIOD, scan).await;
             let has_ended = matches!(result, Ok(Ok(())));
             self.refusal = result.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
-            // Without the permission for consumers, NATS gives the first message, and then no answer.
+            // Without the permission to create consumers, NATS returns the first message, and then does not reply.
             if !has_ended && index.to <= position + 1 {
-                self.rests_until = Some(Instant::now() + AFTER_REFUSAL / 6);
+                self.backoff_until = Some(Instant::now() + REJECTION_BACKOFF / 6);
             }
             ends.extend(last.map(|last| (source, last)));
         }
@@ -185,10 +184,10 @@ impl Counter {
     }
 }
 
-/// Adds the messages after a position to an index, until the deadline. It notes in `last` where the stream ends.
+/// Adds the messages after `position` to an index, until the deadline. Stores the stream's last sequence in `last`.
 async fn read(
     (index, consumers): (&mut TypeIndex, &[(String, Subscription)]),
-    (name, _): &Source,
+    (name, _): &StreamIdentity,
     (position, last): (u64, &mut Option<u64>),
     streams: &Streams,
     deadline: Instant,
@@ -202,13 +201,13 @@ async fn read(
         classifier.add(subscription);
     }
     while index.to + 1 < end && Instant::now() < deadline {
-        let step = index.to + 1..end.min(index.to + 1 + STEP);
+        let step = index.to + 1..end.min(index.to + 1 + BATCH_SIZE);
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, name));
             let gets_it =
                 |consumer: &usize| consumers[*consumer].1.verdict_on(&event, position, Place::Ahead).is_for_handler();
-            let takers = || (0..consumers.len()).filter(gets_it).collect();
-            index.add(position.sequence, classifier.class_of(&event, position), takers);
+            let recipients = || (0..consumers.len()).filter(gets_it).collect();
+            index.add(position.sequence, classifier.class_of(&event, position), recipients);
         };
         stream.read(step.clone(), &mut take).await?;
         index.to = step.end - 1;

@@ -1,4 +1,4 @@
-//! Finds the events that wait for a consumer in its stream: exactly, however long that takes.
+//! Finds exactly which events are waiting for a consumer in its stream, by a full scan without a timeout.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,25 +11,25 @@ use waljet_stream::{Event, Message, StreamPosition};
 
 use crate::streams::Streams;
 
-/// How many messages are read in one step.
-const STEP: u64 = 4096;
+/// The number of messages that are read in one batch.
+const BATCH_SIZE: u64 = 4096;
 
 /// The messages after the position of a consumer.
-pub(crate) struct Unread<'a> {
+pub(crate) struct UnreadEvents<'a> {
     tables: &'a ConsumerTables,
-    /// `None` until a dispatcher has served it.
+    /// `None` until a dispatcher has served the consumer.
     row: Option<&'a ConsumerRow>,
     stream: &'a str,
     search: Stream,
     subscription: &'a Subscription,
-    /// Recognizes the second copies of events.
+    /// Recently seen event ids, to detect duplicates.
     recent: Recent,
     /// The sequences that are still to be read.
     pub(crate) rest: Range<u64>,
 }
 
-impl<'a> Unread<'a> {
-    /// `stream` counts only if the consumer has no row.
+impl<'a> UnreadEvents<'a> {
+    /// Opens the consumer's stream. The `stream` argument is used only if the consumer has no row.
     pub(crate) async fn open(
         streams: &Streams,
         tables: &'a ConsumerTables,
@@ -42,14 +42,14 @@ impl<'a> Unread<'a> {
         Ok(Self { tables, row, stream, search, subscription, recent: Recent::default(), rest })
     }
 
-    /// Also reads the part before the position that backfills have yet to search.
+    /// Extends the scan to the messages before the position that backfills have not searched yet.
     pub(super) fn with_backfills(mut self) -> Self {
         let first = self.subscription.backfills().map(|backfill| backfill.after + 1).fold(self.rest.start, u64::min);
         self.rest.start = first.max(self.search.bounds.sequences().start);
         self
     }
 
-    /// Reads all messages. Returns the events that the consumer wants, that it has not finished, and that are meant.
+    /// Reads all messages. Returns the unfinished events that the consumer wants and that `is_meant` selects.
     pub(super) async fn all(
         &mut self,
         mut is_meant: impl FnMut(&Event, StreamPosition) -> bool + Send,
@@ -61,19 +61,19 @@ impl<'a> Unread<'a> {
         Ok(found)
     }
 
-    /// The same for the next messages.
+    /// Like [`Self::all`], but reads only the next batch of messages.
     pub(crate) async fn step(
         &mut self,
         is_meant: &mut (dyn FnMut(&Event, StreamPosition) -> bool + Send),
     ) -> Result<Vec<u64>, Fault> {
-        let (end, done_to) = (self.rest.end.min(self.rest.start + STEP), self.row.map_or(0, |row| row.position));
+        let (end, done_to) = (self.rest.end.min(self.rest.start + BATCH_SIZE), self.row.map_or(0, |row| row.position));
         let (mut behind, mut ahead) = (Vec::new(), Vec::new());
         let mut take = |message: Message| {
             let (position, event) = (message.position, Event::new(message, self.stream));
-            let place = if position.sequence <= done_to { Place::Behind } else { Place::Ahead };
-            let found = match (self.subscription.verdict_on(&event, position, place), place) {
+            let location = if position.sequence <= done_to { Place::Behind } else { Place::Ahead };
+            let found = match (self.subscription.verdict_on(&event, position, location), location) {
                 (Verdict::AwaitsBackfill { .. }, Place::Behind) => &mut behind,
-                (verdict, Place::Ahead) if verdict.is_for_handler() => &mut ahead,
+                (decision, Place::Ahead) if decision.is_for_handler() => &mut ahead,
                 _ => return,
             };
             if self.recent.insert(event.original_id()) && is_meant(&event, position) {
@@ -89,7 +89,7 @@ impl<'a> Unread<'a> {
     }
 }
 
-/// A set with one bit for each sequence, so that millions of events need little memory.
+/// A sparse bitmap of sequences, so that millions of events need little memory.
 #[derive(Default)]
 pub(super) struct Sequences(BTreeMap<u64, u64>);
 

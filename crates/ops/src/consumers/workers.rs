@@ -1,4 +1,4 @@
-//! What only applies to consumers that workers have declared.
+//! The `accept-gap` and `drop-type` operations, which apply only to consumers that workers have declared.
 
 use std::time::Duration;
 
@@ -15,21 +15,21 @@ use super::Consumers;
 use super::backfill::{check_drop, wait_for_drop};
 use super::causes::ALL_TYPES;
 use super::gap::{GapAcceptance, GapDecision};
-use super::location::{Location, locate, locate_unless, nothing_to_do};
+use super::location::{Location, locate, locate_unless, succeed_unchanged};
 use super::polling::poll_declaration;
-use super::reading::report_of;
+use super::reader::report_of;
 use crate::error::{CONSUMER, CONSUMER_IN_USE, NO_GAP};
-use crate::loss::Loss;
-use crate::problem::why_unread;
-use crate::{Effect, Operation, Outcome};
+use crate::loss::LostEventCount;
+use crate::problem::explain_read_failure;
+use crate::{Effect, Operation, OperationOutcome};
 
-/// A dispatcher that has just started needs a moment to find a gap.
-const GAP_WAIT: Duration = Duration::from_secs(3);
+/// How long to wait for a gap to appear. A dispatcher that has just started needs a moment to detect one.
+const GAP_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A change of the owner takes at most a lease.
-const OWNER_WAIT: Duration = Duration::from_secs(10);
+/// How long to wait for a change of the owning dispatcher, which takes at most one lease period.
+const OWNER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A type that a consumer does not get any more.
+/// The result of dropping a type from a consumer.
 #[derive(Debug, Default, Serialize)]
 pub struct TypeRemoval {
     /// The consumer.
@@ -37,7 +37,7 @@ pub struct TypeRemoval {
     /// The type or pattern.
     #[serde(rename = "type")]
     pub pattern: String,
-    /// Those that stay.
+    /// The remaining types and patterns.
     pub types: Vec<String>,
     /// The waiting events that are skipped, if a dry run could count them.
     pub events: Option<u64>,
@@ -49,17 +49,21 @@ pub struct TypeRemoval {
 
 impl Consumers {
     /// Lets a consumer continue after the gap at which its dispatcher has stopped.
-    pub fn accept_gap<'a>(&'a self, decision: GapDecision<'a>, effect: Effect) -> Job<'a, Outcome<GapAcceptance>> {
+    pub fn accept_gap<'a>(
+        &'a self,
+        decision: GapDecision<'a>,
+        effect: Effect,
+    ) -> Job<'a, OperationOutcome<GapAcceptance>> {
         Box::pin(async move {
             let at = locate(&self.databases, decision.name).await?;
             let (tables, name, declaration) = (&at.tables, &*at.name, at.declared()?);
             let decision = GapDecision { name, ..decision };
-            let with_gap = poll_declaration((tables, name), GAP_WAIT, |row| row.gap.is_some()).await?;
+            let with_gap = poll_declaration((tables, name), GAP_DETECTION_TIMEOUT, |row| row.gap.is_some()).await?;
             let declaration = with_gap.unwrap_or(declaration);
             let Some(gap) = declaration.gap.clone() else {
                 let what = format!("no dispatcher has stopped at a gap of consumer {name:?}");
                 let hint =
-                    "if the list of consumers shows a gap, start the dispatcher and a worker, and repeat the command";
+                    "if the list of consumers shows a gap, start the dispatcher and a worker, then repeat the command";
                 return Err(halt(NO_GAP, what).hint(hint).into());
             };
             if gap.starts_with(UNSURE_TYPE_GAP) {
@@ -68,7 +72,7 @@ impl Consumers {
             if decision.was_restored {
                 let what =
                     format!("consumer {name:?} has stopped because its stream has lost events, not at a new type");
-                return Err(halt(CONSUMER, what).hint("leave out --restored").into());
+                return Err(halt(CONSUMER, what).hint("omit --restored").into());
             }
             Ok(super::gap::accept(self, (tables, at.consumer.as_ref()), decision, gap, effect).await?)
         })
@@ -85,13 +89,17 @@ impl Consumers {
             };
             let at = match locate_unless(&self.databases, name, |_| true).await? {
                 Ok(location) => location,
-                Err(why) => return nothing_to_do(why, effect, unchanged(Vec::new())),
+                Err(why) => return succeed_unchanged(why, effect, unchanged(Vec::new())),
             };
             let DeclarationRow { name, mut types, crew, pauses, .. } =
                 with_known_workers(&at.tables, at.declared()?).await?;
             let Some(index) = types.iter().position(|declared| declared == pattern) else {
                 let why = halt(CONSUMER, format!("consumer {name:?} has no type {pattern:?}; found {types:?}"));
-                return nothing_to_do(why.hint("name it exactly as it was declared"), effect, unchanged(types));
+                return succeed_unchanged(
+                    why.hint("specify the type exactly as it was declared"),
+                    effect,
+                    unchanged(types),
+                );
             };
             let (pattern, subscription) = (types.remove(index), at.subscription().await?);
             check_drop(&name, &subscription, &pattern)?;
@@ -99,13 +107,16 @@ impl Consumers {
                 let what = format!("a worker of consumer {name:?} has a handler for {pattern:?}");
                 return Err(halt(CONSUMER_IN_USE, what).hint("deploy the workers without this handler first").into());
             }
-            let loss = Loss::count(effect, Box::pin(self.count_only_of(&at, &pattern))).await;
+            let loss = LostEventCount::count(effect, Box::pin(self.count_only_of(&at, &pattern))).await;
             let (dropped, mut remark) = (effect.is_confirmed(), loss.remark());
             if dropped {
                 // The command has to work without the stream, too.
                 let unread = Box::pin(self.backfilled_ahead(&at, &subscription, &pattern)).await;
                 remark = unread.as_ref().err().map(|fault| {
-                    hint!("a later backfill may lack the events that wait in the stream: {}", why_unread(fault))
+                    hint!(
+                        "a later backfill may lack the events that wait in the stream: {}",
+                        explain_read_failure(fault)
+                    )
                 });
                 at.tables.drop_type((&name, &subscription), &pattern, &unread.unwrap_or_default()).await?;
                 for pause in pauses.iter().flat_map(|pauses| &pauses.types) {
@@ -122,26 +133,29 @@ impl Consumers {
             let own = subscription.types.iter().find(|own| own.range.pattern == pattern);
             let declared_at = own.and_then(|own| own.backfilled_until()).map(Timestamp).and_then(commit_time);
             let returning = declared_at.map(|time| {
-                format!("a later backfill gives the unprocessed events from before {time}; newer ones that wait now are lost")
+                format!(
+                    "a later backfill delivers the unprocessed events from before {time}; newer events that are \
+                    waiting now are lost"
+                )
             });
             let report = TypeRemoval { name, pattern, types, events: loss.events(), timers, dropped };
-            Ok(Outcome::of(report).remarks(remark).remarks(returning).and(effect.confirm(&what)))
+            Ok(OperationOutcome::of(report).remarks(remark).remarks(returning).and(effect.confirm(&what)))
         })
     }
 }
 
-/// Reads a declaration again while its owner changes, since running workers seem to be missing then.
+/// Polls a declaration while its owner is changing, because running workers appear to be missing during that time.
 pub(super) async fn with_known_workers(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
     let are_known = |row: &DeclarationRow| {
         let awaits_workers = row.crew.as_ref().and_then(report_of).is_some_and(|report| report.awaits_workers);
         is_up_to_date(row) && !row.is_between_owners && !awaits_workers
     };
-    Ok(poll_declaration((tables, &row.name), OWNER_WAIT, are_known).await?.unwrap_or(row))
+    Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, are_known).await?.unwrap_or(row))
 }
 
-/// Reads a declaration again until it shows what a new owner can do.
+/// Polls a declaration until the new owner has written its first report, which lists the supported features.
 pub(super) async fn with_first_report(tables: &ConsumerTables, row: DeclarationRow) -> Result<DeclarationRow, Fault> {
-    Ok(poll_declaration((tables, &row.name), OWNER_WAIT, is_up_to_date).await?.unwrap_or(row))
+    Ok(poll_declaration((tables, &row.name), OWNER_CHANGE_TIMEOUT, is_up_to_date).await?.unwrap_or(row))
 }
 
 /// Until a new owner has written its first report, the row shows the workers that the former one knew.
@@ -149,15 +163,16 @@ fn is_up_to_date(row: &DeclarationRow) -> bool {
     row.crew.as_ref().is_none_or(|crew| report_of(crew).is_some())
 }
 
-/// Lets a consumer continue that has stopped at a type which may be older than its declaration.
+/// Resumes a consumer that stopped at a seemingly new type, whose earlier declaration a restore may have lost.
 async fn decide_about_types(
     consumers: &Consumers,
     at: &Location,
     GapDecision { name, replays, was_restored }: GapDecision<'_>,
     gap: String,
     effect: Effect,
-) -> Result<Outcome<GapAcceptance>, Fault> {
-    let (tables, earlier) = (&at.tables, Loss::count(effect, Box::pin(consumers.count_before_declaration(at))).await);
+) -> Result<OperationOutcome<GapAcceptance>, Fault> {
+    let (tables, earlier) =
+        (&at.tables, LostEventCount::count(effect, Box::pin(consumers.count_before_declaration(at))).await);
     let accepted = effect.is_confirmed();
     if accepted {
         tables.decide_unsure_types(name, was_restored).await?;
@@ -183,5 +198,5 @@ async fn decide_about_types(
         repeated: None,
         accepted,
     };
-    Ok(Outcome::of(report).remarks(earlier.remark()).remarks(choice).and(effect.confirm(&what)))
+    Ok(OperationOutcome::of(report).remarks(earlier.remark()).remarks(choice).and(effect.confirm(&what)))
 }

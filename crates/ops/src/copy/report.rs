@@ -10,12 +10,12 @@ use waljet_postgres::installation::{Contents, Unfinished};
 use super::Scope;
 use crate::Effect;
 use crate::consumers::Consumers;
-use crate::consumers::reading::database_name;
+use crate::consumers::reader::database_name;
 
-/// What the command does to a copy.
+/// The changes that `waljet copy` makes to a database.
 #[derive(Debug, Serialize)]
 pub struct Separation {
-    /// The database, without its login.
+    /// The address and name of the database, without credentials.
     pub database: String,
     /// The paused consumers.
     pub consumers: Vec<PausedConsumer>,
@@ -25,8 +25,8 @@ pub struct Separation {
     pub timers: u64,
     /// The waiting events and dead letters of the original, which are removed.
     pub removed_events: Unfinished,
-    /// The rows of the outbox, if a dry run could count them. None takes effect in the copy, whether or not it has in
-    /// the original. Only the original's stream could tell these apart.
+    /// The number of outbox rows, if a dry run could count them. The copy publishes none of them, whether or not the
+    /// original has published them. Only the original's stream could tell the two cases apart.
     pub skipped_rows: Option<u64>,
     /// The slots that came with the copy, which are dropped.
     pub dropped_slots: Vec<String>,
@@ -36,12 +36,12 @@ pub struct Separation {
     pub done: bool,
 }
 
-/// A consumer that gets no events.
+/// A consumer that `waljet copy` has paused.
 #[derive(Debug, Serialize)]
 pub struct PausedConsumer {
-    /// Its name.
+    /// The name of the consumer.
     pub name: String,
-    /// The command after which it gets the events of the copy.
+    /// The command that lets the consumer process the copy's events.
     pub resume: Hint,
 }
 
@@ -69,7 +69,7 @@ impl Separation {
     }
 }
 
-/// Says what is left to do.
+/// Returns the steps that the operator should take next.
 pub(super) fn next_steps(config: &Config, scope: &Scope, contents: &Contents) -> Vec<Hint> {
     let own = database_name(&config.relay.source.connect);
     let mut others: Vec<_> = Consumers::new(config, None).databases.iter().map(database_name).collect();
@@ -77,7 +77,7 @@ pub(super) fn next_steps(config: &Config, scope: &Scope, contents: &Contents) ->
     let repeat = |name| hint!("{name} was not changed; if it is a copy, too: {}", command("copy --database URL --yes"));
     let next = match scope {
         Scope::Dev { .. } => {
-            hint!("next: {}; while it runs, the other commands work in the same folder", command("dev"))
+            hint!("next: {}; while it runs, you can use the other commands in the same directory", command("dev"))
         }
         Scope::Serve { .. } => hint!("next: {}; if it is waiting already, it continues by itself", command("serve")),
         Scope::Configured if contents.has_relay => hint!("next: {}", command("check")),

@@ -1,4 +1,4 @@
-//! The copy's own stream. waljet never empties or deletes a stream for it, because that may be the original's.
+//! Checks and creates the stream of a copy. It never purges or deletes a stream, which might belong to the original.
 
 use waljet_event::Timestamp;
 use waljet_fault::{Fault, shell_operand};
@@ -13,10 +13,10 @@ use waljet_stream::reader::Bounds;
 
 use crate::error::COPY_STREAM;
 
-const OWN_STREAM: &str = "give the copy its own NATS account, or its own nats.stream and beginning of route.subject";
-const USED: &str = "is the one that this database, or its original, has used";
+const OWN_STREAM: &str = "give the copy its own NATS account, or its own nats.stream and route.subject prefix";
+const USED: &str = "has already been used by this database or its original";
 
-/// Refuses a stream that the database has `used`. If a relay is to begin with the stream, it also has to be new.
+/// Rejects a stream whose creation time is in `used`. With `must_be_new`, also rejects one that has stored messages.
 pub(super) async fn check(relay: &RelayOptions, used: &[Timestamp], must_be_new: bool) -> Result<(), Fault> {
     let name = &relay.stream.stream;
     let Some(stream) = read(&relay.nats, name).await? else { return Ok(()) };
@@ -31,13 +31,13 @@ pub(super) async fn check(relay: &RelayOptions, used: &[Timestamp], must_be_new:
     Ok(())
 }
 
-/// Refuses a stream of another service that the database has `used`: the copy would react to events of production.
+/// Rejects another service's stream whose creation time is in `used`: the copy would process production events.
 pub(super) async fn check_others(nats: &NatsOptions, names: &[String], used: &[Timestamp]) -> Result<(), Fault> {
     for name in names {
         let created = read(nats, name).await?.and_then(|stream| stream.created);
         if created.is_some_and(|created| used.contains(&created)) {
-            let hint =
-                "give the copy its own NATS account, or name the streams of the other copies in dispatch.streams";
+            let hint = "give the copy its own NATS account, or list the streams of the other services' copies in \
+                dispatch.streams";
             return Err(refused(name, USED).hint(hint));
         }
     }
@@ -59,7 +59,7 @@ fn refused(name: &str, why: &str) -> Fault {
 pub(super) async fn create(relay: &RelayOptions) -> Result<(), Fault> {
     // The usual hint would suggest the original's stream.
     let with_hint = |fault: Fault| if fault.code == STREAM_OVERLAP { fault.hint(OWN_STREAM) } else { fault };
-    // The journal in the copy is the original's, so the stream does not continue it.
+    // The journal in the copy belongs to the original, so the new stream does not continue it.
     let note = relay.against_refill().is_none().then(waljet_jetstream::Inherited::default);
     waljet_jetstream::init(&relay.nats, &relay.stream, note.as_ref()).await.map(drop).map_err(with_hint)
 }

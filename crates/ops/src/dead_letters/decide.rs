@@ -11,46 +11,46 @@ use waljet_job::{Exit, Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Scope};
 
-use super::{DeadLetters, Filter, Store};
+use super::{DeadLetterBackend, DeadLetters, Filter};
 use crate::error::DEAD_LETTER;
 use crate::history::history_entry;
 use crate::type_filter::{HOW_TO_ASK, check_type};
-use crate::{Caller, Effect, Operation, Outcome};
+use crate::{Caller, Effect, Operation, OperationOutcome};
 
 /// How often [`DeadLetters::wait`] reads the state of the dead letters.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Which dead letters a decision is about.
 #[derive(Debug)]
-pub enum Selection {
-    /// These. Nothing is decided unless all exist and match.
+pub enum DeadLetterSelection {
+    /// The dead letters with these numbers. The decision fails unless all of them exist and match the filter.
     Exactly(Vec<u64>, Filter),
-    /// Those of these that still exist.
+    /// The dead letters with these numbers, ignoring any that no longer exist.
     AnyOf(Vec<u64>),
-    /// All that match. The caller cannot know how many these are, so it has to confirm.
+    /// All dead letters that match. The caller cannot know how many there are, so it must confirm.
     Matching(Filter, Effect),
 }
 
-/// What became of some dead letters.
+/// The results of a retry or discard.
 #[derive(Debug, Default, Serialize)]
 pub struct Decisions {
-    /// Whether all went as requested.
+    /// Whether the operation succeeded for all dead letters.
     pub done: bool,
-    /// The result for each.
+    /// The result for each dead letter.
     pub letters: Vec<LetterResult>,
-    /// Those that are being retried.
+    /// The numbers of the dead letters that are being retried.
     #[serde(skip)]
     pub pending: Vec<u64>,
 }
 
-/// What became of one dead letter.
+/// The result for one dead letter.
 #[derive(Debug, Serialize)]
 pub struct LetterResult {
-    /// Its number.
+    /// The number of the dead letter.
     pub letter: u64,
-    /// Whether it went as requested.
+    /// Whether the operation succeeded.
     pub done: bool,
-    /// The result for a person, such as "is discarded".
+    /// A description of the result, such as "is discarded".
     pub what: Hint,
 }
 
@@ -67,18 +67,23 @@ impl Decisions {
 
 impl DeadLetters<'_> {
     /// Records a retry or a discard, with the caller in the history.
-    pub fn decide(&self, decision: Decision, selection: Selection, caller: Caller) -> Operation<'_, Decisions> {
+    pub fn decide(
+        &self,
+        decision: Decision,
+        selection: DeadLetterSelection,
+        caller: Caller,
+    ) -> Operation<'_, Decisions> {
         Box::pin(async move {
             let found = self.select(&selection, decision).await?;
             let (entry, mut decisions) = (history_entry(caller, decision.name()), Decisions::new());
             for (number, record) in &found {
                 let Some(record) = record else {
-                    decisions.add(*number, (false, "is not there".into()));
+                    decisions.add(*number, (false, "does not exist".into()));
                     continue;
                 };
                 let (done, what) = match self.store.decide(record, decision, &entry).await {
                     Ok(result) => result,
-                    Err(fault) => return Ok(Outcome::of(decisions).missing(vec![fault])),
+                    Err(fault) => return Ok(OperationOutcome::of(decisions).missing(vec![fault])),
                 };
                 if done || record.letter.state == DeadLetterState::Retry {
                     decisions.pending.push(*number);
@@ -86,21 +91,22 @@ impl DeadLetters<'_> {
                 decisions.add(*number, (done, what));
             }
             let none = if found.is_empty() { Some(self.why_none(&selection).await?) } else { None };
-            let is_by_name = matches!(&selection, Selection::Matching(filter, _) if filter.names_events());
+            let is_by_name = matches!(&selection, DeadLetterSelection::Matching(filter, _) if filter.names_events());
             let how_to_ask = (is_by_name && none == Some(self.store.none().into())).then_some(HOW_TO_ASK);
-            let is_bulk_discard = decision == Decision::Discard && matches!(selection, Selection::Matching(..));
+            let is_bulk_discard =
+                decision == Decision::Discard && matches!(selection, DeadLetterSelection::Matching(..));
             let took_more = (is_bulk_discard && not_dead(&found) > 0)
                 .then(|| format!("these were {}; --only-dead keeps those that wait", counted(&found)));
-            Ok(Outcome::of(decisions).remarks(took_more).remarks(none).remarks(how_to_ask))
+            Ok(OperationOutcome::of(decisions).remarks(took_more).remarks(none).remarks(how_to_ask))
         })
     }
 
-    /// Says why nothing was selected. An event that is named by its id may be there, in another state.
-    async fn why_none(&self, selection: &Selection) -> Result<Hint, Fault> {
+    /// Explains why nothing was selected. An event that was specified by id may exist in another state.
+    async fn why_none(&self, selection: &DeadLetterSelection) -> Result<Hint, Fault> {
         let mut why = Hint::from(self.store.none());
-        if let Selection::Matching(filter @ Filter { id: Some(_), .. }, _) = selection {
+        if let DeadLetterSelection::Matching(filter @ Filter { id: Some(_), .. }, _) = selection {
             let each = |record: DeadLetterRecord| {
-                if filter.takes(&record) {
+                if filter.matches(&record) {
                     why = hint!(
                         "this event is number {}, which {}",
                         record.number.to_string(),
@@ -113,20 +119,20 @@ impl DeadLetters<'_> {
         Ok(why)
     }
 
-    /// Finds the dead letters. Of those that were not named, only the ones that the decision can change.
+    /// Finds the selected dead letters. A filter selects only those that the decision can change.
     async fn select(
         &self,
-        selection: &Selection,
+        selection: &DeadLetterSelection,
         decision: Decision,
     ) -> Result<Vec<(u64, Option<DeadLetterRecord>)>, Failure> {
         match selection {
-            Selection::AnyOf(numbers) => {
+            DeadLetterSelection::AnyOf(numbers) => {
                 let found = self.numbered(numbers).await?;
                 Ok(numbers.iter().map(|number| (*number, found.get(number).cloned())).collect())
             }
-            Selection::Exactly(numbers, filter) => {
+            DeadLetterSelection::Exactly(numbers, filter) => {
                 let found = self.numbered(numbers).await?;
-                if let Some((number, _)) = found.iter().find(|(_, record)| !filter.takes(record)) {
+                if let Some((number, _)) = found.iter().find(|(_, record)| !filter.matches(record)) {
                     let what = format!("entry {number} exists, but the other options of this command exclude it");
                     let show = self.store.command(&format!("show {number}"));
                     return Err(Failure::usage([halt(DEAD_LETTER, what).hint(show)]));
@@ -136,16 +142,16 @@ impl DeadLetters<'_> {
                 }
                 Ok(found.into_iter().map(|(number, record)| (number, Some(record))).collect())
             }
-            Selection::Matching(filter, effect) => {
+            DeadLetterSelection::Matching(filter, effect) => {
                 let mut found = Vec::new();
-                // Those that wait only for the end of a pause have copies, which an erasure has to reach.
+                // Events that wait only for a paused target have stored copies, which erasing an aggregate must remove.
                 let takes_waiting = decision == Decision::Discard
                     && filter.aggregate.is_some()
-                    && matches!(&self.store, Store::Target(_, target) if target.paused);
+                    && matches!(&self.store, DeadLetterBackend::Target(_, target) if target.paused);
                 let has_failed = |state| state != DeadLetterState::Parked;
                 let can_change = |state| self.store.allows(decision, state) && (takes_waiting || has_failed(state));
                 let each = |record: DeadLetterRecord| {
-                    if filter.takes(&record) {
+                    if filter.matches(&record) {
                         found.push((record.number, Some(record)));
                     }
                 };
@@ -178,24 +184,27 @@ impl DeadLetters<'_> {
         Ok(found)
     }
 
-    /// Waits until dead letters that are retried have succeeded, or have failed and get no further try in time.
+    /// Waits until each retried dead letter has succeeded, or has failed and has no further attempt within `limit`.
     pub fn wait(&self, mut pending: Vec<u64>, limit: Duration) -> Operation<'_, Decisions> {
         let deadline = Instant::now() + limit;
         let (succeeded, failed, hint) = match self.store {
-            Store::Relay(_) => (
+            DeadLetterBackend::Relay(_) => (
                 "published",
-                "was refused",
-                hint!("{} says whether the relay runs, and what it waits for", command("status")),
+                "was rejected",
+                hint!("{} shows whether the relay is running, and what it is waiting for", command("status")),
             ),
-            Store::Consumer(..) => (
+            DeadLetterBackend::Consumer(..) => (
                 "processed",
                 "failed",
                 hint!("check that the consumer runs and is not paused: {}", command("consumers")),
             ),
-            Store::Target(..) => (
+            DeadLetterBackend::Target(..) => (
                 "delivered",
                 "failed",
-                hint!("check that the deliverer runs; to try a failing event now: {}", command("targets resume NAME")),
+                hint!(
+                    "check that the deliverer is running; to retry a failing event now: {}",
+                    command("targets resume NAME")
+                ),
             ),
         };
         Box::pin(async move {
@@ -220,20 +229,20 @@ impl DeadLetters<'_> {
                 }
                 if pending.is_empty() {
                     let exit = if results.done { Exit::Done } else { Exit::Failed };
-                    return Ok(Outcome { exit, ..Outcome::of(results) });
+                    return Ok(OperationOutcome { exit, ..OperationOutcome::of(results) });
                 }
                 if Instant::now() >= deadline {
                     let what =
                         format!("{} dead letters were not {succeeded} within {} s", pending.len(), limit.as_secs());
-                    return Ok(Outcome::of(results).missing(vec![halt(DEAD_LETTER, what).hint(hint)]));
+                    return Ok(OperationOutcome::of(results).missing(vec![halt(DEAD_LETTER, what).hint(hint)]));
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         })
     }
 }
 
-/// An id alone can mean `order/42` and `user/42`. Events are not given up on such a guess.
+/// Rejects an ambiguous aggregate id: `42` can mean both `order/42` and `user/42`, and a discard must not guess.
 fn check_one_aggregate(filter: &Filter, found: &[(u64, Option<DeadLetterRecord>)]) -> Result<(), Failure> {
     let Some(aggregate) = &filter.aggregate else { return Ok(()) };
     let events = found.iter().filter_map(|(_, record)| Some(&record.as_ref()?.letter.event));
@@ -244,16 +253,16 @@ fn check_one_aggregate(filter: &Filter, found: &[(u64, Option<DeadLetterRecord>)
     }
     let what =
         format!("nothing was discarded: {aggregate:?} is the id of aggregates of the types {types:?}, expected one");
-    Err(Failure::usage([halt(DEAD_LETTER, what).hint("name the type, too: --aggregate TYPE/ID")]))
+    Err(Failure::usage([halt(DEAD_LETTER, what).hint("specify the type, too: --aggregate TYPE/ID")]))
 }
 
-/// Says how many dead letters these are, and how many other events.
+/// Describes how many of the selected entries are dead letters, and how many are other events.
 fn counted(selected: &[(u64, Option<DeadLetterRecord>)]) -> String {
     let others = not_dead(selected);
     let dead = selected.len() - others;
     match others {
         0 => format!("{dead} dead letters"),
-        _ => format!("{dead} dead letters and {others} events that wait for their next try"),
+        _ => format!("{dead} dead letters and {others} events that wait for their next attempt"),
     }
 }
 

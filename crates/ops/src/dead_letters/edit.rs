@@ -1,4 +1,4 @@
-//! Corrects a dead letter.
+//! `waljet dead-letters edit`: corrects the fields, subject or payload of a dead letter before it is retried.
 
 use std::path::PathBuf;
 
@@ -8,54 +8,54 @@ use waljet_job::{Failure, halt};
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{COLUMN_FIELD, Edit};
 
-use super::{DeadLetters, LetterResult, Store, payload};
+use super::{DeadLetterBackend, DeadLetters, LetterResult, payload};
 use crate::error::DEAD_LETTER;
 use crate::history::history_entry;
-use crate::{Caller, Operation, Outcome};
+use crate::{Caller, Operation, OperationOutcome};
 
-/// More than the headers that the relay adds to a message, in bytes.
-const OWN_HEADERS: usize = 1024;
+/// An upper bound on the size of the headers that the relay adds to a message.
+const RELAY_HEADER_BYTES: usize = 1024;
 /// The largest message of the built-in NATS server, which has the default limit.
-const LARGEST_BUILT_IN: usize = 1 << 20;
+const BUILT_IN_MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// The changes of one dead letter.
 #[derive(Debug)]
 pub struct EditRequest {
-    /// Its number.
+    /// The number of the dead letter.
     pub number: u64,
     /// Text fields by name; `None` for NULL.
     pub fields: Vec<(String, Option<String>)>,
-    /// The subject, instead of the route's; with an empty one, the route decides again.
+    /// A subject that overrides the route. An empty string removes the override.
     pub subject: Option<String>,
-    /// Its payload.
+    /// The new payload.
     pub payload: NewPayload,
-    /// For the history.
+    /// Who makes the edit, for the dead letter's history.
     pub caller: Caller,
 }
 
-/// What becomes of the payload.
+/// How an edit changes the payload.
 #[derive(Debug)]
 pub enum NewPayload {
-    /// It stays.
+    /// Keep the payload.
     Unchanged,
-    /// It becomes NULL.
+    /// Set the payload to NULL.
     Null,
     /// The content of a file, which has to be JSON if the payload was. `-` is standard input.
     Checked(PathBuf),
-    /// The content of a file, whatever it is.
+    /// The content of a file, without validation.
     Unchecked(PathBuf),
 }
 
 impl DeadLetters<'_> {
-    /// Changes a dead letter, and says whether it can be published now. What was there before is kept.
+    /// Edits a dead letter, and reports whether it can be published now. The previous values are kept.
     pub fn edit(&self, request: EditRequest) -> Operation<'_, LetterResult> {
         Box::pin(async move {
             let EditRequest { number, fields, subject, payload, caller } = request;
             let mut remarks = Vec::new();
             let edit = Edit { fields, subject, payload: self.new_payload(number, &payload, &mut remarks).await? };
             if edit == Edit::default() {
-                let hint = "--set, --null, --payload, --no-payload or --subject";
-                return Err(Failure::usage([halt(DEAD_LETTER, "no change is given").hint(hint)]));
+                let hint = "add --set, --null, --payload, --no-payload or --subject";
+                return Err(Failure::usage([halt(DEAD_LETTER, "no change was specified").hint(hint)]));
             }
             self.check_columns(&edit)?;
             let record = self.store.one(number).await?;
@@ -66,11 +66,11 @@ impl DeadLetters<'_> {
                 return Err(halt(DEAD_LETTER, format!("dead letter {number} cannot be edited")).hint(why).into());
             }
             let (may_succeed, what) = match self.store {
-                Store::Relay(_) => self.prospect(number).await?,
-                Store::Consumer(..) | Store::Target(..) => (true, "is changed".to_owned()),
+                DeadLetterBackend::Relay(_) => self.publish_outlook(number).await?,
+                DeadLetterBackend::Consumer(..) | DeadLetterBackend::Target(..) => (true, "is changed".to_owned()),
             };
             remarks.extend(may_succeed.then(|| self.store.command(&format!("retry {number}"))));
-            Ok(Outcome::of(LetterResult { letter: number, done: true, what: what.into() }).remarks(remarks))
+            Ok(OperationOutcome::of(LetterResult { letter: number, done: true, what: what.into() }).remarks(remarks))
         })
     }
 
@@ -108,13 +108,13 @@ impl DeadLetters<'_> {
         }
         let json = payload::json(file, &content).map_err(usage)?;
         if json.len() < content.len() {
-            remarks.push("the byte-order mark of the file is left out, because JSON has none".into());
+            remarks.push("the byte-order mark of the file was removed, because JSON does not allow one".into());
         }
         Ok(Some(Some(json)))
     }
 
-    /// Returns whether the relay may be able to publish a dead letter now, and says why.
-    async fn prospect(&self, number: u64) -> Result<(bool, String), Fault> {
+    /// Returns whether the relay may now be able to publish a dead letter, with an explanation.
+    async fn publish_outlook(&self, number: u64) -> Result<(bool, String), Fault> {
         let refused = |why: String| (false, format!("is changed, and still cannot be published: {why}"));
         let record = self.store.one(number).await?;
         let subject = match self.preview(&record).await? {
@@ -122,12 +122,12 @@ impl DeadLetters<'_> {
             Err(error) => return Ok(refused(error.to_string())),
         };
         let size = self.store.payload(number).await?.map_or(0, |payload| payload.len());
-        let headers = record.letter.event.headers.as_ref().map_or(0, Bytes::len) + OWN_HEADERS;
-        let sizes = |limit| format!("its payload has {size} bytes, and the broker accepts {limit} with the headers");
+        let headers = record.letter.event.headers.as_ref().map_or(0, Bytes::len) + RELAY_HEADER_BYTES;
+        let sizes = |limit| format!("its payload has {size} bytes, and NATS accepts {limit} including the headers");
         let possible = format!("can be published now, to {subject}");
         let relay = &self.config.relay;
         let largest = if self.config.servers.is_store_elsewhere {
-            Some(LARGEST_BUILT_IN)
+            Some(BUILT_IN_MAX_MESSAGE_BYTES)
         } else {
             waljet_jetstream::largest_message(&relay.nats, &relay.stream.stream).await
         };
@@ -137,7 +137,7 @@ impl DeadLetters<'_> {
                 (true, format!("is changed, and may be too large: {}", sizes(limit)))
             }
             Some(_) => (true, possible),
-            None => (true, format!("{possible}, unless it is too large: the broker did not answer")),
+            None => (true, format!("{possible}, unless it is too large: NATS did not respond")),
         })
     }
 }

@@ -7,7 +7,7 @@ use waljet_pipeline::dead_letter::DeadLetterRecord;
 
 use crate::type_filter::names_type;
 
-/// Conditions that all have to hold. The default takes everything.
+/// Conditions that must all hold. The default filter matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// The id of the event. It also selects the copies that `waljet replay` has made of it.
@@ -16,25 +16,25 @@ pub struct Filter {
     pub aggregate: Option<String>,
     /// The type of the event.
     pub event_type: Option<String>,
-    /// Its tenant.
+    /// The tenant of the event.
     pub tenant: Option<String>,
     /// The error code.
     pub code: Option<String>,
-    /// It became a dead letter at this time or later.
+    /// Matches events that became dead letters at this time or later.
     pub since: Option<Timestamp>,
-    /// It became a dead letter before this time.
+    /// Matches events that became dead letters before this time.
     pub until: Option<Timestamp>,
-    /// It is not tried any more.
+    /// Matches only events that are no longer retried.
     pub only_dead: bool,
 }
 
 impl Filter {
-    /// Returns whether it has a text that somebody has pasted.
+    /// Returns whether the filter contains an id, aggregate or type that the user entered.
     pub(super) fn names_events(&self) -> bool {
         self.id.is_some() || self.aggregate.is_some() || self.event_type.is_some()
     }
 
-    pub(super) fn takes(&self, record: &DeadLetterRecord) -> bool {
+    pub(super) fn matches(&self, record: &DeadLetterRecord) -> bool {
         let event = &record.letter.event;
         // A value that is not UTF-8 is compared as it is shown.
         let text = |value: &Option<Bytes>| value.as_deref().map(|value| String::from_utf8_lossy(value).into_owned());

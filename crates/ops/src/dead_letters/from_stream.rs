@@ -1,4 +1,4 @@
-//! Completes the events of a target that have no copy in the database.
+//! Fills in missing fields of a webhook target's waiting events from the stream, if the database has no copy of them.
 //!
 //! An event that only waits gets its copy after a while, and only with `retention.stream`. Until then, its row has no
 //! tenant and no headers, and its id may be cut off. The stream has all of that.
@@ -17,13 +17,13 @@ use waljet_stream::StoredHead;
 use waljet_stream::reader::{Position, Stream};
 
 use super::waiting::{head_of, record_of_target};
-use super::{DeadLetters, Store};
+use super::{DeadLetterBackend, DeadLetters};
 use crate::webhooks;
 
-/// How many messages are read at once. Each comes with its payload.
-const AT_ONCE: usize = 16;
-/// How long NATS may take to connect. The rows are listed without it, and the page waits only a little longer.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+/// The maximum number of concurrent reads. Each returns a message with its payload.
+const MAX_CONCURRENT_READS: usize = 16;
+/// The timeout for opening the stream. After it, the rows are listed anyway, before the status page times out.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl DeadLetters<'_> {
     /// Reads the dead letters in the states that are wanted, in the order of their numbers. The first `complete` of
@@ -35,7 +35,7 @@ impl DeadLetters<'_> {
         complete: usize,
         mut each: impl FnMut(DeadLetterRecord),
     ) -> Result<Option<String>, Fault> {
-        let Store::Target(targets, target) = &self.store else {
+        let DeadLetterBackend::Target(targets, target) = &self.store else {
             let each = |record: DeadLetterRecord| {
                 if is_wanted(record.letter.state) {
                     each(record);
@@ -54,14 +54,15 @@ impl DeadLetters<'_> {
     }
 }
 
-/// An event that the stream does not have any more stays as it is.
+/// Reads the subject and headers of each event from the stream. Events that the stream no longer has stay unchanged.
 async fn read_heads(config: &Config, mut events: Vec<&mut WaitingEvent>) -> Result<(), Fault> {
     if events.is_empty() {
         return Ok(());
     }
-    let silent = |_| Fault::new(STREAM, format!("the stream could not be opened within {} s", CONNECT_TIME.as_secs()));
-    let stream = timeout(CONNECT_TIME, webhooks::events(config)).await.map_err(silent)??;
-    for some in events.chunks_mut(AT_ONCE) {
+    let silent =
+        |_| Fault::new(STREAM, format!("the stream could not be opened within {} s", CONNECT_TIMEOUT.as_secs()));
+    let stream = timeout(CONNECT_TIMEOUT, webhooks::events(config)).await.map_err(silent)??;
+    for some in events.chunks_mut(MAX_CONCURRENT_READS) {
         let reads: Vec<_> = some.iter_mut().map(|event| read_head(&stream, event)).collect();
         try_join_all(reads).await?;
     }

@@ -1,4 +1,4 @@
-//! The new payload of a dead letter, from a file that an editor has saved.
+//! Reads and validates the file that contains the new payload of a dead letter.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use waljet_tls::{as_text, read_limited};
 
 use crate::error::DEAD_LETTER;
 
-/// The largest payload of an edit, in bytes. No stream in files stores a larger message.
+/// The maximum size of an edited payload. A stream with file storage cannot store a larger message.
 const MAX_EDITED_PAYLOAD_BYTES: usize = 32 << 20;
 
 /// Reads a file, or standard input for `-`.
@@ -30,7 +30,7 @@ pub(super) fn is_json(payload: &[u8]) -> bool {
     std::str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
 
-/// Returns whether consumers expect JSON in place of this payload. It may be a dead letter because its JSON is broken.
+/// Returns whether a payload was meant to be JSON. It may have become a dead letter because its JSON is malformed.
 pub(super) fn is_meant_as_json(payload: &[u8]) -> bool {
     let text = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
     matches!(text.trim_ascii_start(), [b'{' | b'[', ..]) || is_json(text)
@@ -39,8 +39,11 @@ pub(super) fn is_meant_as_json(payload: &[u8]) -> bool {
 /// Returns the JSON in the content of a file.
 pub(super) fn json(file: &Path, content: &Bytes) -> Result<Bytes, Fault> {
     let fault = || {
-        halt(DEAD_LETTER, format!("the payload in {file:?} is not JSON, expected JSON as before; nothing is changed"))
-            .hint("correct the file, or add --not-json if the consumers can read it as it is")
+        halt(
+            DEAD_LETTER,
+            format!("the payload in {file:?} is not JSON, expected JSON like the original; nothing is changed"),
+        )
+        .hint("correct the file, or add --not-json if the consumers can read it as it is")
     };
     let text = as_text(content).map_err(|error| fault().cause(error))?;
     serde_json::from_str::<IgnoredAny>(text).map_err(|error| fault().cause(error))?;

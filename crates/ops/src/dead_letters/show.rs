@@ -1,4 +1,4 @@
-//! One dead letter with its error and history, without the values that must stay hidden.
+//! `waljet dead-letters show`: reports one dead letter with its error and history, and redacts sensitive values.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,16 +14,16 @@ use waljet_pipeline::dead_letter::{COLUMN_FIELD, Change, DeadLetterRecord, Histo
 use waljet_pipeline::error::{SAME_ID, same_id_hint};
 use waljet_pipeline::{CloudEventMode, CloudEventOptions, DeadLetterState, EventError, preview};
 
-use super::{DeadLetters, Store, Summary};
+use super::{DeadLetterBackend, DeadLetters, Summary};
 use crate::error::DEAD_LETTER;
 use crate::history::time_text;
 use crate::redaction::HIDDEN;
-use crate::{ExactJson, Operation, Outcome};
+use crate::{ExactJson, Operation, OperationOutcome};
 
 /// Which dead letter is shown, and how much of it.
 #[derive(Debug)]
 pub struct ShowRequest {
-    /// Its number.
+    /// The number of the dead letter.
     pub number: u64,
     /// Whether the values of the payload, the headers and the columns are shown, except those that
     /// `dead_letter.redact` names.
@@ -32,10 +32,10 @@ pub struct ShowRequest {
     pub save: Option<PathBuf>,
 }
 
-/// All that is known of a dead letter.
+/// The full details of a dead letter.
 #[derive(Debug, Serialize)]
 pub struct Details {
-    /// What a list shows.
+    /// The fields that also appear in a list.
     #[serde(flatten)]
     pub summary: Summary,
     /// The subject that an edit has set.
@@ -45,17 +45,17 @@ pub struct Details {
     /// The payload, if it was requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub payload: Option<ExactJson>,
-    /// The subject that it would be published to now.
+    /// The subject to which the event would be published now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_go_to: Option<String>,
-    /// Why it would be refused again.
+    /// Why the event would be rejected again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_be_refused: Option<String>,
-    /// Who did what with it, oldest first.
+    /// The operators' actions on the dead letter, oldest first.
     pub history: Vec<HistoryEntry>,
-    /// The last tries in which a consumer's handler has failed, oldest first.
+    /// The most recent failed attempts of a consumer's handler, oldest first.
     pub last_tries: Vec<FailedTry>,
-    /// Where the error of the last one has arisen, if the handler's library has said so.
+    /// The stack trace of the last error, if the client library reported one.
     pub stack: Option<String>,
 }
 
@@ -74,14 +74,14 @@ pub struct ExplainedDeadLetter {
     pub hint: Option<Hint>,
 }
 
-/// A try of a handler that has had no effect.
+/// A failed attempt of a handler.
 #[derive(Debug, Serialize)]
 pub struct FailedTry {
-    /// The number that the handler was told. A try that does not count has the same one as the next.
+    /// The attempt number that the handler saw. An attempt that does not count has the same number as the next one.
     pub attempt: u32,
-    /// When it has failed.
+    /// When the attempt failed.
     pub at: String,
-    /// Why.
+    /// The error message.
     pub error: String,
 }
 
@@ -105,7 +105,7 @@ impl DeadLetters<'_> {
                 saved = Some(format!("{} written to {}", human_bytes(payload.len() as u64), file.display()));
             }
             let would = match (&self.store, record.letter.state) {
-                (Store::Relay(_), DeadLetterState::Dead) => Some(self.preview(&record).await?),
+                (DeadLetterBackend::Relay(_), DeadLetterState::Dead) => Some(self.preview(&record).await?),
                 _ => None,
             };
             let hint = would.as_ref().map(|would| self.hint(&record, would.as_ref().err()));
@@ -118,12 +118,12 @@ impl DeadLetters<'_> {
             }
             let is_binary = values && payload.as_ref().is_some_and(|payload| str::from_utf8(payload).is_err());
             let remark = saved.or_else(|| is_binary.then(|| "--save FILE writes the payload".to_owned()));
-            let tries = self.store.last_tries(number).await?;
+            let attempts = self.store.last_tries(number).await?;
             let hidden = |text: &str| self.redaction.text(text).into_owned();
-            let stack = tries.last().and_then(|last| last.stack.as_deref()).map(hidden);
+            let stack = attempts.last().and_then(|last| last.stack.as_deref()).map(hidden);
             let shown = |StoredTry { attempt, at, error, .. }| FailedTry { attempt, at, error: hidden(&error) };
             let details = Details {
-                last_tries: tries.into_iter().map(shown).collect(),
+                last_tries: attempts.into_iter().map(shown).collect(),
                 stack,
                 summary: self.summary(&record),
                 headers: record.letter.event.headers.as_deref().map(|column| self.headers(column, values)),
@@ -133,7 +133,7 @@ impl DeadLetters<'_> {
                 subject: record.letter.subject,
                 history: self.history(record.history, values),
             };
-            Ok(Outcome::of(ExplainedDeadLetter { details, columns, hint }).remarks(remark))
+            Ok(OperationOutcome::of(ExplainedDeadLetter { details, columns, hint }).remarks(remark))
         })
     }
 
@@ -152,13 +152,14 @@ impl DeadLetters<'_> {
         }
     }
 
-    /// Describes a dead letter without the values that must stay hidden. Only the error of a handler can have one.
+    /// Summarizes a dead letter with sensitive values redacted. Of the errors, only a handler's can contain such
+    /// values.
     pub(super) fn summary(&self, record: &DeadLetterRecord) -> Summary {
         let (letter, event) = (&record.letter, &record.letter.event);
         let field = |name, value: &Option<Bytes>| {
             value.as_deref().map(|value| self.redaction.column(name, String::from_utf8_lossy(value)))
         };
-        let is_of_handler = matches!(self.store, Store::Consumer(..));
+        let is_of_handler = matches!(self.store, DeadLetterBackend::Consumer(..));
         Summary {
             letter: record.number,
             state: letter.state,
@@ -181,11 +182,11 @@ impl DeadLetters<'_> {
         }
     }
 
-    /// Returns the subject that a dead letter would be published to now, or why it would not. The broker's limits are
-    /// not known here.
+    /// Returns the subject to which a dead letter would be published now, or why it would be rejected. Does not check
+    /// the limits of NATS.
     pub(super) async fn preview(&self, record: &DeadLetterRecord) -> Result<Result<String, EventError>, Fault> {
         let (relay, mut letter) = (&self.config.relay, record.letter.clone());
-        // Elsewhere the payload makes no difference.
+        // Load the payload only if it can affect the result.
         let structured = |options: &CloudEventOptions| options.mode == CloudEventMode::Structured;
         let is_checked = relay.outbox.tables.iter().any(|table| {
             table.json_only || table.columns.template_columns().any(|name| *name == table.columns.payload)
@@ -196,7 +197,8 @@ impl DeadLetters<'_> {
         Ok(preview(&relay.message_options(), &letter).map(|subject| subject.to_string()))
     }
 
-    /// Shows the event's own headers. What cannot be read as members may hold any of them, so it is hidden as a whole.
+    /// Redacts the event's own headers. A value that is not a JSON object may contain any secret, so all of it is
+    /// hidden.
     fn headers(&self, column: &[u8], shows_values: bool) -> ExactJson {
         let hidden = || ExactJson::Text(HIDDEN.to_owned());
         match self.redaction.payload(column) {

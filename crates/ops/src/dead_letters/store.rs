@@ -17,9 +17,9 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 use super::waiting::{edited_head, record, record_of_target};
 use crate::error::{CONSUMER_HANDLER, DEAD_LETTER};
 
-/// Where the dead letters are.
+/// The storage behind one dead-letter queue.
 #[allow(clippy::large_enum_variant, reason = "a command has one")]
-pub(super) enum Store {
+pub(super) enum DeadLetterBackend {
     /// Events that cannot be published.
     Relay(RelayDeadLetters),
     /// Events for which a consumer's handler fails.
@@ -28,7 +28,7 @@ pub(super) enum Store {
     Target(Targets, TargetRow),
 }
 
-impl Store {
+impl DeadLetterBackend {
     /// Reads dead letters in the order of their numbers, without their payloads.
     pub(super) async fn list(&self, scope: &Scope, mut each: impl FnMut(DeadLetterRecord)) -> Result<(), Fault> {
         match self {
@@ -58,7 +58,7 @@ impl Store {
         }
     }
 
-    /// Reads the last failed tries of an event. Only a consumer keeps them in its row.
+    /// Reads the most recent failed attempts of an event. Only consumers store them.
     pub(super) async fn last_tries(&self, number: u64) -> Result<Vec<StoredTry>, Fault> {
         match self {
             Self::Consumer(tables, consumer) => tables.last_tries(consumer, number).await,
@@ -66,13 +66,13 @@ impl Store {
         }
     }
 
-    /// Returns whether a decision can change a dead letter in this state. Only a consumer can try an event earlier.
+    /// Returns whether a decision can change a dead letter in this state. Only a consumer can bring a retry forward.
     pub(super) fn allows(&self, decision: Decision, state: DeadLetterState) -> bool {
         decision.from(state).is_some() || matches!((self, state), (Self::Consumer(..), DeadLetterState::Retry))
     }
 
-    /// Reads how long it is until the next try of each of a consumer's events that has had no effect yet. Such an event
-    /// is not listed while it only waits for its turn.
+    /// Reads the time until the next attempt of each unprocessed event of a consumer. An event that is merely queued
+    /// appears here, but not in [`Self::list`].
     pub(super) async fn next_tries(&self, numbers: &[u64]) -> Result<BTreeMap<u64, Duration>, Fault> {
         match self {
             Self::Consumer(tables, consumer) => tables.next_tries(consumer, numbers).await,
@@ -80,7 +80,7 @@ impl Store {
         }
     }
 
-    /// Records a decision. Returns whether that was possible, and the result for a person.
+    /// Records a decision. Returns whether that was possible, and a description of the result.
     pub(super) async fn decide(
         &self,
         record: &DeadLetterRecord,
@@ -120,10 +120,10 @@ impl Store {
         }
     }
 
-    /// Says why nothing can be decided about a dead letter.
+    /// Explains why a dead letter in its current state cannot be retried, discarded or edited.
     pub(super) fn why_not(&self, record: &DeadLetterRecord) -> Hint {
         let why = match (record.letter.state, self) {
-            (DeadLetterState::Dead, _) => "was changed by somebody else in the meantime: look at it again",
+            (DeadLetterState::Dead, _) => "was changed by somebody else in the meantime: check it again",
             (DeadLetterState::Parked, Self::Relay(_)) => {
                 "waits for an earlier dead letter, and is published after that"
             }
@@ -141,17 +141,20 @@ impl Store {
         why.into()
     }
 
-    /// Says that nothing matches, so that nobody takes it for all parts.
+    /// Returns the remark for an empty result. It mentions the relay, so that it is not read as covering all queues.
     pub(super) fn none(&self) -> String {
         let whose = if matches!(self, Self::Relay(_)) { " at the relay" } else { "" };
         format!("there are none{whose}")
     }
 
     pub(super) fn missing(&self, number: u64) -> Fault {
-        let others =
-            if matches!(self, Self::Relay(_)) { "; for other parts, add --consumer NAME or --target NAME" } else { "" };
+        let others = if matches!(self, Self::Relay(_)) {
+            "; for a consumer or a webhook target, add --consumer NAME or --target NAME"
+        } else {
+            ""
+        };
         halt(DEAD_LETTER, format!("there is no dead letter {number}"))
-            .hint(hint!("{}{others}", self.command("list --all")))
+            .hint(hint!("to see the numbers, run {}{others}", self.command("list --all")))
     }
 
     /// Returns a command for this store. Without `--consumer`, the same number would be a dead letter of the relay.

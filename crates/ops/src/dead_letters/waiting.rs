@@ -1,5 +1,5 @@
-//! The waiting events of a consumer or a target in the form of the relay's dead letters, so that the same commands work
-//! on all.
+//! Converts the waiting events of a consumer or target to the relay's dead-letter format, so that the same commands
+//! work for all three.
 
 use std::borrow::Cow;
 
@@ -18,8 +18,8 @@ use waljet_stream::{Event, StoredHead};
 use crate::error::DEAD_LETTER;
 use crate::history::SKIP;
 
-/// The fields that can be edited, with their headers. The id and the aggregate decide about duplicates and order, so
-/// they stay.
+/// The editable fields, with their headers. The id and the aggregate determine deduplication and order, so they cannot
+/// be edited.
 const EDITABLE: [(&str, &str); 3] = [
     ("event_type", headers::EVENT_TYPE),
     ("tenant_id", headers::TENANT_ID),
@@ -30,7 +30,7 @@ const EDITABLE: [(&str, &str); 3] = [
 const NO_POSITION: Position =
     Position { history: History { system_id: 0, timeline: 0 }, commit_lsn: Lsn::ZERO, ordinal: 0 };
 
-/// A row that cannot be read is listed without values, so that it can be discarded.
+/// Parses the stored subject and headers. A malformed row gets empty values, so that it can be listed and discarded.
 pub(super) fn head_of(waiting: &WaitingEvent) -> StoredHead {
     StoredHead::parse(&waiting.head).unwrap_or_default()
 }
@@ -79,7 +79,7 @@ pub(crate) fn record(waiting: WaitingEvent, code: Code) -> DeadLetterRecord {
     DeadLetterRecord { number, letter, payload_bytes, last_at: changed_at, sequence, history }
 }
 
-/// Like [`record`], for a target. A paused one also has events that wait although nothing has failed.
+/// Like [`record`], for a target. A paused target also has waiting events that have not failed.
 pub(super) fn record_of_target(waiting: WaitingEvent, target: &TargetRow) -> DeadLetterRecord {
     if target.paused && waiting.state == DeadLetterState::Parked {
         return record(WaitingEvent { error: Some("the target is paused".to_owned()), ..waiting }, PAUSED);
@@ -103,7 +103,7 @@ pub(crate) fn edited_head(before: &WaitingEvent, edit: &Edit, entry: &mut Histor
         let before = if is_tenant { event.tenant_id() } else { event.header(header) };
         entry.changes.push(Change { field: field.clone(), before: before.map(Cow::into_owned), after: value.clone() });
         set_header(&mut head, header, value.as_deref());
-        // If the message has the tenant column, that decides. It is empty for an event without a tenant.
+        // The header of the tenant column takes precedence if present. It is empty for an event without a tenant.
         if is_tenant && event.header(headers::OWN_TENANT_ID).is_some() {
             set_header(&mut head, headers::OWN_TENANT_ID, Some(value.as_deref().unwrap_or_default()));
         }

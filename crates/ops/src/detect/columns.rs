@@ -1,4 +1,4 @@
-//! Decides which column is which part of an event.
+//! Guesses which column of a table holds which field of an event, from column names, types and sampled values.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,7 @@ const DOCUMENTS: &str = "jsonb json bytea text xml";
 pub(super) const KEYS: &str = "uuid text int8 int4 int2 numeric";
 pub(super) const TIMES: &str = "timestamptz timestamp";
 
-/// The columns without which a table is no outbox.
+/// The columns that every outbox table must have.
 #[derive(Clone, Copy)]
 pub(super) struct Essentials<'a> {
     pub(super) id: Option<&'a SampledColumn>,
@@ -32,8 +32,8 @@ impl<'a> Essentials<'a> {
     }
 }
 
-/// The stream drops an event whose id it has seen. So a constraint counts for more than a name: an `event_id` may also
-/// be that of a concert, or be shared by one row for each receiver.
+/// Chooses the id column. The stream drops events with duplicate ids, so a unique constraint outweighs the name: an
+/// `event_id` may also identify a concert, or be shared by one row per recipient.
 fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
     let fits = |column: &&SampledColumn| has_type(column, KEYS) && is_distinct(column);
     let is_certain = |column: &&SampledColumn| column.is_unique && (!column.is_nullable || column.default.is_some());
@@ -46,7 +46,7 @@ fn id(columns: &[SampledColumn]) -> Option<&SampledColumn> {
         .or_else(|| columns.iter().filter(fits).find(|column| column.is_serial))
 }
 
-/// Returns whether each row has a value of its own. A service can write others even into a serial column.
+/// Returns whether all sampled values are set and distinct. A service can write duplicates even into a serial column.
 pub(super) fn is_distinct(column: &SampledColumn) -> bool {
     is_filled(column) && texts(column).collect::<HashSet<_>>().len() == column.values.len()
 }
@@ -57,16 +57,16 @@ fn payload(columns: &[SampledColumn]) -> Option<&SampledColumn> {
         has_json || has_type(column, "jsonb json bytea")
     };
     let by_name = || named(columns, names::PAYLOAD).filter(|column| has_type(column, DOCUMENTS));
-    // A text with a name such as `event` is rather the type, unless it has JSON.
+    // A text column with a name such as `event` more likely holds the type, unless it contains JSON.
     let is_likely = |column: &&SampledColumn| is_document(column) || !is_one_of(&column.name, names::EVENT_TYPE);
     let others = || columns.iter().filter(is_document).find(|column| !is_one_of(&column.name, names::HEADERS));
     by_name().find(is_likely).or_else(others).or_else(|| by_name().next())
 }
 
-/// The column for one part of an event.
+/// The column chosen for one field of an event, with comments that the user should check.
 #[derive(Clone, Debug)]
 pub(super) struct ColumnChoice {
-    /// Its name, a constant after `=`, or empty for none. Without the key, the default preset's column would be expected.
+    /// A column name, a constant after `=`, or empty for none. An omitted key would mean the default preset's column.
     pub(super) name: String,
     pub(super) doubts: Vec<String>,
 }
@@ -136,7 +136,7 @@ impl<'a> ColumnPlan<'a> {
             key: key(columns, essentials),
             payload: column(payload).doubt_if(
                 !payload.is_some_and(|payload| is_one_of(&payload.name, names::PAYLOAD)),
-                "No name says which column is the body of the message.",
+                "No column name identifies the body of the message, so this is a guess.",
             ),
             headers: headers(find(names::HEADERS, DOCUMENTS), id),
             created_at: created_at(columns),
@@ -161,7 +161,8 @@ impl<'a> ColumnPlan<'a> {
         );
         let sequence = column(self.sequence).doubt_if(
             self.sequence.is_none(),
-            "No column counts the rows, so a backfill or a repair orders them by created_at and their place in the table.",
+            "No column numbers the rows, so a backfill or a repair orders them by created_at and their \
+             physical position.",
         );
         let may_be_empty = |key: &SampledColumn| {
             key.is_nullable || !is_filled(key) || key.default.as_ref().is_some_and(|sql| sql.starts_with("''"))
@@ -192,7 +193,7 @@ fn types(table: &TableSample, subject: Option<&SampledColumn>, essentials: Essen
     let Some(of_event) = find(names::EVENT_TYPE) else {
         let other = subject.or_else(|| find(names::SUBJECT)).or(of_aggregate).or_else(|| find(names::QUEUE));
         if other.is_some() {
-            let doubt = "No name says which column is the type of the event.";
+            let doubt = "No column name identifies the type of the event, so this is a guess.";
             let unused = of_aggregate.filter(|unused| other.is_some_and(|used| used.name != unused.name));
             let without = |unused: &SampledColumn| {
                 ColumnChoice::without_aggregate_type("The subject is the only type of an event", &unused.name)
@@ -235,7 +236,7 @@ fn headers(found: Option<&SampledColumn>, id: Option<&SampledColumn>) -> ColumnC
         Some(why) => column(None).doubt(format!("Column {:?} is not sent, because {why}.", found.name)),
         None => column(Some(found)).doubt_if(
             texts(found).next().is_none(),
-            "No row shows the headers. A row with other JSON than an object of plain values becomes a dead letter.",
+            "No row shows the headers. A row whose JSON is not an object of plain values becomes a dead letter.",
         ),
     }
 }
@@ -254,7 +255,7 @@ fn created_at(columns: &[SampledColumn]) -> ColumnChoice {
     if let Some(found) = named(columns, names::CREATED_AT).find(fits) {
         return column(Some(found));
     }
-    // A time that each insert must have is not a poller's mark, even with a name such as `sent_at`.
+    // A NOT NULL timestamp is set at insert, so it is not a poller's sent marker, even with a name such as `sent_at`.
     let is_later =
         |name| is_one_of(name, names::DUE_AT) || is_one_of(name, "updated modified expires nextattempt nextretry");
     let other = columns.iter().filter(fits).find(|column| !column.is_nullable && !is_later(&column.name));

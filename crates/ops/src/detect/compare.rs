@@ -25,14 +25,14 @@ const NOT_FROM_THE_ROW: &str = "not from the row, so waljet would not send it";
 const ADDED: &str = "waljet would add it";
 const CHANGED: &str = "waljet would send another value";
 
-/// How the messages of waljet compare with those of the present relay.
+/// How waljet's messages would compare with those of the user's current relay.
 #[derive(Debug, Default, Serialize)]
-pub struct Comparison {
+pub struct MessageComparison {
     /// How many messages were read from the streams.
     pub read: usize,
-    /// How many of them were paired with a row, and compared.
+    /// How many messages were paired with a row, and compared.
     pub compared: usize,
-    /// How many of those would be identical.
+    /// How many of the compared messages would be identical.
     pub identical: usize,
     /// What would differ in the others.
     pub differences: Vec<Difference>,
@@ -40,7 +40,7 @@ pub struct Comparison {
     pub uncovered_event_types: Vec<String>,
     /// How many messages on the relay's subjects have no row, although their rows cannot have been cleaned up.
     pub unpaired: usize,
-    /// How many identical messages have equal JSON or equal instants in other bytes.
+    /// How many of the identical messages have equivalent JSON or timestamps, but different bytes.
     pub reformatted: usize,
 }
 
@@ -63,9 +63,9 @@ pub struct Difference {
 pub enum MessagePart {
     /// The row would give no message at all.
     Row,
-    /// The stream that stores it.
+    /// The stream that stores the message.
     Stream,
-    /// Its subject.
+    /// The subject of the message.
     Subject,
     /// One header.
     Header,
@@ -80,7 +80,7 @@ struct Diff {
     is_reformatted: bool,
 }
 
-impl Comparison {
+impl MessageComparison {
     /// Compares the pairs of all tables. `stream` is the one in `config`.
     pub(super) fn of(tables: &[Pairs<'_>], stream: &ExistingStream, config: &Config) -> Result<Self, Fault> {
         let (mut comparison, mut counts) = (Self::default(), BTreeMap::<_, usize>::new());
@@ -206,7 +206,7 @@ impl Diff {
     }
 }
 
-/// Says how two texts differ.
+/// Describes how two different strings differ.
 fn changed_text(old: &str, new: &str) -> &'static str {
     if is_same_document(old, new) {
         "the string would contain the same JSON with other spacing or another order of members"

@@ -1,7 +1,7 @@
 //! Recognizes the formats of Debezium's outbox event router from its messages alone.
 //!
-//! Its users often delete each row in the transaction that inserts it, so that there is nothing to pair. But the
-//! router's formats are known, so each row can be reconstructed from its message, and learned from like a real one.
+//! Debezium users often delete each row in the transaction that inserts it, which leaves no rows to pair. But the
+//! router's formats are known, so each row can be reconstructed from its message, and then used like a real row.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use waljet_postgres::{SampledColumn, TableSample};
 use super::messages::StreamSample;
 use super::names::column_texts;
 use super::pairing::Pairs;
-use super::plan::Plan;
-use super::values::{document, folded, instant, json};
+use super::plan::ConfigPlan;
+use super::values::{document, instant, json, normalized};
 
 const DEFAULT_PREFIX: &str = "outbox.event.";
 /// The usual limit for the time from an insert to its message, in microseconds.
@@ -22,16 +22,16 @@ const MAX_DELAY: i64 = 60_000_000;
 
 /// Returns the router's messages with the rows that they imply. The first table must have the column by which the
 /// router routes by default.
-pub(super) fn recognize<'a>(guess: &Plan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
+pub(super) fn recognize<'a>(guess: &ConfigPlan<'_>, samples: &'a [StreamSample<'a>]) -> Option<Pairs<'a>> {
     let (table, known) = (guess.tables.first()?, guess.stream_of_subject_column());
-    let route = table.sample.columns.iter().find(|column| folded(&column.name) == "aggregatetype")?;
+    let route = table.sample.columns.iter().find(|column| normalized(&column.name) == "aggregatetype")?;
     let of_router = |sample: &'a StreamSample<'a>| {
         (sample.stream, Vec::from_iter(sample.messages.iter().filter(|message| is_of_router(message))))
     };
     let samples = samples.iter().filter(|sample| known.is_none_or(|known| known.name == sample.stream.name));
     let (stream, messages) = samples.rev().map(of_router).max_by_key(|(_, messages)| messages.len())?;
     let (first, last) = (messages.first()?, messages.last()?);
-    // Rows from the same time would have been paired, so these are the messages of another service.
+    // Rows from the same period would have been paired, so these messages belong to another service.
     let created = column_texts(table.sample, &table.columns.created_at.name);
     if created.filter_map(instant).any(|at| (first.time.0 - MAX_DELAY..=last.time.0).contains(&at.0)) {
         return None;
@@ -44,8 +44,9 @@ pub(super) fn recognize<'a>(guess: &Plan<'_>, samples: &'a [StreamSample<'a>]) -
     let routed: Vec<_> = messages.iter().map(|message| routed_value(&message.subject, &subjects)).collect();
     let value = |column: &SampledColumn, (message, routed): (&&RecentMessage, &String)| {
         // Further headers are named after their columns, often with a prefix as in `eventType`.
-        let is_named =
-            |name: &str| ["", "event"].iter().any(|prefix| folded(name) == format!("{prefix}{}", folded(&column.name)));
+        let is_named = |name: &str| {
+            ["", "event"].iter().any(|prefix| normalized(name) == format!("{prefix}{}", normalized(&column.name)))
+        };
         let header = message.headers.iter().find(|(name, _)| is_named(name)).map(|(_, value)| unwrapped(value));
         if column.name == table.columns.payload.name {
             return Some(unwrapped(str::from_utf8(&message.body).ok()?));
@@ -114,7 +115,7 @@ fn unwrapped(text: &str) -> String {
     }
 }
 
-/// The text of a `jsonb` column has a blank after each colon, while the JSON converter writes none.
+/// Detects a re-serialized payload: `jsonb` text has a space after each colon, but the JSON converter writes none.
 fn is_expanded(body: &[u8]) -> bool {
     json(body).map(without_schema).is_some_and(|payload| payload.as_object().is_some_and(|members| !members.is_empty()))
         && !body.windows(3).any(|three| three == b"\": ")

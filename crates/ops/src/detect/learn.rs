@@ -1,6 +1,6 @@
-//! Derives the subject, the body, the headers and the id of the present relay's messages from pairs of rows and messages.
+//! Infers templates for the subject, body, headers and id of the current relay's messages from row/message pairs.
 //!
-//! Whatever cannot be derived is left as close as possible. The comparison then reports it, so nothing here has to.
+//! Anything that cannot be inferred is approximated. The later comparison reports the remaining differences.
 
 mod document;
 mod sources;
@@ -13,28 +13,28 @@ use waljet_pipeline::row_headers::{check_name, parse_row_headers};
 use waljet_postgres::SampledColumn;
 
 use self::document::{DocumentLearner, JsonField, embedded};
-use self::sources::{Findings, Observed, Source, Sources};
-use self::text::{Part, Text};
+use self::sources::{Observed, SourceColumn, SourceColumns, TemplateFindings};
+use self::text::{TemplatePart, Text};
 use super::columns::{ColumnChoice, is_distinct};
 use super::names::{self, has_type, is_one_of, texts};
 use super::pairing::Pairs;
-use super::plan::{Header, HeaderKind, Learned, Plan, TablePlan};
+use super::plan::{ConfigPlan, Header, HeaderKind, Learned, TablePlan};
 use super::secrets::{is_secret_name, is_secret_value, masked};
 use super::{subjects, values};
 use crate::Redaction;
 
-/// The most headers for which templates are derived.
+/// The maximum number of headers for which templates are inferred.
 const MAX_HEADERS: usize = 100;
 /// The limit of `outbox.id_prefix`.
 const MAX_PREFIX_LENGTH: usize = 63;
 
-/// Changes `plan` so that it gives the messages of `pairs`, which has an entry for each table. Returns warnings.
-pub(super) fn apply(plan: &mut Plan<'_>, pairs: &[Pairs<'_>], redaction: &Redaction) -> Vec<String> {
+/// Adjusts `plan` so that it reproduces the messages in `pairs`, which has one entry per table. Returns warnings.
+pub(super) fn apply(plan: &mut ConfigPlan<'_>, pairs: &[Pairs<'_>], redaction: &Redaction) -> Vec<String> {
     let (mut headers, mut warnings) = (Vec::<Header>::new(), Vec::new());
     let (mut spaces, mut subjects) = (Vec::new(), Vec::new());
     for (index, (table, pairs)) in plan.tables.iter_mut().zip(pairs).enumerate() {
         if !pairs.messages.is_empty() {
-            let sources = Sources::new(pairs, table.sample, &table.columns, redaction);
+            let sources = SourceColumns::new(pairs, table.sample, &table.columns, redaction);
             let messages: Vec<_> = pairs.messages.iter().map(|(_, message)| *message).collect();
             let mut learner =
                 Learner { table: &mut *table, sources: &sources, messages: &messages, findings: Vec::new() };
@@ -75,14 +75,14 @@ enum SubjectRange {
 /// Learns from the pairs of one table.
 struct Learner<'a, 'plan> {
     table: &'a mut TablePlan<'plan>,
-    sources: &'a Sources<'a>,
+    sources: &'a SourceColumns<'a>,
     messages: &'a [&'a RecentMessage],
-    findings: Vec<Findings>,
+    findings: Vec<TemplateFindings>,
 }
 
 impl<'a, 'plan> Learner<'a, 'plan> {
     /// Returns a column with the values of the whole sample.
-    fn sampled(&self, source: &Source<'_>) -> Option<&'plan SampledColumn> {
+    fn sampled(&self, source: &SourceColumn<'_>) -> Option<&'plan SampledColumn> {
         self.table.sample.columns.iter().find(|column| column.name == source.name())
     }
 
@@ -90,14 +90,14 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         self.messages.iter().enumerate().filter_map(|(pair, message)| Some((pair, value(message)?))).collect()
     }
 
-    fn keep(&mut self, text: String, findings: Findings) -> Learned {
+    fn keep(&mut self, text: String, findings: TemplateFindings) -> Learned {
         let doubts = findings.doubts();
         self.findings.push(findings);
         Learned { text, doubts }
     }
 
     fn subject(&mut self) -> SubjectRange {
-        let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), Findings::default());
+        let (observed, mut findings) = (self.observe(|message| Some(&message.subject)), TemplateFindings::default());
         let mut seen: Vec<_> = observed.iter().map(|(_, subject)| (*subject).to_owned()).collect();
         let Some(text) = Text::learn(self.sources, ("subject", "the subject"), false, &observed, &mut findings) else {
             return self.closest_subject(seen, &observed);
@@ -108,7 +108,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             return SubjectRange::Values(seen);
         }
         // In a subject, only the type of an event without an aggregate type keeps its dots.
-        let has_dots = |source: &&Source<'_>| {
+        let has_dots = |source: &&SourceColumn<'_>| {
             self.sampled(source).into_iter().chain([source.column]).flat_map(texts).any(|value| value.contains('.'))
         };
         if let Some(dotted) = text.columns().find(has_dots) {
@@ -127,7 +127,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             None => SubjectRange::Below(template.clone()),
             Some(Some((tokens, _))) => SubjectRange::Below(format!("{tokens}.>")),
             Some(None) => {
-                let value = |source: &Source<'_>, row: usize| self.sampled(source)?.values.get(row)?.clone();
+                let value = |source: &SourceColumn<'_>, row: usize| self.sampled(source)?.values.get(row)?.clone();
                 seen.extend(
                     (0..self.table.sample.rows())
                         .map(|row| text.write(|source| value(source, row).unwrap_or_default())),
@@ -139,7 +139,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         range
     }
 
-    /// For subjects that the relay computes: keeps the tokens with which all of them begin, so that they stay in the stream.
+    /// Approximates subjects that the relay computes. Keeps their common prefix, so that they still match the stream.
     fn closest_subject(&mut self, seen: Vec<String>, observed: &Observed<'_>) -> SubjectRange {
         let is_common = |prefix: &&str| seen.iter().all(|subject| subject.starts_with(prefix));
         let end = self.sources.publish_date_at(&seen[0]).unwrap_or(seen[0].len());
@@ -150,8 +150,8 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         self.table.subject = Some(Learned {
             text: format!("{}{{event_type}}", prefix.unwrap_or_default()),
             doubts: vec![
-                "Your present relay computes its subjects, and no template gives them. Add a [[route.rules]] entry for \
-                 each type, or let a trigger write the subject into a column."
+                "Your present relay computes its subjects, and no template reproduces them. Add a \
+                 [[route.rules]] entry for each type, or let a trigger write the subject into a column."
                     .to_owned(),
             ],
         });
@@ -159,24 +159,24 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     fn id(&mut self, is_first_table: bool) {
-        let (observed, mut findings) = (self.observe(|message| message.header(MSG_ID)), Findings::default());
+        let (observed, mut findings) = (self.observe(|message| message.header(MSG_ID)), TemplateFindings::default());
         let Some(text) = Text::learn(self.sources, ("id", "the id"), false, &observed, &mut findings) else { return };
         let (prefix, source) = match text.0.as_slice() {
-            [Part::Column(source)] => ("", source),
-            [Part::Literal(prefix), Part::Column(source)] => (prefix.as_str(), source),
+            [TemplatePart::Column(source)] => ("", source),
+            [TemplatePart::Literal(prefix), TemplatePart::Column(source)] => (prefix.as_str(), source),
             _ => return,
         };
         let is_valid = prefix.len() <= MAX_PREFIX_LENGTH && prefix.bytes().all(|byte| byte.is_ascii_graphic());
-        // With an id that rows share or lack, events would be dropped.
+        // If rows shared an id or had none, NATS would drop their events.
         let Some(column) = self.sampled(source).filter(|column| is_valid && is_distinct(column)) else { return };
         self.table.columns.id = Some(column);
-        // The numbers of further tables get a prefix unless it is set to the empty string.
+        // Numeric ids of additional tables get a prefix by default, unless it is set to the empty string.
         self.table.id_prefix =
             Some(self.keep(prefix.to_owned(), findings)).filter(|_| !prefix.is_empty() || !is_first_table);
     }
 
     fn body(&mut self) {
-        let is_body = |source: &&Source<'_>| {
+        let is_body = |source: &&SourceColumn<'_>| {
             let mut bodies = self.messages.iter().enumerate();
             bodies.all(|(pair, message)| source.bytes[pair].as_deref().unwrap_or_default() == message.body)
         };
@@ -184,7 +184,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         let observed =
             self.observe(|message| str::from_utf8(&message.body).ok().filter(|body| values::json(body).is_some()));
         if payload.is_none() && observed.len() * 2 >= self.messages.len() {
-            let mut learner = DocumentLearner { sources: self.sources, findings: Findings::default() };
+            let mut learner = DocumentLearner { sources: self.sources, findings: TemplateFindings::default() };
             let name = self.table.columns.payload.name.clone();
             let template = learner.learn(JsonField { name: &name, path: "$", is_secret: false }, &observed);
             payload = self.sources.all.iter().find(|source| template == Some(embedded(source)));
@@ -199,9 +199,9 @@ impl<'a, 'plan> Learner<'a, 'plan> {
     }
 
     /// Chooses the column whose members the present relay has sent as headers, and returns it.
-    fn headers_column(&mut self) -> Option<&'a Source<'a>> {
+    fn headers_column(&mut self) -> Option<&'a SourceColumn<'a>> {
         // For each member of each row: whether the message has that header.
-        let outcomes = |source: &Source<'_>| {
+        let outcomes = |source: &SourceColumn<'_>| {
             let mut outcomes = Vec::new();
             for (json, message) in source.bytes.iter().zip(self.messages) {
                 let members = parse_row_headers(json.as_deref().unwrap_or_default()).unwrap_or_default();
@@ -211,7 +211,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
             outcomes
         };
         let (guess, payload) = (self.table.columns.headers.name.clone(), &self.table.columns.payload.name);
-        let is_sent = |source: &&Source<'_>| {
+        let is_sent = |source: &&SourceColumn<'_>| {
             // A column that the guess has rejected would turn rows into dead letters.
             let is_valid = |json: &str| parse_row_headers(&values::content(json)).is_ok();
             let is_allowed =
@@ -245,7 +245,7 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         names.into_iter().filter_map(|name| self.header(name, column)).collect()
     }
 
-    fn header(&mut self, name: &str, headers_column: Option<&Source<'_>>) -> Option<Header> {
+    fn header(&mut self, name: &str, headers_column: Option<&SourceColumn<'_>>) -> Option<Header> {
         let mut observed = self.observe(|message| message.header(name));
         let is_always_sent = observed.len() == self.messages.len();
         let count = observed.len();
@@ -253,16 +253,16 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         observed.retain(|(pair, _)| {
             headers_column.and_then(|source| source.json[*pair].as_ref()?.get(name)).is_none_or(Value::is_null)
         });
-        let (place, is_secret) = (format!("header {name}"), is_secret_name(self.sources.redaction, name));
-        let mut findings = Findings::default();
+        let (location, is_secret) = (format!("header {name}"), is_secret_name(self.sources.redaction, name));
+        let mut findings = TemplateFindings::default();
         let is_json = !observed.is_empty() && observed.iter().all(|(_, value)| values::document(value).is_some());
         let (kind, template) = if is_json {
             let mut learner = DocumentLearner { sources: self.sources, findings };
-            let template = learner.learn(JsonField { name, path: &place, is_secret }, &observed)?;
+            let template = learner.learn(JsonField { name, path: &location, is_secret }, &observed)?;
             findings = Some(learner.findings).filter(|findings| findings.gaps == 0)?;
             (HeaderKind::JsonTemplate, template)
         } else {
-            let text = Text::learn(self.sources, (name, &place), is_secret, &observed, &mut findings)?;
+            let text = Text::learn(self.sources, (name, &location), is_secret, &observed, &mut findings)?;
             match text.whole() {
                 // waljet always sends the ordering key in this header.
                 Some(source) if name == AGGREGATE_ID => {
@@ -287,21 +287,21 @@ impl<'a, 'plan> Learner<'a, 'plan> {
         self.findings.iter().flat_map(|findings| &findings.columns).any(|used| used == column)
     }
 
-    /// Returns what the pairs leave open, although the comparison may find no difference.
+    /// Returns warnings about what the pairs cannot prove, even if the comparison finds no difference.
     fn warnings(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (place, column) in self.findings.iter().flat_map(|findings| &findings.resembling) {
+        for (location, column) in self.findings.iter().flat_map(|findings| &findings.resembling) {
             lines.push(format!(
                 "warning: the fixed text of {} resembles column {column:?}, which has one value in all pairs; if your \
                  present relay derives the text from that column, rows with other values would differ",
-                masked(place)
+                masked(location)
             ));
         }
-        let is_unknown = |source: &&Source<'_>| {
+        let is_unknown = |source: &&SourceColumn<'_>| {
             let is_headers = is_one_of(source.name(), names::HEADERS);
             source.bytes.iter().all(Option::is_none) && !self.is_used(source.name()) && !is_headers
         };
-        let unknown: Vec<_> = self.sources.all.iter().filter(is_unknown).map(Source::name).collect();
+        let unknown: Vec<_> = self.sources.all.iter().filter(is_unknown).map(SourceColumn::name).collect();
         if !unknown.is_empty() {
             lines.push(format!(
                 "note: no pair shows whether your present relay sends {unknown:?}, which are NULL in all of them"

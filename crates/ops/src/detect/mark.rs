@@ -9,26 +9,26 @@ use waljet_postgres::sql::quote_literal;
 use super::columns::TIMES;
 use super::names::{self, has_type, is_filled, is_one_of, named, texts};
 
-/// Values of a status with which a row waits, and those with which a poller has given it up.
+/// Status values that mean "not sent yet" (`WAITING`), and "abandoned by the poller" (`GIVEN_UP`).
 const WAITING: &str = "pending new created scheduled ready queued waiting unsent unpublished unprocessed notpublished";
 const GIVEN_UP: &str = "dead deadletter deadlettered discarded cancelled canceled skipped";
 
 /// Where the manual explains how to keep a poller for rows that are due later.
 pub(crate) const SIDE_BY_SIDE: &str = "\"Run both side by side\" in docs/relay/migrate-from-a-poller.md";
 
-/// How a poller tells the rows apart.
+/// How a poller distinguishes sent rows from unsent ones.
 #[derive(Debug, Serialize)]
-pub struct Mark {
+pub struct SentMark {
     /// The column.
     pub column: String,
-    /// The SQL condition for the rows that it has not sent; `None` if the values do not show that.
+    /// The SQL condition for unsent rows; `None` if the sampled values do not reveal it.
     pub unsent: Option<String>,
-    /// A status beside that column, which the poller may read instead.
+    /// An additional status column, which the poller may read instead.
     pub status: Option<String>,
 }
 
-/// Prefers a time or a flag to a status, which can have values that the sample lacks.
-pub(crate) fn find(columns: &[SampledColumn]) -> Option<Mark> {
+/// Finds the sent marker. Prefers a timestamp or a flag to a status, which can have values that the sample lacks.
+pub(crate) fn find(columns: &[SampledColumn]) -> Option<SentMark> {
     let status = named(columns, names::STATUS).find(|column| has_type(column, "text int2 int4 int8 bool"));
     let has_values = |column: &SampledColumn| texts(column).next().is_some();
     let has_other_mark = status.into_iter().flat_map(texts).any(|value| !is_one_of(value, WAITING))
@@ -42,7 +42,7 @@ pub(crate) fn find(columns: &[SampledColumn]) -> Option<Mark> {
     let direct = candidates.filter(is_kept).find_map(|column| Some((column, Some(unset(column)?))));
     let (column, unsent) = direct.or_else(|| status.map(|status| (status, waiting(status))))?;
     let status = status.map(|status| status.name.clone()).filter(|name| *name != column.name);
-    Some(Mark { column: column.name.clone(), unsent, status })
+    Some(SentMark { column: column.name.clone(), unsent, status })
 }
 
 /// Returns the column with a time before which a poller would not send a row.
@@ -75,7 +75,7 @@ fn waiting(status: &SampledColumn) -> Option<String> {
         let ended: Vec<_> = literals(names::SENT).chain(literals(GIVEN_UP)).collect();
         format!("{name} NOT IN ({})", ended.join(", "))
     } else {
-        // The condition runs with the rights of whoever pastes it, so it takes only a plain word from the default.
+        // The condition runs with the privileges of whoever pastes it, so accept only a plain word from the default.
         let first = status.default.as_ref().and_then(|sql| sql.split("::").next()).map(|sql| sql.trim_matches('\''));
         let first = first.filter(|word| *word != "NULL" && word.chars().all(|c| c.is_alphanumeric() || c == '_'));
         let first = first.map(quote_literal).or_else(|| literals(WAITING).next())?;

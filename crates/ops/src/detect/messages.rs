@@ -1,4 +1,4 @@
-//! Chooses the streams whose newest messages are read, and reads them.
+//! Samples the newest messages of the streams that may belong to the outbox.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,13 +8,13 @@ use waljet_event::headers::{FILLER, POSITION, REPLAY};
 use waljet_jetstream::{ExistingStream, NatsOptions, RecentMessage, StreamSampler};
 
 use super::names::texts;
-use super::plan::Plan;
+use super::plan::ConfigPlan;
 
-/// The most sequences that are read at the end of one stream, and at the ends of all streams together.
+/// The maximum number of messages sampled from one stream, and from all streams together.
 const STREAM_MESSAGES: usize = 400;
 const TOTAL_MESSAGES: usize = 4000;
 const MAX_STREAMS: usize = 100;
-/// For so many subjects or filters of a stream, the last messages are read as well.
+/// The maximum number of a stream's subjects or filters whose last messages are also read.
 const MAX_FILTERS: usize = 10;
 /// No further stream is read after this many bytes.
 const MAX_BYTES: usize = 64 << 20;
@@ -22,12 +22,12 @@ const MAX_BYTES: usize = 64 << 20;
 /// Headers of messages that no relay has published for a row: copies that NATS or a replay made, and fillers.
 const NOT_ORIGINAL: [&str; 4] = ["Nats-Stream-Source", "Nats-Sequence", REPLAY, FILLER];
 
-/// A stream with some of its newest messages, the oldest first.
+/// A stream with some of its newest messages, oldest first.
 #[derive(Debug)]
 pub(super) struct StreamSample<'a> {
     pub(super) stream: &'a ExistingStream,
     pub(super) messages: Vec<RecentMessage>,
-    /// Why it was not read.
+    /// Why the stream was not read.
     pub(super) failure: Option<String>,
 }
 
@@ -42,7 +42,7 @@ impl StreamSample<'_> {
 pub(super) async fn read<'a>(
     nats: &NatsOptions,
     streams: &'a [ExistingStream],
-    guess: &Plan<'_>,
+    guess: &ConfigPlan<'_>,
 ) -> Vec<StreamSample<'a>> {
     // Subjects with an underscore belong to waljet's own streams, or to inboxes.
     let is_internal = |stream: &ExistingStream| stream.subjects.iter().all(|filter| filter.starts_with(['_', '$']));
@@ -63,9 +63,9 @@ pub(super) async fn read<'a>(
         let valid = stored.filter(|subject| waljet_event::Subject::check(subject).is_ok());
         let filters: Vec<_> = valid.map(str::to_owned).chain(own.iter().cloned()).take(MAX_FILTERS).collect();
         let read = match &sampler {
-            _ if index >= MAX_STREAMS || bytes > MAX_BYTES => {
-                Err(format!("other streams have filled the sample; to read it, set WALJET_NATS__STREAM={name}"))
-            }
+            _ if index >= MAX_STREAMS || bytes > MAX_BYTES => Err(format!(
+                "the sample limit was reached with other streams; to read this one, set WALJET_NATS__STREAM={name}"
+            )),
             Ok(sampler) => {
                 sampler.sample(name, &filters, count).await.map_err(|fault| fault.summary()).and_then(|read| {
                     read.ok_or_else(|| {

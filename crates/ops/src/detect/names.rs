@@ -1,4 +1,4 @@
-//! The usual names of an outbox's columns. Each list has the most likely name first, in lower case and without signs.
+//! Common names of outbox columns. Each list starts with the most likely name, in lower case and without punctuation.
 
 use waljet_postgres::{SampledColumn, TableSample};
 
@@ -9,7 +9,7 @@ pub(super) const AGGREGATE_ID: &str = "partitionkey orderingkey messagekey aggre
     aggregateidentifier key entityid streamid resourceid groupid";
 pub(super) const EVENT_TYPE: &str = "eventtype messagetype eventname type name event kind action payloadtype";
 pub(super) const SUBJECT: &str = "subject topic routingkey destination channel";
-/// Where an event goes in another broker. For lack of a type, this still tells events apart.
+/// Destinations in other message brokers. If there is no type column, such a column still distinguishes events.
 pub(super) const QUEUE: &str = "queue exchange stream";
 pub(super) const PAYLOAD: &str = "payload body data content envelope value message event";
 pub(super) const HEADERS: &str = "headers header metadata meta attributes properties";
@@ -18,7 +18,7 @@ pub(super) const SCHEMA_VERSION: &str = "schemaversion eventversion";
 pub(super) const CONTENT_TYPE: &str = "contenttype";
 pub(super) const CREATED_AT: &str =
     "created creation create inserted added enqueued captured occurred occured timestamp";
-/// The name of a mark, or a value of a status.
+/// Names of a sent marker, and status values that mean "sent".
 pub(super) const SENT: &str = "published sent processed dispatched delivered relayed completed completion done \
     succeeded success pushed consumed acked acknowledged";
 /// The time at which a poller has passed a row on to the broker, or else the time of the insert.
@@ -27,7 +27,7 @@ pub(super) const STATUS: &str = "status state publishstatus deliverystatus";
 pub(super) const DUE_AT: &str = "available scheduled due visible notbefore deliver publish send process run \
     next nextattempt nextretry nexttry retry";
 
-/// What a name may have around it, as in `event_payload_json` and `OccurredOnUtc`.
+/// Prefixes and suffixes that a name may have, as in `event_payload_json` and `OccurredOnUtc`.
 const BEFORE: &str = "event message msg outbox record nats kafka serialized target destination is date";
 const AFTER: &str = "json bytes name at on utc atutc onutc time date timestamp after for";
 
@@ -46,7 +46,7 @@ pub(super) fn is_one_of(text: &str, names: &str) -> bool {
     rank(text, names).is_some()
 }
 
-/// Returns the place of a text in the list, and then its length: `type` comes before `type_name`.
+/// Returns a sort key: the position of the matching name in the list, then the length, so `type` beats `type_name`.
 fn rank(text: &str, names: &str) -> Option<(usize, usize)> {
     let text = text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
     let allows = |list: &str, part: &str| part.is_empty() || list.split(' ').any(|word| word == part);

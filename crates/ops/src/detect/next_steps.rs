@@ -1,4 +1,4 @@
-//! The steps that replace the present relay, and the warnings about events that the move could lose or send early.
+//! The steps for migrating from the current relay, and warnings about events that could be lost or sent early.
 
 use waljet_config::detected::table_text;
 use waljet_fault::hint::command;
@@ -8,7 +8,7 @@ use waljet_postgres::{ConnectOptions, SqlSession, TableName, TableSample};
 use super::mark::{self, SIDE_BY_SIDE};
 use crate::problem::counted;
 
-/// The replication slots that matter for the move.
+/// The replication slots that matter for the migration.
 #[derive(Debug)]
 pub(super) enum Slots {
     /// The user has named an existing slot, which waljet takes over.
@@ -17,7 +17,7 @@ pub(super) enum Slots {
     Others(Vec<String>),
 }
 
-/// What the present relay leaves to waljet.
+/// The state that waljet inherits from the current relay.
 #[derive(Debug)]
 pub(super) struct Handover {
     slots: Slots,
@@ -85,7 +85,7 @@ impl Handover {
         [inserts_only.to_owned()].into_iter().chain(self.due_warnings.iter().cloned()).chain(slots).collect()
     }
 
-    /// Returns the commands of the move, with comments between them. `stream` is the existing stream to verify.
+    /// Returns the migration commands, with comments between them. `stream` is the existing stream to verify.
     pub(super) fn next_steps(&self, stream: Option<&str>) -> Vec<Hint> {
         let detect = command(format!("config detect{}", self.table_options));
         let mut steps: Vec<_> = self.other_slots().iter().map(|slot| detect.clone().with_slot(slot, None)).collect();
@@ -121,16 +121,17 @@ impl Handover {
         let backfill = |condition: &str| command(format!("init --backfill {}", shell_option("--where", condition)));
         let is_in_all_tables = |first| self.marks.iter().filter(|other| *other == first).count() == self.table_count;
         match self.marks.first() {
-            Some(first @ Some(condition)) if is_in_all_tables(first) => {
-                (hint!("publish what it has not sent; compare the condition with its query"), backfill(condition))
-            }
+            Some(first @ Some(condition)) if is_in_all_tables(first) => (
+                hint!("publish the rows that it has not sent; compare the condition with its query"),
+                backfill(condition),
+            ),
             Some(_) => (
-                hint!("replace CONDITION by SQL for the rows that it has not sent, in each table"),
+                hint!("replace CONDITION with an SQL condition for the rows that it has not sent, in each table"),
                 backfill("CONDITION"),
             ),
             None => (
                 hint!(
-                    "this publishes no present row; if that relay deletes what it has sent, type {}",
+                    "this publishes no existing row; if that relay deletes the rows that it has sent, run {}",
                     backfill("true")
                 ),
                 command("init"),

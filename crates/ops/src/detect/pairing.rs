@@ -1,4 +1,4 @@
-//! Pairs the stream's messages with the rows from which the present relay has made them.
+//! Matches the stream's messages to the rows from which the current relay produced them (record linkage).
 //!
 //! A message belongs to a row if it contains the row's id or payload. That alone is not always proof: other publishers
 //! also count from 1, many rows have the payload `{}`, and consumers copy events into messages of their own. So such a
@@ -19,14 +19,14 @@ use super::columns::{KEYS, TIMES};
 use super::mark;
 use super::messages::StreamSample;
 use super::names::{self, has_type, is_one_of};
-use super::plan::{Plan, TablePlan};
+use super::plan::{ConfigPlan, TablePlan};
 use super::secrets::masked;
-use super::values::{bytes, folded, instant};
+use super::values::{bytes, instant, normalized};
 use crate::Redaction;
 
-/// Of the rows that share a value, only so many of the newest are tried.
+/// The maximum number of rows with the same value that are tried, newest first.
 const MAX_CANDIDATES: usize = 100;
-/// The most ids that are looked up in a table.
+/// The maximum number of ids that are looked up in a table.
 const MAX_KEYS: usize = 20_000;
 
 /// The messages of one table with their rows, in the same order.
@@ -109,7 +109,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// Pairs the messages with `rows`, which has the complete rows for each table of `guess`.
-    pub(super) fn pair(self, guess: &Plan<'_>, rows: &[TableSample]) -> Pairing<'a> {
+    pub(super) fn pair(self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         // waljet's own messages may be left from a trial, so they count only if no others pair.
         let (own, others) = self.0.into_iter().partition(|(_, message, _)| message.header(POSITION).is_some());
         let pairing = Self(others).pair_all(guess, rows);
@@ -119,7 +119,7 @@ impl<'a> Candidates<'a> {
         Some(Self(own).pair_all(guess, rows)).filter(|own| own.stream.is_some()).unwrap_or(pairing)
     }
 
-    fn pair_all(&self, guess: &Plan<'_>, rows: &[TableSample]) -> Pairing<'a> {
+    fn pair_all(&self, guess: &ConfigPlan<'_>, rows: &[TableSample]) -> Pairing<'a> {
         let tables = &guess.tables;
         let indexes: Vec<_> = tables.iter().zip(rows).map(|(table, rows)| RowIndex::new(table, rows)).collect();
         let (mut matches, mut taken) = (Vec::new(), HashMap::new());
@@ -180,7 +180,7 @@ impl<'a> Candidates<'a> {
         matches.retain(|found| found.strength >= needed || found.has_id_header && subjects.contains(subject(found)));
     }
 
-    /// Drops what consumers have made of the relay's messages. Returns the relay's stream, and where the copies are.
+    /// Drops messages that consumers derived from the relay's. Returns the relay's stream, and where the copies are.
     fn keep_originals(&self, matches: &mut Vec<Match>) -> (Option<&'a ExistingStream>, BTreeSet<String>) {
         let stream = |found: &Match| self.0[found.message].0.name.as_str();
         let rank = |found: &Match| (found.score, Reverse(self.0[found.message].1.time));
@@ -191,7 +191,7 @@ impl<'a> Candidates<'a> {
                 *original = *found;
             }
         }
-        // For each stream: how often it had the original of another stream's message, less the reverse; and its matches.
+        // Per stream: how often it held another stream's original, minus the reverse; and its number of matches.
         let mut tally: BTreeMap<&str, (isize, usize)> = BTreeMap::new();
         let mut copies = BTreeSet::new();
         for found in matches.iter() {
@@ -256,7 +256,7 @@ impl RowIndex {
                     row.payloads.push((digest, value.len() > 4));
                     row.members.extend(if is_payload { member_digests(&value) } else { Vec::new() });
                 } else if !is_mark && value.len() >= 3 && column.type_name != "bool" {
-                    row.others.push((digest, folded(&text)));
+                    row.others.push((digest, normalized(&text)));
                 }
                 if column.name == table.columns.created_at.name && has_type(column, TIMES) {
                     row.created = instant(&text);

@@ -1,4 +1,4 @@
-//! The decisions about columns, subjects, bodies and headers, and the first guess at them. It asks no server.
+//! The planned configuration (columns, subjects, bodies and headers), and the first guess at it. Does no I/O.
 
 use serde_json::Value;
 use waljet_config::detected::table_text;
@@ -12,9 +12,9 @@ use super::names::{self, named, texts};
 use super::setting::Setting;
 use super::subjects::{self, Subjects};
 
-/// What the configuration says about messages.
+/// The part of the configuration that determines the messages.
 #[derive(Clone, Debug)]
-pub(super) struct Plan<'a> {
+pub(super) struct ConfigPlan<'a> {
     pub(super) tables: Vec<TablePlan<'a>>,
     /// The stream, if it exists.
     pub(super) stream: Option<&'a ExistingStream>,
@@ -33,7 +33,7 @@ pub(super) struct TablePlan<'a> {
     pub(super) subject: Option<Learned>,
     pub(super) body: Option<Learned>,
     pub(super) id_prefix: Option<Learned>,
-    /// Whether the stream's messages have shown what its rows become.
+    /// Whether the settings were inferred from the stream's messages.
     pub(super) is_learned: bool,
 }
 
@@ -64,11 +64,11 @@ pub(super) enum HeaderKind {
 
 /// Returns the settings that the tables and the settings of the streams suggest.
 pub(crate) fn plan(tables: &[TableSample], streams: &[ExistingStream]) -> Vec<Setting> {
-    Plan::guess(tables, streams).settings()
+    ConfigPlan::guess(tables, streams).settings()
 }
 
-impl<'a> Plan<'a> {
-    /// Decides without any message. The stream is one of `streams`, or a new one.
+impl<'a> ConfigPlan<'a> {
+    /// Guesses a plan without looking at messages. The stream is one of `streams`, or a new one.
     pub(super) fn guess(samples: &'a [TableSample], streams: &'a [ExistingStream]) -> Self {
         let Subjects { columns, stream, filters } = subjects::decide(samples, streams);
         let table = |(sample, subject)| {

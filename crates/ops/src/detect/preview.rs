@@ -1,4 +1,4 @@
-//! Shows what the relay would make of the sampled rows.
+//! Previews the messages that the relay would publish for the sampled rows.
 
 use serde::Serialize;
 use waljet_config::Config;
@@ -7,7 +7,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::Step;
 use waljet_postgres::TableSample;
 
-use super::mark::{self, Mark};
+use super::mark::{self, SentMark};
 use crate::Redaction;
 
 /// How many rows of a table are shown.
@@ -16,32 +16,32 @@ const SHOWN: usize = 3;
 /// What was found in one table.
 #[derive(Debug, Serialize)]
 pub struct Preview {
-    /// Its name.
+    /// The name of the table.
     pub table: String,
     /// The number of rows in the sample.
     pub rows: usize,
-    /// The messages of the last ones.
-    pub messages: Vec<Message>,
+    /// The messages for the last sampled rows.
+    pub messages: Vec<PreviewMessage>,
     /// How many rows of the sample would become dead letters.
     pub dead_letters: usize,
-    /// The reason for one of them.
+    /// The reason for one of these dead letters.
     pub reason: Option<String>,
     /// How a poller marks the rows that it has sent.
-    pub mark: Option<Mark>,
-    /// The column with the time for which a poller waits.
+    pub mark: Option<SentMark>,
+    /// The column with the due time, before which a poller does not send a row.
     pub due_at: Option<String>,
 }
 
 /// A message without its payload and the values of its headers, which may be secrets.
 #[derive(Debug, Serialize)]
-pub struct Message {
-    /// Its subject.
+pub struct PreviewMessage {
+    /// The subject.
     pub subject: String,
-    /// Its event id.
+    /// The event id.
     pub id: String,
-    /// The id of its aggregate.
+    /// The aggregate id.
     pub key: String,
-    /// The names of its headers.
+    /// The header names.
     pub headers: Vec<String>,
 }
 
@@ -52,7 +52,7 @@ impl Preview {
         let of_sink = (!detected.relay.lane.shared).then_some("Nats-Expected-Last-Sequence");
         for step in table.steps(detected.relay.message_options())?.into_iter().rev() {
             match step {
-                Step::Event(message) if messages.len() < SHOWN => messages.push(Message {
+                Step::Event(message) if messages.len() < SHOWN => messages.push(PreviewMessage {
                     subject: message.subject.to_string(),
                     id: message.id.to_string(),
                     key: redaction.header(AGGREGATE_ID, message.headers.get(AGGREGATE_ID).unwrap_or_default()),
@@ -76,14 +76,14 @@ impl Preview {
         Ok(Self { table: table.name.to_string(), rows: table.rows(), messages, dead_letters, reason, mark, due_at })
     }
 
-    /// Returns its lines for a person.
+    /// Formats the preview as lines of text.
     pub(super) fn lines(&self) -> Vec<String> {
         let Self { table, rows, dead_letters, .. } = self;
         let mut lines = vec![match rows {
-            0 => format!("the sample of {table} has no rows, so only names, types and constraints have decided"),
+            0 => format!("the sample of {table} has no rows, so the detection used only names, types and constraints"),
             _ => format!("rows of {table} would become messages like these:"),
         }];
-        for Message { subject, id, key, headers } in &self.messages {
+        for PreviewMessage { subject, id, key, headers } in &self.messages {
             lines.extend([format!("  {subject}  id {id}  key {key}"), format!("    headers: {}", headers.join(", "))]);
         }
         if let Some(reason) = &self.reason {
@@ -92,13 +92,13 @@ impl Preview {
         if let Some(column) = &self.due_at {
             lines.push(format!("note: waljet does not wait for {column:?}: it publishes each row at its commit"));
         }
-        if let Some(Mark { column, .. }) = &self.mark {
+        if let Some(SentMark { column, .. }) = &self.mark {
             lines.push(format!(
-                "note: waljet does not set {column:?}: a cleanup by that mark ends, and a returning poller would send \
-                 the rows again"
+                "note: waljet does not set {column:?}: a cleanup that relies on that column stops working, and a \
+                 restarted poller would send the rows again"
             ));
         }
-        if let Some(Mark { status: Some(status), .. }) = &self.mark {
+        if let Some(SentMark { status: Some(status), .. }) = &self.mark {
             lines
                 .push(format!("note: the same holds for {status:?}; if your poller selects by it, so must a backfill"));
         }

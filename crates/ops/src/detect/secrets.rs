@@ -1,6 +1,6 @@
 //! Decides which texts of the stream's messages may appear in the configuration or the report.
 
-use super::values::{folded, instant};
+use super::values::{instant, normalized};
 use crate::Redaction;
 use crate::redaction::HIDDEN;
 
@@ -10,12 +10,12 @@ const ONE_OFF_NAMES: &str = "trace spanid baggage datadog newrelic correlation c
 
 /// Returns whether the value of a header or a JSON member is a secret, or belongs to one request.
 pub(super) fn is_secret_name(redaction: &Redaction, name: &str) -> bool {
-    let folded = folded(name);
+    let normalized = normalized(name);
     redaction.header(name, "value") == HIDDEN
-        || ONE_OFF_NAMES.split(' ').any(|part| folded.contains(part))
-        || folded.ends_with("auth")
-        || folded == "b3"
-        || folded.starts_with("xb3")
+        || ONE_OFF_NAMES.split(' ').any(|part| normalized.contains(part))
+        || normalized.ends_with("auth")
+        || normalized == "b3"
+        || normalized.starts_with("xb3")
 }
 
 /// Returns whether a text looks like a token, an id, an address or a time, or contains a secret.
@@ -39,7 +39,7 @@ pub(super) fn masked(text: &str) -> String {
     text.split('.').map(|token| if is_hidden(token) { HIDDEN } else { token }).collect::<Vec<_>>().join(".")
 }
 
-/// Returns whether a text has a word that a person would not have typed.
+/// Returns whether a text contains a machine-generated word, such as a token or a UUID.
 fn looks_generated(text: &str) -> bool {
     let is_uuid =
         |word: &str| word.split('-').map(str::len).collect::<Vec<_>>().windows(3).any(|lens| lens == [4, 4, 12]);

@@ -1,4 +1,4 @@
-//! The decisions of a detection, and their form in TOML.
+//! The detected settings, and their serialization as TOML.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -7,14 +7,14 @@ use waljet_fault::{plain_output, plain_text};
 /// A comment continues on the next line after this many bytes.
 const WIDTH: usize = 110;
 
-/// The decision about one key of the configuration.
+/// The detected value of one configuration key.
 #[derive(Clone, Debug, Serialize)]
 pub struct Setting {
-    /// Its path, such as `outbox.columns.id` or `outbox.tables.0.table`.
+    /// The key, such as `outbox.columns.id` or `outbox.tables.0.table`.
     pub key: String,
-    /// Its value; null if only a person can set it.
+    /// The value; null if the user has to set it.
     pub value: Value,
-    /// What a person should check.
+    /// What the user should check. Each entry becomes a comment above the key.
     pub doubts: Vec<String>,
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn toml(settings: &[Setting]) -> String {
     sections.into_iter().map(write).collect::<Vec<_>>().join("\n")
 }
 
-/// JSON's strings, numbers and booleans are also those of TOML, once all control characters are escaped.
+/// Formats a value as TOML. JSON strings, numbers and booleans are valid TOML once control characters are escaped.
 fn literal(value: &Value) -> String {
     match value {
         Value::Array(items) => format!("[{}]", items.iter().map(literal).collect::<Vec<_>>().join(", ")),

@@ -56,7 +56,8 @@ pub(super) fn decide<'a>(tables: &'a [TableSample], streams: &'a [ExistingStream
     let setting = Setting::new("route.subjects", Vec::from_iter(filters))
         .doubt_if(has_template, "One of these has to include route.subject, and the stream has to store all of them.")
         .doubt_if(has_empty_column, "A table has no row that shows its subjects. Remove those of other publishers.")
-        .doubt_if(stream.is_none(), "These are the subjects of the sample. A row with another one becomes a dead letter.")
+        .doubt_if(stream.is_none(), "These are the subjects of the sample. A row with another subject becomes a \
+            dead letter.")
         .doubt_if(
             stream.is_some() && values.iter().any(|value| filter(value).is_none()),
             "The stream does not store the subjects of all rows. Such rows become dead letters: a relay has one stream.",
@@ -105,7 +106,7 @@ fn intersection(filter: &str, space: &str) -> Option<String> {
     Some(tokens.join(".")).filter(|both| overlap(filter, space) && check_subject_filter(both).is_ok())
 }
 
-/// Takes the column whose values the streams store, or else one whose name and values are those of a subject.
+/// Chooses the subject column: one whose values a stream stores, or else one whose name and values look like subjects.
 fn column<'a>(table: &'a TableSample, streams: &[ExistingStream]) -> Option<&'a SampledColumn> {
     let essentials = Essentials::of(table);
     let fits = |column: &&SampledColumn| column.type_name == "text" && !essentials.has(column);

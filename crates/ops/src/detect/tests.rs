@@ -1,4 +1,4 @@
-//! The rules, on tables that are written as `name type flags = value | value; …`.
+//! Tests of the detection rules. Tables are written as `name type flags = value | value; …`.
 
 mod learning;
 

@@ -79,6 +79,6 @@ pub(super) fn number_text(number: &Number) -> String {
 }
 
 /// Returns the letters and digits of a name in lower case, so that `eventId` and `event_id` are equal.
-pub(super) fn folded(text: &str) -> String {
+pub(super) fn normalized(text: &str) -> String {
     text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "")
 }

@@ -1,4 +1,4 @@
-//! Publishes the rows that a table has before its slot exists.
+//! `waljet init --backfill`: publishes the rows that a table contained before its slot was created.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use waljet_relay::{RelayOptions, checkpoint, takeover};
 
 use super::excluded_rows::warn_of_unsent;
 use super::warnings::warn_of_unread_slot;
-use super::{InitRequest, Step, StepReporter};
+use super::{InitRequest, InitStep, StepReporter};
 use crate::problem::{counted, dead_letters};
 use crate::slot;
 
@@ -123,7 +123,7 @@ async fn publish(
         reporter.remark("nothing is missing in the stream");
         return Ok(Exit::Done);
     };
-    // Only now, so that a backfill that is refused leaves the record.
+    // Release the record only now, so that a rejected backfill leaves it intact.
     if compare == Compare::All && !Box::pin(EarlierRows::release(&relay.source)).await? {
         reporter.warn(&"the rows that --where has excluded stay unpublished; only --where true includes them".into());
     }
@@ -146,7 +146,7 @@ async fn publish(
     }
     remove_mark(&relay.source.connect).await?;
     let kind = if relay.polls() { "checkpoint" } else { "slot" };
-    reporter.step(Step::Created(&format!("{kind} {}", relay.source.slot)));
+    reporter.step(InitStep::Created(&format!("{kind} {}", relay.source.slot)));
     Ok(Exit::Done)
 }
 
@@ -163,7 +163,8 @@ fn advise_to_repeat(fault: &mut Fault, again: &Hint) {
     }
 }
 
-/// The other steps of `init` run as the schema's owner. A backfill cannot: its transactions take several requests.
+/// Warns if a superuser runs the backfill. Other `init` steps switch to the schema owner's role, but a backfill cannot,
+/// because its transactions span several requests.
 pub(super) async fn warn_of_superuser(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
     if let Some(owner) = owner_below_superuser(&relay.source.connect).await? {
         reporter.warn(&hint!(

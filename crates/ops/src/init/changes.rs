@@ -1,15 +1,15 @@
-//! The report of `init`, for a command that sets up at each of its starts.
+//! Filters for the output of `init`, used by commands that run the setup at every start.
 
 use waljet_fault::Hint;
 use waljet_job::{Progress, Reporter, Silent};
 
-use super::{Step, StepReporter};
+use super::{InitStep, StepReporter};
 
-/// Passes on what was changed, and warnings. The other remarks of `init` are about typing that command.
+/// Forwards only changes and warnings. The other output of `init` is meant for someone who ran that command.
 #[derive(Debug)]
-pub struct Changes<'a>(pub &'a dyn StepReporter);
+pub struct ChangesOnlyReporter<'a>(pub &'a dyn StepReporter);
 
-impl Reporter for Changes<'_> {
+impl Reporter for ChangesOnlyReporter<'_> {
     fn begin(&self, step: &'static str) -> Box<dyn Progress> {
         Silent.begin(step)
     }
@@ -21,15 +21,15 @@ impl Reporter for Changes<'_> {
     }
 }
 
-impl StepReporter for Changes<'_> {
-    fn step(&self, step: Step<'_>) {
-        if !matches!(step, Step::Exists(_) | Step::Outdated(..)) {
+impl StepReporter for ChangesOnlyReporter<'_> {
+    fn step(&self, step: InitStep<'_>) {
+        if !matches!(step, InitStep::Exists(_) | InitStep::Outdated(..)) {
             self.0.step(step);
         }
     }
 }
 
-/// Passes on no steps, for a command that sums them up in one line.
+/// Forwards only warnings, for a command that summarizes the steps in one line.
 #[derive(Debug)]
 pub struct Warnings<'a>(pub &'a dyn StepReporter);
 
@@ -46,5 +46,5 @@ impl Reporter for Warnings<'_> {
 }
 
 impl StepReporter for Warnings<'_> {
-    fn step(&self, _: Step<'_>) {}
+    fn step(&self, _: InitStep<'_>) {}
 }

@@ -14,7 +14,7 @@ use waljet_relay::{CheckpointStore, DeadLetterStore, RelayOptions, takeover};
 
 use super::backfill::has_finished_slot;
 
-/// Also refuses each `init` that would not continue an unfinished backfill.
+/// Validates the condition. Also rejects any `init` that would not continue an unfinished backfill.
 pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Result<(), Failure> {
     let (source, shared) = (&relay.source, &SharedControl::default());
     let Some(condition) = condition else {
@@ -41,7 +41,7 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
             let advice = if fault.code == TABLE_MISSING {
                 hint!("check outbox.table and the condition; {} looks for your outbox", command("config detect"))
             } else {
-                "write one condition of SQL, such as 'published_at IS NULL'".into()
+                "write a single SQL condition, such as 'published_at IS NULL'".into()
             };
             let fault = Fault { code: CONFIG_VALUE, action: Action::Halt, ..fault };
             Failure::usage([fault.hint(hint!("nothing was changed; {}", advice))])
@@ -50,12 +50,12 @@ pub(super) async fn check(relay: &RelayOptions, condition: Option<&str>) -> Resu
     Ok(())
 }
 
-/// A relay that has its position publishes each new row, whatever the condition says.
+/// Fails if a relay already has a position: that relay would publish every new row, regardless of the condition.
 async fn check_no_relay(relay: &RelayOptions, condition: &str) -> Result<(), Fault> {
     let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
     if relay.has_own_broker || unsent.is_some_and(|unsent| unsent.condition.is_some()) {
-        return Err(halt(CATCH_UP, "--where cannot choose among the rows that waljet serve has left out")
-            .hint(hint!("delete those that must not be published, then: {}", backfill_command(None))));
+        return Err(halt(CATCH_UP, "--where cannot select among the rows that waljet serve has left unpublished")
+            .hint(hint!("delete the rows that must not be published, then run: {}", backfill_command(None))));
     }
     if has_finished_slot(relay).await? {
         let what =

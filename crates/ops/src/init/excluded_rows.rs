@@ -11,7 +11,7 @@ use waljet_postgres::installation::backfill::{backfill_command, count_excluded};
 use waljet_postgres::{TableName, TableSample};
 use waljet_relay::RelayOptions;
 
-use crate::detect::mark::{self, Mark, SIDE_BY_SIDE};
+use crate::detect::mark::{self, SIDE_BY_SIDE, SentMark};
 use crate::problem::counted;
 
 /// Checks each table. A failed check is a warning, too: the backfill does not depend on it.
@@ -30,8 +30,8 @@ async fn warning(relay: &RelayOptions, table: &TableName, condition: &str) -> Re
     sample.read_rows(&relay.source.connect).await?;
     let due_later: Vec<_> = mark::due_times(&sample.columns).map(|due| format!("{} > now()", due.sql_name)).collect();
     let (unsent, state) = match mark::find(&sample.columns) {
-        Some(Mark { unsent: Some(unsent), column, .. }) => (unsent, format!("not marked as sent in {column:?}")),
-        Some(Mark { column, .. }) => {
+        Some(SentMark { unsent: Some(unsent), column, .. }) => (unsent, format!("not marked as sent in {column:?}")),
+        Some(SentMark { column, .. }) => {
             let count = count_excluded(&relay.source, table, condition, "true").await?;
             return Ok((count > 0).then(|| {
                 hint!(

@@ -1,4 +1,4 @@
-//! What becomes of the rows that the outbox has before the first start of `waljet serve`.
+//! Handles the rows that are already in the outbox when `waljet serve` starts for the first time.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
@@ -11,15 +11,15 @@ use waljet_relay::{RelayOptions, gap};
 
 use super::backfill::{backfill, warn_of_superuser};
 use super::{InitRequest, StepReporter};
-use crate::problem::{Condition, Part, Problem, counted};
+use crate::problem::{Condition, Problem, SystemPart, counted};
 
 /// Returns whether the only outbox is the table that `waljet init` and `waljet schema` create.
 pub fn has_own_outbox(relay: &RelayOptions) -> bool {
     relay.tables().all(|(table, name)| *name == TimerOptions::default_outbox() && table.columns == Columns::waljet())
 }
 
-/// Removes the slot and the publication that a reset of the database has left. With a shared NATS server, other services
-/// may still need the events of that slot.
+/// Removes the slot and the publication left over after a database reset. Does so only with the built-in NATS server:
+/// with a shared one, other services may still need the events in that slot.
 pub async fn clear_after_reset(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
     if !relay.has_own_broker || relay.outbox.tables.is_empty() || !has_own_outbox(relay) {
         return Ok(());
@@ -46,7 +46,7 @@ pub async fn is_due(relay: &RelayOptions) -> Result<bool, Fault> {
         && Installation::inspect(&relay.source).await?.awaits_first_start(relay.has_own_broker).await?)
 }
 
-/// Publishes the rows from the migration on, and creates the slot or the checkpoint that continues after them.
+/// Publishes the rows inserted since the migration, and creates the slot or checkpoint that continues after them.
 ///
 /// If it is interrupted, it leaves either no checkpoint, or that of an unfinished catch-up, which the relay completes.
 pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<(), Failure> {
@@ -65,15 +65,18 @@ pub async fn begin(relay: &RelayOptions, reporter: &dyn StepReporter) -> Result<
 /// Says how many rows the first start has left out, and how to publish or delete them.
 pub async fn remark(relay: &RelayOptions) -> Option<Hint> {
     match count_unsent(relay).await {
-        Ok(unsent) => unsent.map(|unsent| hint!("{}; {}", left_out(&unsent), ways_out(&unsent))),
+        Ok(unsent) => unsent.map(|unsent| hint!("{}; {}", left_out(&unsent), remedies(&unsent))),
         Err(fault) => Some(hint!("the outbox may have unpublished rows: {}", fault.summary())),
     }
 }
 
-/// For a week, these rows are a problem, since events of this installation can be among them.
+/// Reports unpublished rows as a problem for one week, because they may include events of this installation.
 pub async fn problem(relay: &RelayOptions) -> Option<Problem> {
     let unsent = count_unsent(relay).await.ok()?.filter(|unsent| unsent.is_recent)?;
-    Some(Problem::new(Part::Outbox, "", Condition::Attention, "unsent rows", left_out(&unsent)).hint(ways_out(&unsent)))
+    Some(
+        Problem::new(SystemPart::Outbox, "", Condition::Attention, "unsent rows", left_out(&unsent))
+            .hint(remedies(&unsent)),
+    )
 }
 
 async fn count_unsent(relay: &RelayOptions) -> Result<Option<UnsentCount>, Fault> {
@@ -84,7 +87,7 @@ fn left_out(unsent: &UnsentCount) -> Hint {
     hint!("{} of public.outbox from before this installation will not be published", counted(unsent.rows, "row"))
 }
 
-fn ways_out(UnsentCount { delete, .. }: &UnsentCount) -> Hint {
+fn remedies(UnsentCount { delete, .. }: &UnsentCount) -> Hint {
     hint!(
         "if their events have had their effect, delete them: {delete} if they have had no effect anywhere yet, publish \
          them: {}",
@@ -92,10 +95,10 @@ fn ways_out(UnsentCount { delete, .. }: &UnsentCount) -> Hint {
     )
 }
 
-/// Lets the relay publish those rows after all. Returns `false` if an ordinary [`backfill()`] is needed instead.
+/// Publishes the rows that the first start left out. Returns `false` if an ordinary [`backfill()`] is needed instead.
 pub fn publish_unsent<'a>(relay: &'a RelayOptions, reporter: &'a dyn Reporter) -> Job<'a, bool> {
     Box::pin(async move {
-        // `init` reports a database that does not answer, together with all other faults.
+        // `init` reports an unreachable database later, together with all other faults.
         let Ok(installation) = Installation::inspect(&relay.source).await else { return Ok(false) };
         let Some(unsent) = installation.unsent_rows().await? else { return Ok(false) };
         if unsent.condition.is_some() {

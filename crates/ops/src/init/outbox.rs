@@ -1,4 +1,4 @@
-//! Creates what the relay needs on both servers.
+//! Creates the relay's objects in PostgreSQL and NATS.
 
 use futures_util::future::OptionFuture;
 use waljet_fault::Remedy::CatchUp;
@@ -12,7 +12,7 @@ use waljet_relay::new_slot::BeforeNewSlot;
 use waljet_relay::{RelayOptions, gap, journal};
 
 use super::warnings::warn_of;
-use super::{InitRequest, Step, StepReporter};
+use super::{InitRequest, InitStep, StepReporter};
 
 /// Checks that everything can be created, and changes nothing. Returns the tables with rows that a new slot will not
 /// send.
@@ -50,14 +50,14 @@ pub(super) async fn check(
     Err(Failure { exit: if gap { Exit::Gap } else { Exit::Failed }, faults })
 }
 
-/// Creates the stream unless it exists. If the journal has a lost one, the new stream says that it continues that.
+/// Creates the stream unless it exists. If the journal describes a lost stream, the new one is marked as its successor.
 pub async fn create_stream(relay: &RelayOptions) -> Result<Vec<waljet_jetstream::Done>, Fault> {
     let inherited = journal::for_new_stream(relay).await?;
     waljet_jetstream::init(&relay.nats, &relay.stream, inherited.as_ref()).await
 }
 
-/// Returns whether `waljet serve` has the stream in its built-in server. `init` itself reports a database that does not
-/// answer.
+/// Returns whether the stream is in the built-in server of `waljet serve`. Returns `false` if the database is
+/// unreachable, which `init` itself reports.
 pub async fn is_stream_built_in(relay: &RelayOptions) -> bool {
     let all = Box::pin(async { Installation::inspect(&relay.source).await?.built_in().await }).await;
     all.is_ok_and(|all| all.iter().any(|found| found.slot == relay.source.slot))
@@ -65,7 +65,7 @@ pub async fn is_stream_built_in(relay: &RelayOptions) -> bool {
 
 /// Creates everything, and returns whether the slot is new.
 ///
-/// The stream comes first: only the broker knows whether it can be created, and an empty stream harms nobody.
+/// The stream is created first: only NATS knows whether that is possible, and an empty stream does no harm.
 pub(super) async fn create(
     relay: &RelayOptions,
     options: &ProvisionOptions,
@@ -74,7 +74,7 @@ pub(super) async fn create(
 ) -> Result<bool, Failure> {
     let report = |done: &waljet_jetstream::Done| {
         let is_new = done.outcome == waljet_jetstream::Outcome::Created;
-        reporter.step(if is_new { Step::Created(&done.what) } else { Step::Exists(&done.what) });
+        reporter.step(if is_new { InitStep::Created(&done.what) } else { InitStep::Exists(&done.what) });
         done.warning.iter().for_each(|warning| reporter.warn(warning));
         is_new
     };
@@ -87,7 +87,11 @@ pub(super) async fn create(
     for done in streams {
         if report(&done) && !relay.has_own_broker && inherited.as_ref().is_some_and(|lost| lost.note.until > 0) {
             if !relay.catches_up && !matches!(relay.invocation.runner, Runner::Dev) {
-                reporter.warn(&hint!("{} replaces a lost one; to refill it: {}", done.what, CatchUp));
+                reporter.warn(&hint!(
+                    "{} replaces a lost one; to refill it with the lost events: {}",
+                    done.what,
+                    CatchUp
+                ));
             }
             // The operator can still prevent what the refill would do to other streams.
             let checks = waljet_jetstream::check_for_refill(&relay.nats, &relay.stream.stream).await;
@@ -125,7 +129,7 @@ pub(super) async fn create(
     if relay.polls() && roles.grant_to.as_ref().is_some_and(|role| role != owner) {
         for table in &new_tables {
             if waljet_postgres::give_up_deleting(&relay.source, table).await? {
-                reporter.step(Step::Revoked(&format!("DELETE, TRUNCATE on table {table} from {owner}")));
+                reporter.step(InitStep::Revoked(&format!("DELETE, TRUNCATE on table {table} from {owner}")));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The parts of the schema that are installed without the outbox: those of a consumer, and of webhooks.
+//! Installs the parts of schema `waljet` that do not depend on the outbox: the tables for consumers and for webhooks.
 
 use waljet_config::Config;
 use waljet_deliver::Targets;
@@ -14,7 +14,7 @@ use waljet_postgres::{
 use waljet_schema::{OWN_RELATIONS, private_statement};
 
 use super::roles::{Roles, grant_missing, service, statements};
-use super::{Step, StepReporter};
+use super::{InitStep, StepReporter};
 
 /// The parts that run in the process of the relay.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,7 +26,7 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Returns the flag that names them, if there are any.
+    /// Returns the `--with` flag for these parts, if there are any.
     pub(super) fn flag(self) -> Option<String> {
         let names = [self.dispatch.then_some("dispatch"), self.deliver.then_some("deliver")];
         let names: Vec<&str> = names.into_iter().flatten().collect();
@@ -58,7 +58,7 @@ pub fn consumer<'a>(database: &'a ConnectOptions, roles: &'a Roles, reporter: &'
     })
 }
 
-/// Writes the same as SQL.
+/// Returns the steps of [`consumer`] as SQL.
 pub fn consumer_sql(roles: &Roles) -> String {
     // Nothing here knows the name of the database.
     let grants = |grantee: Grantee<'_>| statements(&grantee, "");
@@ -85,8 +85,8 @@ pub fn webhooks<'a>(config: &'a Config, roles: &'a Roles, reporter: &'a dyn Step
     })
 }
 
-/// Creates only the tables, so that a service can add targets before a deliverer runs. An installation that sends no
-/// webhooks works without them, so a role that may not create them is no fault.
+/// Creates only the webhook tables, so that a service can add targets before a deliverer runs. An installation without
+/// webhooks does not need them, so a missing privilege is not an error.
 pub async fn webhook_tables(database: &ConnectOptions, reporter: &dyn StepReporter) -> Result<(), Fault> {
     match init_deliver(database, &[]).await {
         Err(fault) if fault.code == PRIVILEGE => Ok(()),
@@ -126,8 +126,8 @@ async fn let_read_journal(database: &ConnectOptions, role: &str, reporter: &dyn 
     Ok(())
 }
 
-/// Grants what the owner of the tables may be unable to grant. The rest is of use without it, so a refusal is only a
-/// warning, which says what the role then `cannot` do.
+/// Grants a privilege that the table owner may be unable to grant. The rest of the setup is useful without it, so a
+/// rejection is only a warning, which says what the role `cannot` do.
 async fn grant_if_allowed(
     database: &ConnectOptions,
     role: &str,
@@ -136,7 +136,7 @@ async fn grant_if_allowed(
     reporter: &dyn StepReporter,
 ) -> Result<(), Fault> {
     match waljet_postgres::grant(database, role, &[grant]).await {
-        Ok(granted) => granted.iter().for_each(|grant| reporter.step(Step::Granted(&format!("{grant} to {role}")))),
+        Ok(granted) => granted.iter().for_each(|grant| reporter.step(InitStep::Granted(&format!("{grant} to {role}")))),
         Err(fault) if fault.code == PRIVILEGE => {
             let (what, hint) = (fault.message, fault.advice.unwrap_or_default());
             reporter.warn(&hint!("{what}, so it cannot {cannot}; {}", hint));

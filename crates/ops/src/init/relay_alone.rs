@@ -1,10 +1,10 @@
-//! The steps of `init` for the relay alone, without a report and without grants. `waljet copy` ends with them.
+//! The relay's steps of `init`, without output and without grants. `waljet copy` runs them last.
 
 use waljet_job::{Failure, Silent};
 use waljet_postgres::error::SLOT_INVALIDATED;
 use waljet_relay::RelayOptions;
 
-use super::{InitRequest, Step, StepReporter, outbox};
+use super::{InitRequest, InitStep, StepReporter, outbox};
 
 /// Checks that [`create`] can succeed after the relay's slot is dropped.
 pub(crate) async fn check(relay: &RelayOptions) -> Result<(), Failure> {
@@ -22,5 +22,5 @@ pub(crate) async fn create(relay: &RelayOptions) -> Result<(), Failure> {
 }
 
 impl StepReporter for Silent {
-    fn step(&self, _: Step<'_>) {}
+    fn step(&self, _: InitStep<'_>) {}
 }

@@ -1,4 +1,4 @@
-//! Privileges for the role of the relay, and for that of a service.
+//! Grants privileges to the roles of the relay and of the application.
 
 use waljet_fault::{Fault, Finding, hint};
 use waljet_postgres::sql::quote_ident;
@@ -9,7 +9,7 @@ use waljet_postgres::{
 use waljet_relay::RelayOptions;
 use waljet_relay::retention::cleans_up;
 
-use super::{Step, StepReporter};
+use super::{InitStep, StepReporter};
 
 /// The roles that get privileges.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub struct Roles {
     pub producer: Option<String>,
     /// The role of the dispatcher.
     pub dispatcher: Option<String>,
-    /// A role that shows the state of consumers, such as that of a relay which does not dispatch.
+    /// A role that only reads the state of consumers, such as the role of a relay that does not dispatch.
     pub watcher: Option<String>,
 }
 
@@ -35,7 +35,8 @@ impl Roles {
         relay.into_iter().chain(service(&self.producer, producer_grants(options, &ids))).collect()
     }
 
-    /// Returns the roles for the part of consumers, if the relay also dispatches and the service also runs workers.
+    /// Maps the roles to those for the consumer tables, assuming that the relay dispatches and the service runs
+    /// workers.
     pub(super) fn of_workers(&self) -> Self {
         Self { grant_to: self.producer.clone(), dispatcher: self.grant_to.clone(), ..Self::default() }
     }
@@ -57,7 +58,7 @@ impl Roles {
             && !relay.polls()
             && let_replicate(connect, role).await?
         {
-            reporter.step(Step::Granted(&format!("REPLICATION to {role}")));
+            reporter.step(InitStep::Granted(&format!("REPLICATION to {role}")));
         }
         for grantee in self.grantees(relay, options) {
             grant_missing(connect, &grantee, reporter).await?;
@@ -98,10 +99,10 @@ pub(super) async fn grant_missing(
 ) -> Result<(), Fault> {
     let granted = grant(connect, role, grants).await?;
     for grant in &granted {
-        reporter.step(Step::Granted(&format!("{grant} to {role}")));
+        reporter.step(InitStep::Granted(&format!("{grant} to {role}")));
     }
     if granted.is_empty() {
-        reporter.step(Step::Exists(&format!("privileges of role {role}")));
+        reporter.step(InitStep::Exists(&format!("privileges of role {role}")));
     }
     Ok(())
 }

@@ -11,13 +11,13 @@ use super::warnings::warn_of;
 use super::{InitRequest, StepReporter};
 use crate::servers::OtherTables;
 
-/// What [`check`] leaves for [`finish`].
+/// The result of [`check`], which [`finish`] acts on.
 pub(super) struct Checked {
-    verdict: Verdict,
+    slot_check: Verdict,
     other_tables: Option<Box<Check>>,
 }
 
-/// Refuses a table or a publication with which the slot would lose its unread events.
+/// Rejects a table or a publication with which the slot would lose its unread events.
 pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Checked, Fault> {
     let others = OtherTables::find(config).await?;
     if let Some(others) = &others {
@@ -31,11 +31,11 @@ pub(super) async fn check(config: &Config, request: &InitRequest) -> Result<Chec
             (Some(others), Some(advice)) => fault.hint(hint!("{}; {}", others.hint(), advice)),
             _ => fault,
         }),
-        verdict => Ok(Checked { verdict, other_tables: others.map(|others| Box::new(others.warning())) }),
+        slot_check => Ok(Checked { slot_check, other_tables: others.map(|others| Box::new(others.warning())) }),
     }
 }
 
-/// Does what is left of the verdict when the publication exists.
+/// Applies the result of [`check`], once the publication exists.
 pub(super) async fn finish(relay: &RelayOptions, checked: &Checked, reporter: &dyn StepReporter) {
     warn_of(checked.other_tables.as_deref(), reporter);
     let slot = &relay.source.slot;
@@ -43,11 +43,11 @@ pub(super) async fn finish(relay: &RelayOptions, checked: &Checked, reporter: &d
         reporter
             .warn(&hint!("slot {slot:?} is older than its publication, and was not moved ({why}); {}", start_anew()));
     };
-    match &checked.verdict {
+    match &checked.slot_check {
         Verdict::Warn(warning) => reporter.warn(warning),
         Verdict::Skip => match skip_wal_without_events(&relay.source).await {
             Ok(true) => reporter.remark(&format!("slot {slot:?} had no events, and now begins after its publication")),
-            Ok(false) => left("the outbox has got its first row meanwhile"),
+            Ok(false) => left("the outbox received its first row in the meantime"),
             Err(fault) => left(&fault.summary()),
         },
         Verdict::Ready | Verdict::Use(_) | Verdict::Refuse(_) => {}

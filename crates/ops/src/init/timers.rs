@@ -1,6 +1,6 @@
-//! The part of the schema for timers, and its privileges.
+//! Installs the timer tables, and grants the privileges for them.
 //!
-//! A relay works without it. So a role that may not create or grant it is told so, and `init` goes on.
+//! A relay works without timers. If the role may not create or grant them, `init` reports that and continues.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_option};
@@ -13,10 +13,10 @@ use waljet_postgres::{
 use waljet_relay::RelayOptions;
 
 use super::roles::{Roles, service, statements};
-use super::{Step, StepReporter};
+use super::{InitStep, StepReporter};
 use crate::timers::are_wanted;
 
-/// Creates the part, and grants what is missing.
+/// Creates the timer tables, and grants the missing privileges.
 pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn StepReporter) -> Result<(), Fault> {
     let Some(outbox) = outbox(relay) else { return Ok(()) };
     match Box::pin(create_and_grant(relay, &outbox, roles, reporter)).await {
@@ -28,21 +28,21 @@ pub(super) async fn create(relay: &RelayOptions, roles: &Roles, reporter: &dyn S
             let hint =
                 fault.advice.clone().unwrap_or_else(|| "let the owner of the database repeat the command".into());
             let text = hint!("timers are not set up: {}; to use them: {}", fault.summary(), hint);
-            Box::pin(report_obstacle(relay, &text, reporter)).await;
+            Box::pin(report_blocker(relay, &text, reporter)).await;
             Ok(())
         }
         done => done,
     }
 }
 
-/// Writes the part as SQL. It is one step, and an empty line in the printed text ends a step.
+/// Returns the timer schema as one SQL step. Empty lines are removed, because they separate steps in the output.
 pub(super) fn part_sql(relay: &RelayOptions) -> String {
     outbox(relay)
         .map(|_| format!("-- timers{}\n", crate::schema::of_timers().replace("\n\n", "\n")))
         .unwrap_or_default()
 }
 
-/// Writes its grants as SQL.
+/// Returns the grants for timers as SQL.
 pub(super) fn grants_sql(relay: &RelayOptions, roles: &Roles) -> String {
     let Some(outbox) = outbox(relay) else { return String::new() };
     let grantees = [service(&roles.grant_to, mover_grants(&outbox)), service(&roles.producer, timer_grants())];
@@ -68,12 +68,12 @@ async fn create_and_grant(
              would not apply to them; to allow them anyway: {}",
             statements.join(" ")
         );
-        Box::pin(report_obstacle(relay, &text, reporter)).await;
+        Box::pin(report_blocker(relay, &text, reporter)).await;
         producer = None;
     }
     for Grantee { role, grants, .. } in service(&roles.grant_to, mover_grants(outbox)).iter().chain(&producer) {
         for granted in grant(connect, role, grants).await? {
-            reporter.step(Step::Granted(&format!("{granted} to {role}")));
+            reporter.step(InitStep::Granted(&format!("{granted} to {role}")));
         }
     }
     // After an upgrade, the server tells such a role only "permission denied for schema waljet".
@@ -89,8 +89,8 @@ async fn create_and_grant(
     Ok(())
 }
 
-/// Says what keeps timers from working. That is no warning for a relay that uses none.
-async fn report_obstacle(relay: &RelayOptions, text: &Hint, reporter: &dyn StepReporter) {
+/// Reports why timers cannot work. It is a warning only if the relay uses timers.
+async fn report_blocker(relay: &RelayOptions, text: &Hint, reporter: &dyn StepReporter) {
     if let Some(options) = relay.timers()
         && let Ok(timers) = Timers::connect(&options).await
         && !are_wanted(relay, &timers).await

@@ -1,6 +1,6 @@
-//! What a person has to know after `init`: which rows will not be published, and what keeps the relay from starting.
+//! The warnings of `init`: which rows will not be published, and what prevents the relay from starting.
 //!
-//! `unsent` is the rows that the tables had before, if the slot or the checkpoint is new.
+//! The `unsent` arguments list the tables that already had rows, and are `Some` only if the slot or checkpoint is new.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, Finding, Hint, hint};
@@ -17,7 +17,7 @@ use super::Roles;
 /// A plain backfill would repeat all that a poller has sent.
 const ONLY_SOME: &str = "if another relay has sent some, a backfill needs --where with a condition for the others";
 
-/// Warns of publications whose subscribers our tables would stop. This comes before any table is created.
+/// Warns about publications whose subscribers would break on waljet's tables. Call this before creating any table.
 pub fn warn_of_subscribers<'a>(
     database: &'a ConnectOptions,
     relay: Option<&'a SourceOptions>,
@@ -52,7 +52,7 @@ pub(super) async fn warn_of_stream_conflicts(relay: &RelayOptions, reporter: &dy
     }
 }
 
-/// Warns of Patroni, of slots without a reader, and of rows that the slot will not show.
+/// Warns about Patroni, inactive slots, and rows that the slot will not send.
 pub(super) async fn warn_of_risks(relay: &RelayOptions, reporter: &dyn Reporter) {
     let checks = match risks::read(&relay.source).await {
         Ok(Risks { problems, remarks, left_over }) => problems.into_iter().chain(remarks).chain(left_over),
@@ -68,7 +68,7 @@ pub(super) async fn warn_of_risks(relay: &RelayOptions, reporter: &dyn Reporter)
     }
 }
 
-/// Names the slot that an unfinished `init` leaves. It stays, because it may have events already.
+/// Warns about the slot that an unfinished `init` leaves behind. It is not dropped, because it may already hold events.
 pub(super) async fn warn_of_unread_slot(relay: &RelayOptions, reporter: &dyn Reporter) {
     let SourceOptions { connect, slot: name, .. } = &relay.source;
     if !relay.polls() && matches!(slot::show(connect, name).await, Ok(Some(slot)) if slot.active_pid.is_none()) {

@@ -1,4 +1,4 @@
-//! The metrics that a relay has about the other parts.
+//! The metrics that a relay exports about the other parts: consumers, durable consumers and timers.
 
 use std::time::Duration;
 
@@ -6,35 +6,39 @@ use tokio::time::timeout;
 use waljet_jetstream::DurableConsumer;
 use waljet_relay::assemble::Views;
 
-use super::{Condition, Readings, of_durable};
+use super::{Condition, StatusCaches, of_durable};
 use crate::metrics::{Families, Metric};
 use crate::streams::DurableConsumers;
 
-/// How long a scrape waits for consumers. The reading goes on, for the next one.
-const SCRAPE_WAIT: Duration = Duration::from_millis(500);
+/// How long a scrape waits for the consumers. After a timeout, the read continues and serves the next scrape.
+const SCRAPE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const GAUGES: [Metric<(DurableConsumer, bool)>; 4] = [
     ("waljet_durable_consumer_waiting_events", "Messages that a durable consumer has not acknowledged.", |(of, _)| {
         Some(of.waiting as f64)
     }),
-    ("waljet_durable_consumer_lag_seconds", "The age of the oldest of them.", |(of, _)| Some(of.lag_seconds)),
-    ("waljet_durable_consumer_deliveries", "How often the message came on which it is stuck.", |(of, _)| {
-        Some(of.stuck_on?.deliveries? as f64)
+    ("waljet_durable_consumer_lag_seconds", "The age of the oldest unacknowledged message.", |(of, _)| {
+        Some(of.lag_seconds)
     }),
     (
+        "waljet_durable_consumer_deliveries",
+        "The delivery count of the message on which the consumer is stuck.",
+        |(of, _)| Some(of.stuck_on?.deliveries? as f64),
+    ),
+    (
         "waljet_durable_consumer_stuck",
-        "1 if a message comes again, nobody reads, or it is ahead of the stream.",
+        "1 if a message keeps being redelivered, no client is reading, or the consumer is ahead of the stream.",
         |(_, is)| Some((*is).into()),
     ),
 ];
 
-impl Readings {
+impl StatusCaches {
     /// Writes the metrics that a relay has about consumers and timers.
     pub async fn write_metrics(&self, relay: &Views, text: &mut String) {
         let Self { durable, consumers, timers, .. } = self;
         consumers.want_counts();
         let (stream, _) =
-            tokio::join!(timeout(SCRAPE_WAIT, durable.read()), timeout(SCRAPE_WAIT, consumers.read_own()));
+            tokio::join!(timeout(SCRAPE_TIMEOUT, durable.read()), timeout(SCRAPE_TIMEOUT, consumers.read_own()));
         consumers.write_metrics(text);
         timers.write_metrics(relay.has_timers(), text).await;
         if let Ok(Ok(stream)) = stream {

@@ -1,46 +1,46 @@
-//! Finds the value of a name in a text that is not JSON: an error, a page, or JSON that was cut off.
+//! Redacts named values in text that is not JSON: an error message, an HTML page, or truncated JSON.
 //!
-//! Nothing marks the end of such a value, so these are the forms that programs commonly write. The tests list them.
+//! Such a value has no reliable delimiter, so this module recognizes the common formats. The tests list them.
 
 use super::HIDDEN;
-use super::names::Names;
+use super::names::SecretNames;
 
 /// What stands between a name and its value, the longer ones first.
 const SEPARATORS: [&str; 4] = ["=>", "==", "=", ":"];
 /// Quotation marks, also as they are written in a string of JSON and in HTML.
 const QUOTES: [&str; 7] = ["\"", "'", "`", "\\\"", "&quot;", "&#39;", "&#x27;"];
-/// These headers of HTTP have blanks in their values.
+/// HTTP headers whose values contain spaces, and so extend to the end of the line.
 const WHOLE_LINES: [&str; 2] = ["authorization", "cookie"];
-/// What precedes a credential.
+/// Authentication schemes that precede a credential.
 const SCHEMES: [&str; 2] = ["Bearer ", "Basic "];
 /// Pydantic names a field on one line, and repeats its value under this name on the next one.
 const REPEATED_VALUE: &str = "input_value";
 /// In `TokenExpiredError: …`, the word is the class of an error, and its message follows.
 const ERROR_CLASSES: [&str; 2] = ["Error", "Exception"];
-/// How validators begin their complaint about a field, as in `token: Field required`.
+/// The beginnings of validation errors, as in `token: Field required`. They are not values.
 const COMPLAINTS: [&str; 4] = ["Field required", "Input should ", "String should ", "Invalid input: "];
-/// How far the columns of a key may go on after a name, in bytes.
-const LONGEST_KEY: usize = 200;
+/// How far the column list of a PostgreSQL key may extend after a name.
+const MAX_KEY_COLUMNS_BYTES: usize = 200;
 
-/// The text from the beginning of a value on, and the text after its end.
-struct Value<'a> {
+/// Locates a value: the text from its start onwards, and the text after its end.
+struct ValueSpan<'a> {
     from: &'a str,
     after: &'a str,
 }
 
 /// Returns whether a text has one of these names, with or without a value.
-pub(super) fn mentions(text: &str, names: &Names) -> bool {
+pub(super) fn mentions(text: &str, names: &SecretNames) -> bool {
     let lowercase = text.to_ascii_lowercase();
     // A name such as `card number` is more than one identifier.
     let has_whole = |name: &str| !name.chars().all(is_in_identifier) && lowercase.contains(name);
-    // The first line of a table often has no borders between the words of a name, as in `passwordhash`.
+    // A CSV header line often has no separators between the words of a name, as in `passwordhash`.
     let begins_word = |name: &str| lowercase.split(|one| !is_in_identifier(one)).any(|word| word.starts_with(name));
     names.listed().any(|name| has_whole(name) || begins_word(name))
         || text.split(|one| !is_in_identifier(one)).any(|word| names.hides(word, ""))
 }
 
 /// Replaces the value of each of these names.
-pub(super) fn without_values(text: &str, names: &Names) -> String {
+pub(super) fn without_values(text: &str, names: &SecretNames) -> String {
     let (mut shown, mut copied, mut at) = (String::new(), 0, 0);
     let (lowercase, mut has_name) = (text.to_ascii_lowercase(), false);
     while at < text.len() {
@@ -57,7 +57,7 @@ pub(super) fn without_values(text: &str, names: &Names) -> String {
             names.hides(name, first_word(value.from)).then_some(value)
         });
         match value.filter(|value| value.after.len() < value.from.len()) {
-            Some(Value { from, after }) => {
+            Some(ValueSpan { from, after }) => {
                 shown.extend([&text[copied..text.len() - from.len()], HIDDEN]);
                 copied = text.len() - after.len();
                 at = copied;
@@ -69,7 +69,7 @@ pub(super) fn without_values(text: &str, names: &Names) -> String {
 }
 
 /// Returns the identifier that begins here, if a listed name is a part of it, as in `password_hash` or `apiKey`.
-fn longer_name_at<'a>(text: &'a str, at: usize, names: &Names) -> Option<&'a str> {
+fn longer_name_at<'a>(text: &'a str, at: usize, names: &SecretNames) -> Option<&'a str> {
     let (_, rest) = text.split_at_checked(at).filter(|(before, _)| !before.ends_with(is_in_identifier))?;
     let (name, after) = rest.split_at(rest.find(|one| !is_in_identifier(one)).unwrap_or(rest.len()));
     // Such a name is found when the search reaches its end.
@@ -79,8 +79,8 @@ fn longer_name_at<'a>(text: &'a str, at: usize, names: &Names) -> Option<&'a str
     (!ends_in_listed && !is_class && names.hides(name, "")).then_some(name)
 }
 
-/// Finds the value of a name that stands between two texts. The name may be the end of a word, as in `access_token`.
-fn value_of<'a>(name: &str, before: &str, after: &'a str) -> Option<Value<'a>> {
+/// Finds the value of a name, given the text before and after it. The name may end a word, as in `access_token`.
+fn value_of<'a>(name: &str, before: &str, after: &'a str) -> Option<ValueSpan<'a>> {
     if after.starts_with(is_in_name) || before.ends_with('/') {
         return None;
     }
@@ -92,46 +92,47 @@ fn value_of<'a>(name: &str, before: &str, after: &'a str) -> Option<Value<'a>> {
     in_key(after).or_else(|| in_element(before, after)).or_else(|| assigned(name, after)).or_else(|| in_sentence(after))
 }
 
-/// As PostgreSQL writes it: `Key (iban, tenant)=(DE7, 1) already exists`. It does not escape brackets in the values.
-fn in_key(after: &str) -> Option<Value<'_>> {
-    let end_of_columns = after.bytes().take(LONGEST_KEY).position(|byte| matches!(byte, b'(' | b')' | b'\n'))?;
+/// Matches PostgreSQL's format, `Key (iban, tenant)=(DE7, 1) already exists`, where parentheses are not escaped.
+fn in_key(after: &str) -> Option<ValueSpan<'_>> {
+    let end_of_columns =
+        after.bytes().take(MAX_KEY_COLUMNS_BYTES).position(|byte| matches!(byte, b'(' | b')' | b'\n'))?;
     let from = after[end_of_columns..].strip_prefix(")=(")?;
     let line = first_line(from);
-    Some(Value { from, after: &from[line.rfind(')').unwrap_or(line.len())..] })
+    Some(ValueSpan { from, after: &from[line.rfind(')').unwrap_or(line.len())..] })
 }
 
-/// As in XML: `<iban>DE7</iban>`.
-fn in_element<'a>(before: &str, after: &'a str) -> Option<Value<'a>> {
+/// Matches an XML element: `<iban>DE7</iban>`.
+fn in_element<'a>(before: &str, after: &'a str) -> Option<ValueSpan<'a>> {
     let from = after.strip_prefix('>')?;
     let begins = before.trim_end_matches(|character| is_in_name(character) || character == ':').ends_with('<');
-    begins.then(|| Value { from, after: &from[from.find("</").unwrap_or(from.len())..] })
+    begins.then(|| ValueSpan { from, after: &from[from.find("</").unwrap_or(from.len())..] })
 }
 
-/// After a separator: `iban=DE7`, `'iban': 'DE7'`.
-fn assigned<'a>(name: &str, after: &'a str) -> Option<Value<'a>> {
+/// Matches a value after a separator: `iban=DE7`, `'iban': 'DE7'`.
+fn assigned<'a>(name: &str, after: &'a str) -> Option<ValueSpan<'a>> {
     let after = without_prefix(after, &QUOTES).unwrap_or(after).trim_start_matches(' ');
     let from = without_prefix(after, &SEPARATORS)?;
     // Two colons are a path of Rust or C++.
     if from.starts_with(':') {
         return None;
     }
-    // Only a value with a certain beginning counts on the next line.
+    // On the next line, only a quoted or bracketed value counts.
     if let Some(after) = after_enclosed(from.trim_start()) {
-        return Some(Value { from: from.trim_start(), after });
+        return Some(ValueSpan { from: from.trim_start(), after });
     }
     let from = from.trim_start_matches([' ', '\t']);
     if without_prefix(from, &COMPLAINTS).is_some() {
         return None;
     }
     let after = if WHOLE_LINES.contains(&name) { &from[first_line(from).len()..] } else { after_words(from) };
-    Some(Value { from, after })
+    Some(ValueSpan { from, after })
 }
 
-/// In a sentence, only if it is no usual word: `the token 'abc' has expired`, `the iban is DE7`.
-fn in_sentence(after: &str) -> Option<Value<'_>> {
+/// Matches a value in a sentence, if it is quoted or has a digit: `the token 'abc' has expired`, `the iban is DE7`.
+fn in_sentence(after: &str) -> Option<ValueSpan<'_>> {
     let from = without_prefix(after, &[" is ", " "])?;
     let after = after_quoted(from).or_else(|| has_digit(first_word(from)).then(|| after_words(from)))?;
-    Some(Value { from, after })
+    Some(ValueSpan { from, after })
 }
 
 /// Skips a value without quotation marks: a word, and the groups of a number such as `DE89 3704 0044`.
@@ -184,7 +185,7 @@ fn after_quoted(value: &str) -> Option<&str> {
     }
 }
 
-/// A word ends at a blank or where the next member begins, as in `a=1&b=2`. Punctuation at its end is no part of it.
+/// Returns the first word, without trailing punctuation. It ends at a space or at the next member, as in `a=1&b=2`.
 fn first_word(text: &str) -> &str {
     let begins_member = |rest: &str| rest.starts_with('"') || rest.trim_start_matches(is_in_name).starts_with('=');
     let is_end = |&(at, character): &(usize, char)| {
@@ -220,7 +221,7 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> String {
-        without_values(text, &Names::new(["password", "token", "iban", "authorization", "cookie", "größe"]))
+        without_values(text, &SecretNames::new(["password", "token", "iban", "authorization", "cookie", "größe"]))
     }
 
     #[test]

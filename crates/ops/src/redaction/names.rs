@@ -1,28 +1,28 @@
-//! Decides whether a name that a payload has is one of the listed names.
+//! Decides whether a field name in a payload matches one of the names in `dead_letter.redact`.
 //!
 //! Programs join a word such as `token` with others, each in its own style: `access_token`, `refreshToken`,
 //! `X-Auth-Token`. So names are compared by their words.
 
-/// A name that ends in one of these words is a fact about a secret, as `token_count` and `password_changed_at` are.
+/// A name that ends in one of these words is metadata about a secret, like `token_count` or `password_changed_at`.
 const FACTS: [&str; 8] = ["at", "count", "in", "length", "limit", "type", "usage", "version"];
 
-/// A listed name of so many bytes may be the end of a word, as in `PGPASSWORD`. Shorter ones end too many other words.
+/// The minimum length for matching the end of a word, as in `PGPASSWORD`. Shorter names would match too many words.
 const DISTINCT: usize = 5;
 
 /// The names of `dead_letter.redact`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Names(Vec<Listed>);
+pub(super) struct SecretNames(Vec<SecretName>);
 
 #[derive(Clone, Debug)]
-struct Listed {
+struct SecretName {
     lowercase: String,
-    /// Its words, with nothing between them.
+    /// The words of the name, concatenated.
     joined: String,
 }
 
-impl Names {
+impl SecretNames {
     pub(super) fn new<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
-        let listed = |name: &str| Listed { lowercase: name.to_ascii_lowercase(), joined: joined(name) };
+        let listed = |name: &str| SecretName { lowercase: name.to_ascii_lowercase(), joined: joined(name) };
         Self(names.into_iter().filter(|name| !name.is_empty()).map(listed).collect())
     }
 
@@ -40,7 +40,7 @@ impl Names {
         self.0.iter().map(|listed| Self(vec![listed.clone()]))
     }
 
-    /// Returns the names whose letters a text has. No other name can be found in it.
+    /// A fast prefilter: returns the names whose letters occur in `text`. No other name can match.
     pub(super) fn possible_in(&self, text: &str) -> Self {
         let text = joined(text);
         Self(self.0.iter().filter(|listed| text.contains(&listed.joined)).cloned().collect())
@@ -50,7 +50,8 @@ impl Names {
         self.listed().any(|listed| listed.eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether the value of a name is hidden. A number under a plural, such as `max_tokens`, only counts.
+    /// Returns whether the value of a name is hidden. A number under a plural name, such as `max_tokens`, is just a
+    /// count.
     pub(super) fn hides(&self, name: &str, value: &str) -> bool {
         if self.has_exactly(name) {
             return true;
@@ -119,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_listed_name_is_found_among_the_words_of_another_one() {
-        let names = Names::new(["password", "token", "api_key", "pin", "card_type", "$"]);
+        let names = SecretNames::new(["password", "token", "api_key", "pin", "card_type", "$"]);
         let hidden = "access_token refreshToken X-Auth-Token JWTToken accesstoken tokens password_hash PasswordHash \
                       password2 PGPASSWORD user[password] apiKey APIKey X-API-KEY apikey newPin my_card_type $";
         for name in hidden.split(' ') {

@@ -1,4 +1,4 @@
-//! Hides the password in a URL, which has no name in front of it.
+//! Redacts passwords in URLs, where no field name identifies them.
 
 use std::borrow::Cow;
 

@@ -22,19 +22,19 @@ use waljet_relay::preflight::Preflight;
 use waljet_relay::{RelayOptions, checkpoint, gap, journal, takeover};
 
 use super::servers::running_relay;
-use super::{Repair, Request, StepKind, names};
+use super::{Repair, RepairRequest, StepKind, names};
 use crate::admission::{Applicant, admit};
 use crate::error::MAY_BE_COPY;
-use crate::problem::{counted, why_unread};
+use crate::problem::{counted, explain_read_failure};
 use crate::streams::Streams;
 use crate::{copy, served};
 
-/// The journal is written with the checkpoint, so only the stream shows the later events.
+/// The journal is written together with the checkpoint, so later events are recorded only in the stream.
 const REPEATS_AFTER_CRASH: &str = "if the relay had crashed, the events since its last checkpoint are published again, \
     unless the stream still has them";
 
-/// Plans the steps for the relay. It fails at a fault that no repair fixes, such as a server that does not answer.
-pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
+/// Plans the steps for the relay. Fails on a fault that no repair can fix, such as an unreachable server.
+pub fn diagnose(config: &Config, request: RepairRequest) -> Job<'_, Repair> {
     Box::pin(async move {
         let (relay, mut repair) = (&config.relay, Repair::default());
         takeover::unfinished_backfill(relay).await.map_or(Ok(()), Err)?;
@@ -81,8 +81,8 @@ pub fn diagnose(config: &Config, request: Request) -> Job<'_, Repair> {
             }
             repair.in_the_way = running;
         } else if is_unproven {
-            let why =
-                "the checkpoint does not cover the newest state, as after a crash; a start compares it, as does --yes";
+            let why = "the checkpoint does not cover the newest state, as after a crash; starting the relay checks \
+                this, as does --yes";
             repair.unchecked.push(why.into());
         }
         let may_be_restored = needs_table || is_unproven || request.is_original;
@@ -142,7 +142,7 @@ impl Repair {
         stored: Option<&Checkpoint>,
         runs: bool,
     ) -> Result<(), Failure> {
-        // A process that runs was admitted, perhaps at another address than this command has.
+        // A running process has passed the admission check, possibly with a different database address than ours.
         let is_served = !runs && served::has_used(config).await.unwrap_or(false);
         match admit(config, if is_served { Applicant::Serve } else { Applicant::Other }).await {
             Err(fault) if fault.code == MAY_BE_COPY => {
@@ -153,7 +153,7 @@ impl Repair {
                     command("repair --yes --is-original")
                 );
                 self.found.push(fault.hint(hint).asking_for(ConfirmOriginal));
-                self.plan(StepKind::ConfirmOriginal, "store that the database is the original, and no copy");
+                self.plan(StepKind::ConfirmOriginal, "store that the database is the original, and not a copy");
             }
             admitted => drop(admitted?),
         }
@@ -166,11 +166,11 @@ impl Repair {
         Ok(())
     }
 
-    /// If a catch-up follows, it may publish the events after the sequence `catches_up_after` again.
+    /// Plans the steps for the stream. A catch-up that follows may republish the events after `catches_up_after`.
     async fn examine_stream(
         &mut self,
         config: &Config,
-        request: Request,
+        request: RepairRequest,
         catches_up_after: Option<u64>,
     ) -> Result<(), Fault> {
         let (relay, name) = (&config.relay, &config.relay.stream.stream);
@@ -180,7 +180,7 @@ impl Repair {
         }
         let would_repeat = |holes: &Holes| catches_up_after.is_some_and(|sequence| holes.last_sequence > sequence);
         let holes = if is_new { None } else { journal::holes(relay).await? };
-        // The repair of a lost end includes the holes of a shared stream.
+        // Repairing the lost tail of a shared stream also covers its holes.
         match holes.filter(|holes| !holes.is_in_shared_stream || !self.found.iter().any(is_loss_of_stream)) {
             Some(holes) if holes.is_in_shared_stream => {
                 self.plan(StepKind::AcceptHoles, format!("give up the events that stream {name:?} lacks"));
@@ -203,7 +203,7 @@ impl Repair {
                 self.losses
                     .all
                     .push("any messages of other publishers in the stream, and the copies of replays".into());
-                self.name_lack_of_room(relay).await?;
+                self.warn_of_low_capacity(relay).await?;
             }
             None => {}
         }
@@ -245,7 +245,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Names the readers that are affected if the lost events get new sequences.
+    /// Reports the readers that are affected if the lost events get new sequences.
     async fn name_moved_readers(&mut self, config: &Config, is_stream_new: bool) {
         self.uses_new_sequences = true;
         self.losses.all.push("any lost messages of other publishers".into());
@@ -266,11 +266,13 @@ impl Repair {
                     command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
                 )
             })),
-            Err(fault) => self.unchecked.push(hint!("the durable consumers of the stream: {}", why_unread(&fault))),
+            Err(fault) => {
+                self.unchecked.push(hint!("the durable consumers of the stream: {}", explain_read_failure(&fault)));
+            }
         }
     }
 
-    async fn name_lack_of_room(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
+    async fn warn_of_low_capacity(&mut self, relay: &RelayOptions) -> Result<(), Fault> {
         let check = waljet_jetstream::check_room_for_refill(&relay.nats, &relay.stream.stream).await?;
         if let Some(Check { finding: Finding::Warning { message, .. }, advice: Some(raise), .. }) = check {
             self.losses.all.push(hint!(

@@ -1,4 +1,4 @@
-//! What a repair says about durable consumers: beforehand from their record, and afterwards from what NATS has.
+//! Reports on durable consumers in a repair: first predicted from the relay's record, then verified against NATS.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
@@ -7,7 +7,7 @@ use waljet_relay::journal::Restore;
 use waljet_relay::{RelayOptions, durables, journal};
 
 use super::{Repair, StepKind};
-use crate::problem::why_unread;
+use crate::problem::explain_read_failure;
 
 const NOT_RECORDED: &str = "the relay has not recorded any; it needs the NATS permission for CONSUMER.LIST to do so";
 const NOT_PLACED: &str = "it is not at its recorded position; restoring it needs the NATS permissions for \
@@ -24,7 +24,7 @@ impl Repair {
         }
         let record = match durables::recorded(relay).await {
             Ok(record) => record.ok_or_else(|| NOT_RECORDED.into()),
-            Err(fault) if fault.action == Action::Halt => Err(why_unread(&fault)),
+            Err(fault) if fault.action == Action::Halt => Err(explain_read_failure(&fault)),
             Err(fault) => return Err(fault),
         };
         let admin = ConsumerAdmin::connect(&relay.nats, stream).await?;
@@ -60,7 +60,7 @@ impl Repair {
     pub(super) async fn verify_durable_consumers(&mut self, relay: &RelayOptions) {
         if let Err(fault) = self.compare_with_record(relay).await {
             self.durable_consumers.retain(|consumer| consumer.obstacle.is_some());
-            self.unchecked.push(hint!("whether the durable consumers are restored: {}", why_unread(&fault)));
+            self.unchecked.push(hint!("whether the durable consumers are restored: {}", explain_read_failure(&fault)));
         }
     }
 

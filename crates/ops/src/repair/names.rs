@@ -1,4 +1,4 @@
-//! Notices a forgotten `--slot` or `--publication`. The object would look lost, and a repair would create a second one.
+//! Detects a forgotten `--slot` or `--publication` flag. The object would look lost, and a repair would create another.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
@@ -8,7 +8,7 @@ use waljet_postgres::error::{PUBLICATION_MISSING, SLOT_MISSING};
 use waljet_postgres::publication_of;
 use waljet_relay::{RelayOptions, gap};
 
-/// Fails if the checkpoints show that an object which `damage` calls missing was never that of this stream's relay.
+/// Fails if the checkpoints show that this stream's relay never used an object that `damage` reports as missing.
 pub(super) async fn check(relay: &RelayOptions, stored: Option<&Checkpoint>, damage: &[Fault]) -> Result<(), Fault> {
     let slot = &relay.source.slot;
     let lacks = |code| damage.iter().any(|fault| fault.code == code);

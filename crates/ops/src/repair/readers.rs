@@ -10,16 +10,16 @@ use waljet_pipeline::dead_letter::Scope;
 use waljet_postgres::ConnectOptions;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-use super::{Repair, Request, Step, StepKind};
+use super::{Repair, RepairRequest, RepairStep, StepKind};
 use crate::consumers::causes::WENT_BACK;
-use crate::consumers::reading::{Reader, connect};
+use crate::consumers::reader::{ConsumerReader, connect};
 use crate::consumers::{Consumers, database_name, gaps_at_start};
-use crate::problem::why_unread;
+use crate::problem::explain_read_failure;
 use crate::streams::Streams;
 use crate::{served, webhooks};
 
-/// Adds the gaps of all readers, and lets these continue as far as the request allows.
-pub fn repair_readers<'a>(config: &'a Config, request: Request, repair: &'a mut Repair) -> Job<'a, (), Fault> {
+/// Adds the gaps of consumers and webhooks to the repair, and lets them continue as far as the request allows.
+pub fn repair_readers<'a>(config: &'a Config, request: RepairRequest, repair: &'a mut Repair) -> Job<'a, (), Fault> {
     Box::pin(async move {
         if repair.awaits_refill {
             repair.unchecked.push("consumers and webhooks, until the stream has its events again".into());
@@ -31,14 +31,16 @@ pub fn repair_readers<'a>(config: &'a Config, request: Request, repair: &'a mut 
         // The checks of the diagnosis have reported a store that cannot be read.
         let dead_letters = RelayDeadLetters::new(&config.relay);
         Box::pin(dead_letters.list(&Scope::Open, |_| repair.dead_letters += 1)).await.ok();
-        repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(why_unread));
+        repair.unchecked.extend(served::unseen_consumers(config).as_ref().map(explain_read_failure));
         for database in &Consumers::new(config, None).databases {
             Box::pin(repair.continue_consumers(config, database, request)).await?;
         }
         if !config.servers.is_store_elsewhere {
             Box::pin(repair.continue_webhooks(config, request)).await?;
         } else if config.deliver.is_used() {
-            repair.unchecked.push("webhooks: that needs the machine and the folder of a running waljet serve".into());
+            repair
+                .unchecked
+                .push("webhooks: run this on the machine and in the directory of a running waljet serve".into());
         }
         Ok(())
     })
@@ -49,10 +51,10 @@ impl Repair {
         &mut self,
         config: &Config,
         database: &ConnectOptions,
-        request: Request,
+        request: RepairRequest,
     ) -> Result<(), Fault> {
         let streams = Streams::new(config);
-        let (consumers, unread) = Reader::new(database, streams.clone()).read().await;
+        let (consumers, unread) = ConsumerReader::new(database, streams.clone()).read().await;
         if let Some(fault) = unread {
             self.note_unread(&format!("consumers of {}", database_name(database)), fault);
         }
@@ -79,12 +81,12 @@ impl Repair {
             {
                 tables.accept_gap(name, gap, &[]).await?;
                 let what = format!("let consumer {name:?} continue; its inbox skips the events that it has processed");
-                self.steps.push(Step { kind: StepKind::ContinueConsumer, what, done: true });
+                self.steps.push(RepairStep { kind: StepKind::ContinueConsumer, what, done: true });
                 continue;
             }
             let advice = command(format!("consumers accept-gap {}", shell_operand(name)));
             let hint = hint!(
-                "while its dispatcher runs, this shows how to fill the gap: {}; to continue without that: \
+                "while its dispatcher runs, this shows how to get the missing events: {}; to continue without them: \
                  {}",
                 advice,
                 AcceptGap
@@ -97,12 +99,12 @@ impl Repair {
                 gaps_at_start::accept_gap(&tables, name, gap).await?;
             }
             let what = format!("let consumer {name:?} continue after its gap");
-            self.steps.push(Step { kind: StepKind::ContinueConsumer, what, done });
+            self.steps.push(RepairStep { kind: StepKind::ContinueConsumer, what, done });
         }
         Ok(())
     }
 
-    async fn continue_webhooks(&mut self, config: &Config, request: Request) -> Result<(), Fault> {
+    async fn continue_webhooks(&mut self, config: &Config, request: RepairRequest) -> Result<(), Fault> {
         let webhooks = WebhookRepair {
             database: &config.relay.source.connect,
             source: webhooks::source(config).await?,
@@ -120,13 +122,14 @@ impl Repair {
             webhooks.continue_after_gaps(if request.accepts_gap { OnGap::Accept } else { OnGap::Stop }).await?;
         }
         let what = "let the webhooks continue; targets may get events again, with the same ids".to_owned();
-        self.steps.push(Step { kind: StepKind::ContinueWebhooks, what, done });
+        self.steps.push(RepairStep { kind: StepKind::ContinueWebhooks, what, done });
         Ok(())
     }
 
-    /// The relay's role need not be allowed to see other parts. But a server that does not answer may hide a gap.
+    /// Records readers that could not be checked. A missing privilege is acceptable, but an unreachable server may hide
+    /// a gap, so it counts as a fault.
     fn note_unread(&mut self, readers: &str, fault: Fault) {
-        self.unchecked.push(hint!("{readers}: {}", why_unread(&fault)));
+        self.unchecked.push(hint!("{readers}: {}", explain_read_failure(&fault)));
         self.found.extend((fault.action == Action::Retry).then_some(fault));
     }
 }

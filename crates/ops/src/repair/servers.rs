@@ -1,4 +1,4 @@
-//! The steps of a repair that need no relay, and how it gets the servers for itself.
+//! The repair steps that need no relay, and the lock that gives a repair exclusive access.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use waljet_relay::dead_letters::RelayDeadLetters;
 
 use crate::{init, served};
 
-/// The pause between two looks for another process. What a killed one has held ends within a [`LEASE`].
-const LOOK: Duration = Duration::from_millis(250);
+/// The interval between two checks for another process. The locks of a killed process expire within one [`LEASE`].
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Keeps out the relays that start from now on. It fails if another repair runs.
+/// Acquires the repair lock, which blocks relays that start later. Fails if another repair is running.
 pub async fn lock(relay: &RelayOptions) -> Result<RepairLock, Fault> {
     let deadline = Instant::now() + LEASE;
     loop {
@@ -30,9 +30,9 @@ pub async fn lock(relay: &RelayOptions) -> Result<RepairLock, Fault> {
             && let Some(holder) = RepairLock::holder(&relay.source, &SharedControl::default()).await?
         {
             let what = format!("nothing was done: another repair is running: {holder}");
-            return Err(Fault::acting(SLOT_ACTIVE, Action::Gap, what).hint("let it finish"));
+            return Err(Fault::acting(SLOT_ACTIVE, Action::Gap, what).hint("wait for that repair to finish"));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -41,11 +41,11 @@ pub async fn require_no_relay(config: &Config) -> Result<(), Fault> {
     let deadline = Instant::now() + LEASE;
     while let Some(process) = running_relay(config).await? {
         if Instant::now() > deadline {
-            let what = format!("nothing was done: a running process is in the way: {process}");
-            let hint = "stop that process and the relays that stand by for it, then repeat this command";
+            let what = format!("nothing was done: a running process blocks the repair: {process}");
+            let hint = "stop that process and its standby relays, then repeat this command";
             return Err(Fault::acting(SLOT_ACTIVE, Action::Gap, what).hint(hint));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -60,15 +60,15 @@ pub(super) async fn running_relay(config: &Config) -> Result<Option<String>, Fau
     RepairLock::reader(&config.relay.source).await
 }
 
-/// Deletes the stream. The relay's own user of NATS usually may not.
+/// Deletes the stream. The relay's own NATS user usually lacks the permission for that.
 pub async fn delete_stream(relay: &RelayOptions) -> Result<(), Fault> {
     let name = &relay.stream.stream;
     waljet_jetstream::delete_stream(&relay.nats, name).await.map_err(|fault| {
-        fault.hint(hint!("let an administrator of NATS run: nats stream rm {}; then: {}", shell_operand(name), CatchUp))
+        fault.hint(hint!("ask a NATS administrator to run: nats stream rm {}; then: {}", shell_operand(name), CatchUp))
     })
 }
 
-/// Creates what NATS loses with its disk. The stream comes last, since its absence makes a repair repeat this step.
+/// Recreates the buckets and the stream. The stream comes last, because its absence makes a repair repeat this step.
 pub async fn create_stream(relay: &RelayOptions, reporter: &dyn Reporter) -> Result<(), Fault> {
     if let Store::Nats(bucket) = Store::new(relay, SharedControl::default()) {
         bucket.init(&relay.stream).await?;

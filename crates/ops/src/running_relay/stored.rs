@@ -12,10 +12,11 @@ use crate::served;
 /// Returns the status and where it is from, or why there is none.
 pub(super) async fn status(config: &Config) -> Result<(RunningRelay, String), String> {
     let leader = served::leader(config).await.map_err(|fault| fault.summary())?;
-    let Leader { process, runs, silent_for, state, state_age } = leader.ok_or("no process of waljet serve works")?;
+    let Leader { process, runs, silent_for, state, state_age } =
+        leader.ok_or("no process of waljet serve is running")?;
     if !runs {
         let time = format_duration(Duration::from_secs(silent_for as u64));
-        return Err(format!("waljet serve on {process} has not been heard of for {time}"));
+        return Err(format!("waljet serve on {process} has not renewed its lease for {time}"));
     }
     let Some((relay, age)) = state.as_deref().and_then(RunningRelay::parse).zip(state_age) else {
         return Err(format!(

@@ -1,4 +1,4 @@
-//! Gives a command the settings of a `waljet serve` with the built-in NATS server, if it does not run beside that.
+//! Loads the stored settings of a `waljet serve` with built-in NATS, for a command that runs outside its directory.
 
 use waljet_config::{Inputs, StoredSettings};
 use waljet_fault::Fault;
@@ -26,7 +26,7 @@ pub(super) async fn settings(choice: &Choice, installation: &Installation) -> Re
     if found.len() > 1 {
         let slots: Vec<&str> = found.iter().map(|found| &*found.slot).collect();
         let what = format!("waljet serve uses this database with the slots {slots:?}");
-        return Err(halt(SERVE, what).hint("name one with --slot"));
+        return Err(halt(SERVE, what).hint("specify one with --slot"));
     }
     found.first().map(|only| adopt(only, &choice.inputs)).transpose()
 }

@@ -7,13 +7,17 @@ use waljet_job::Failure;
 use waljet_postgres::error::DATABASE_MISSING;
 use waljet_postgres::presence::{self, Presence};
 
-use super::{Access, Choice, Load, Rivals};
+use super::{CandidateServers, Choice, Load, ServerAccess};
 
 const HINT: &str =
     "for the database of DATABASE_URL, unset PGHOST; or set WALJET_POSTGRES__URL to the one that you mean";
 
 /// Changes the choice if necessary, and returns the warning about it.
-pub(super) async fn settle(choice: &mut Choice, access: Access, load: Load<'_>) -> Result<Option<String>, Failure> {
+pub(super) async fn settle(
+    choice: &mut Choice,
+    access: ServerAccess,
+    load: Load<'_>,
+) -> Result<Option<String>, Failure> {
     if !has_pghost_beside_url() {
         return Ok(None);
     }
@@ -22,23 +26,23 @@ pub(super) async fn settle(choice: &mut Choice, access: Access, load: Load<'_>) 
     let Ok(earlier) = earlier else { return Ok(None) };
     let (new, old) = (named.as_ref().ok().map(|named| &named.config), &earlier.config);
     let (new_login, old_login) = (new.map(|new| &new.relay.source.connect), &old.relay.source.connect);
-    // Another role may lack the privileges of the relay, and `waljet serve` takes another address for that of a copy.
+    // Another role may lack the relay's privileges, and `waljet serve` treats another address as a sign of a copy.
     if new_login.is_some_and(|login| login.describe() == old_login.describe() && login.ssl_mode >= old_login.ssl_mode) {
         return Ok(None);
     }
     let name = new_login.map_or_else(|| "no usable database".to_owned(), ToString::to_string);
     let both = format!("{DATABASE_URL} names {name}, but PGHOST and the other variables of libpq name {old_login}");
-    let rivals = Rivals { both, earlier: old_login.describe(), hint: HINT };
-    let warning = match compare(old, new).await.map_err(|fault| rivals.undecided(fault))? {
+    let candidates = CandidateServers { both, earlier: old_login.describe(), hint: HINT };
+    let warning = match compare(old, new).await.map_err(|fault| candidates.undecided(fault))? {
         Earlier::Unused => None,
-        Earlier::OtherLogin => Some(rivals.keep(Access::Writes)?),
-        Earlier::OtherDatabase => Some(rivals.keep(access)?),
+        Earlier::OtherLogin => Some(candidates.keep(ServerAccess::Writes)?),
+        Earlier::OtherDatabase => Some(candidates.keep(access)?),
     };
     *choice = if warning.is_some() { earlier } else { named? };
     Ok(warning)
 }
 
-/// What the choice of release 0.4.0 leads to.
+/// What the connection settings of release 0.4.0 lead to.
 enum Earlier {
     /// No installation of that release.
     Unused,

@@ -11,36 +11,37 @@ use waljet_postgres::installation::Installation;
 use waljet_relay::Call;
 
 use super::{Choice, UnnamedSlot, built_in, slot};
-use crate::problem::why_unread;
+use crate::problem::explain_read_failure;
 use crate::{running_relay, served};
 
-/// How long the login may take. The command itself reports a database that does not answer.
-const LIMIT: Duration = Duration::from_secs(2);
-/// The same for a command that depends on the answer, for its NATS server or for what it may show.
-const LIMIT_FOR_SETTINGS: Duration = Duration::from_secs(10);
+/// The login timeout. If it expires, the command itself later reports the unreachable database.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The login timeout for a command that needs the stored settings, to find NATS or to know which values to redact.
+const REQUIRED_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a command needs of a `waljet serve` that does not run in its folder.
+/// What a command needs from a `waljet serve` that does not run in the same directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OfServe {
-    /// It does not ask the database.
+    /// Nothing. The command does not query the database for settings.
     #[default]
     Nothing,
-    /// How it reads the outbox.
+    /// Whether the relay reads the WAL or polls.
     Source,
-    /// The settings, unless the user names a NATS server. It reports by itself what it cannot read.
+    /// The settings, unless the user specifies a NATS server. The command itself reports what it cannot read.
     Check,
     /// The settings with which the events are found in the database.
     Settings,
-    /// The same, but it can list or change the rows of waljet's tables without them.
+    /// Like `Settings`, but the command can list or change rows in waljet's tables without them.
     Tables,
-    /// The settings, unless the process itself answers.
+    /// The settings, unless the process itself responds.
     Status,
-    /// Its NATS server, for the command with this name.
+    /// The built-in NATS server. The value is the name of the command.
     Store(&'static str),
 }
 
 impl Choice {
-    /// Takes the stored settings, the slot and the source of the installation. Returns whether `waljet serve` runs that.
+    /// Adopts the installation's stored settings, slot and source. Returns whether `waljet serve` runs the
+    /// installation.
     pub fn follow<'a>(&'a mut self, needs: OfServe, unnamed: UnnamedSlot, reporter: &'a dyn Reporter) -> Job<'a, bool> {
         Box::pin(async move {
             if needs == OfServe::Nothing || self.config.servers.process.is_some() {
@@ -52,19 +53,20 @@ impl Choice {
                 if names_nats && matches!(needs, OfServe::Store(_) | OfServe::Check) { OfServe::Source } else { needs };
             let is_wanted = needs != OfServe::Source;
             let depends = matches!(needs, OfServe::Settings | OfServe::Tables) || is_wanted && !names_nats;
-            let installation = match inspect(&self.config, if depends { LIMIT_FOR_SETTINGS } else { LIMIT }).await {
-                Ok(installation) => installation,
-                Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
-                    return Err(fault.into());
-                }
-                // The next login may work. These commands keep their NATS server: `waljet run` may use the default one,
-                // and they are needed while its database is down.
-                Err(fault) if is_wanted && needs != OfServe::Check && fault.action == Action::Retry => {
-                    self.hide_values(&fault, reporter);
-                    return Ok(false);
-                }
-                Err(_) => return Ok(false),
-            };
+            let installation =
+                match inspect(&self.config, if depends { REQUIRED_LOGIN_TIMEOUT } else { LOGIN_TIMEOUT }).await {
+                    Ok(installation) => installation,
+                    Err(fault) if needs == OfServe::Settings && !names_nats && fault.action == Action::Retry => {
+                        return Err(fault.into());
+                    }
+                    // The next login may work. These commands keep their NATS server: `waljet run` may use the default
+                    // one, and they are needed while its database is down.
+                    Err(fault) if is_wanted && needs != OfServe::Check && fault.action == Action::Retry => {
+                        self.hide_values(&fault, reporter);
+                        return Ok(false);
+                    }
+                    Err(_) => return Ok(false),
+                };
             let stored =
                 if is_wanted || !names_nats { built_in::settings(self, &installation).await } else { Ok(None) };
             let built_in_slot = match &stored {
@@ -88,8 +90,10 @@ impl Choice {
             let followed = slot::follow(self, &installation, unnamed, reporter).await;
             let place = slot::follow_serve(self, &installation).await;
             if let Some(fault) = followed.as_ref().err().or(place.as_ref().err()) {
-                reporter
-                    .warn(&hint!("the relay may have another slot or source than this command: {}", why_unread(fault)));
+                reporter.warn(&hint!(
+                    "the relay may have another slot or source than this command: {}",
+                    explain_read_failure(fault)
+                ));
             }
             if built_in_slot.is_some_and(|slot| slot == self.config.relay.source.slot) {
                 self.forget_default_nats();
@@ -98,8 +102,8 @@ impl Choice {
         })
     }
 
-    /// Stops a command whose answer depends on stored settings that it could not get. Other commands continue, but not
-    /// with the default NATS server.
+    /// Handles stored settings that could not be read. Fails if the command's result depends on them. Other commands
+    /// continue, but without the default NATS server.
     async fn do_without(&mut self, fault: Fault, needs: OfServe, reporter: &dyn Reporter) -> Result<(), Failure> {
         if !self.names_nats() {
             match needs {
@@ -115,7 +119,7 @@ impl Choice {
         Ok(())
     }
 
-    /// A server at the default address would be somebody else's, with another stream of the same name.
+    /// Clears the default NATS address: a server there would be unrelated, and might have a stream of the same name.
     fn forget_default_nats(&mut self) {
         self.config.relay.nats.servers.clear();
         self.config.dispatch.options.nats.servers.clear();
@@ -125,7 +129,7 @@ impl Choice {
         // The command's own list would replace the stored one anyway.
         self.config.redacts_all = !waljet_config::read(&self.inputs).0.is_given("dead_letter.redact");
         let effect = if self.config.redacts_all { ", so the values of events are hidden" } else { "" };
-        reporter.warn(&hint!("the settings in the database are not known{effect}: {}", why_unread(fault)));
+        reporter.warn(&hint!("the settings in the database are not known{effect}: {}", explain_read_failure(fault)));
     }
 }
 
@@ -136,13 +140,13 @@ pub fn with_source_of_serve<'a>(config: &'a Config, inputs: &'a Inputs) -> Call<
             return None;
         }
         let mut choice = Choice { inputs: inputs.clone(), config: config.clone() };
-        slot::follow_serve(&mut choice, &inspect(config, LIMIT).await.ok()?).await.ok()?;
+        slot::follow_serve(&mut choice, &inspect(config, LOGIN_TIMEOUT).await.ok()?).await.ok()?;
         choice.config.relay.polls().then_some(choice)
     })
 }
 
 async fn inspect(config: &Config, limit: Duration) -> Result<Installation, Fault> {
-    let late = |_| Fault::new(SILENT, format!("the database has not answered within {limit:?}"));
+    let late = |_| Fault::new(SILENT, format!("the database did not respond within {limit:?}"));
     timeout(limit, Box::pin(Installation::inspect(&config.relay.source))).await.map_err(late)?
 }
 
@@ -159,7 +163,7 @@ mod tests {
 
     #[tokio::test]
     async fn values_are_hidden_if_the_first_login_is_refused() {
-        // It has the port, and does not listen.
+        // The socket reserves the port, but does not listen.
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
         check_that_values_are_hidden(closed.local_addr().unwrap()).await;

@@ -1,7 +1,7 @@
 //! Chooses between the server of `NATS_URL` and the default one on this machine.
 //!
-//! Most machines have no such default server, so its silence must not stop everybody. The database is asked first,
-//! then the named server, and the default one only if the stream can still be there.
+//! Most machines have no default server, so an unreachable one must not block every command. The database is queried
+//! first, then the server of `NATS_URL`, and the default server only if the stream could still be there.
 
 use waljet_config::{Kept, NATS_URL};
 use waljet_fault::{Action, Fault, Remedy};
@@ -12,12 +12,12 @@ use waljet_pipeline::error::CHECKPOINT_MISSING;
 use waljet_postgres::presence;
 use waljet_relay::{CheckpointStore, RelayOptions, checkpoint};
 
-use super::{Access, Choice, Load, Rivals};
+use super::{CandidateServers, Choice, Load, ServerAccess};
 
 const HINT: &str = "set WALJET_NATS__URL to the server that you mean";
 
 /// What the database knows about its stream.
-enum Record {
+enum StreamRecord {
     /// The relay has stored events in the stream that was created at this time.
     Created(String),
     /// No relay has stored a checkpoint, but `waljet init` may have created the stream.
@@ -27,7 +27,11 @@ enum Record {
 }
 
 /// Changes the choice if necessary, and returns the warning about it.
-pub(super) async fn settle(choice: &mut Choice, access: Access, load: Load<'_>) -> Result<Option<String>, Failure> {
+pub(super) async fn settle(
+    choice: &mut Choice,
+    access: ServerAccess,
+    load: Load<'_>,
+) -> Result<Option<String>, Failure> {
     if !choice.config.servers.follows_nats_url && !choice.inputs.kept.nats {
         return Ok(None);
     }
@@ -35,25 +39,25 @@ pub(super) async fn settle(choice: &mut Choice, access: Access, load: Load<'_>) 
     let (earlier, new) = (earlier?, named.as_ref().ok());
     let name = new.map_or_else(|| "no usable server".to_owned(), Choice::nats_servers);
     let both = format!("{NATS_URL} names {name}, but release 0.4.0 has used {}", earlier.nats_servers());
-    let rivals = Rivals { both, earlier: earlier.nats_servers(), hint: HINT };
+    let candidates = CandidateServers { both, earlier: earlier.nats_servers(), hint: HINT };
     let (default, other) = (&earlier.config.relay, new.map(|new| &new.config.relay));
-    let answer = match record(default).await {
+    let uses_default = match record(default).await {
         Ok(Some(record)) => Box::pin(is_on_default_server(record, default, other)).await,
-        Err(fault) if fault.action == Action::Retry && access != Access::Reads => return Err(fault.into()),
+        Err(fault) if fault.action == Action::Retry && access != ServerAccess::Reads => return Err(fault.into()),
         // The command itself reports what is wrong with the database.
         Ok(None) | Err(_) => Ok(false),
     };
-    *choice = if matches!(answer, Ok(true)) { earlier } else { named? };
-    match answer.map_err(|fault| rivals.undecided(fault)) {
-        Ok(true) => rivals.keep(access).map(Some),
+    *choice = if matches!(uses_default, Ok(true)) { earlier } else { named? };
+    match uses_default.map_err(|fault| candidates.undecided(fault)) {
+        Ok(true) => candidates.keep(access).map(Some),
         Ok(false) => Ok(None),
-        Err(fault) if access == Access::Reads => Ok(Some(format!("{}; reading {name}; {HINT}", fault.summary()))),
+        Err(fault) if access == ServerAccess::Reads => Ok(Some(format!("{}; reading {name}; {HINT}", fault.summary()))),
         Err(fault) => Err(fault.into()),
     }
 }
 
 async fn is_on_default_server(
-    record: Record,
+    record: StreamRecord,
     default: &RelayOptions,
     named: Option<&RelayOptions>,
 ) -> Result<bool, Fault> {
@@ -62,38 +66,40 @@ async fn is_on_default_server(
         None => Ok(None),
     };
     match (record, on_named) {
-        (Record::Created(time), Ok(Some(stream))) if stream.created == time => Ok(false),
-        (Record::Created(time), on_named) => match stream(default).await? {
+        (StreamRecord::Created(time), Ok(Some(stream))) if stream.created == time => Ok(false),
+        (StreamRecord::Created(time), on_named) => match stream(default).await? {
             Some(stream) if stream.created == time => Ok(true),
             // The stream was lost or restored. One that is left on only one of the servers shows which.
             on_default => Ok(on_named?.is_none() && on_default.is_some()),
         },
-        (Record::Unused, Ok(Some(_))) => Ok(false),
+        (StreamRecord::Unused, Ok(Some(_))) => Ok(false),
         // The database still has all events, so that stream is not worth waiting for.
-        (Record::Unused, _) => Ok(matches!(stream(default).await, Ok(Some(_)))),
-        (Record::Unknown, Ok(Some(_))) => {
+        (StreamRecord::Unused, _) => Ok(matches!(stream(default).await, Ok(Some(_)))),
+        (StreamRecord::Unknown, Ok(Some(_))) => {
             Ok(matches!(stream(default).await, Ok(Some(stream)) if stream.event.is_some()))
         }
-        (Record::Unknown, _) => Ok(stream(default).await?.is_some()),
+        (StreamRecord::Unknown, _) => Ok(stream(default).await?.is_some()),
     }
 }
 
 /// Returns `None` if release 0.4.0 cannot have a stream for this database on the default server.
-async fn record(relay: &RelayOptions) -> Result<Option<Record>, Fault> {
+async fn record(relay: &RelayOptions) -> Result<Option<StreamRecord>, Fault> {
     let found = presence::read(&relay.source.connect, &relay.source.slot).await?;
     if found.follows_nats_url || !found.has_tables || !found.has_relay && !found.has_readers {
         return Ok(None);
     }
     if !found.has_relay || relay.checkpoint.store != CheckpointStore::Postgres {
-        return Ok(Some(Record::Unknown));
+        return Ok(Some(StreamRecord::Unknown));
     }
     match checkpoint::load_as_owner(relay).await {
         Ok(stored) => Ok(Some(
-            stored.and_then(|stored| stored.stream).map_or(Record::Unused, |stream| Record::Created(stream.created)),
+            stored
+                .and_then(|stored| stored.stream)
+                .map_or(StreamRecord::Unused, |stream| StreamRecord::Created(stream.created)),
         )),
         Err(fault) if fault.code == CHECKPOINT_MISSING && fault.remedy != Remedy::Grant => Ok(None),
         Err(fault) if fault.action == Action::Retry => Err(fault),
-        Err(_) => Ok(Some(Record::Unknown)),
+        Err(_) => Ok(Some(StreamRecord::Unknown)),
     }
 }
 

@@ -14,19 +14,19 @@ use super::Choice;
 /// The checkpoint of `waljet dev`, whose stream ends with its process.
 const OF_DEV: &str = "waljet_dev";
 
-/// Which slot a command uses if it names none, and the default one has no installation.
+/// Which slot a command uses if none is configured, and the default slot is not set up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum UnnamedSlot {
-    /// The default one.
+    /// The default slot.
     #[default]
     IsDefault,
-    /// That of the only relay. This is for commands that do not move the slot.
+    /// The slot of the only relay. This is for commands that do not advance the slot.
     OfOnlyRelay,
-    /// The same, but only if `waljet run` has read exactly this outbox through it, and published to this stream.
+    /// Like `OfOnlyRelay`, but only if `waljet run` has published exactly this outbox to this stream through the slot.
     OfOnlyRun,
 }
 
-/// The slots that a command may mean if it names none, and the default one has no installation.
+/// The slots that a command may mean if none is configured, and the default slot is not set up.
 pub(crate) struct OtherSlots {
     names: Vec<String>,
     /// Set if there is one, and its checkpoint shows that it is the relay of this outbox and this stream.
@@ -55,16 +55,17 @@ impl OtherSlots {
         Ok((own.is_none() && !names.is_empty()).then_some(Self { names, only }))
     }
 
-    /// Names them for a command that continues with the default slot.
+    /// Returns the warning that lists these slots, for a command that continues with the default slot.
     pub(crate) fn warning(&self) -> Hint {
         let flags = self.names.join(" or --slot ");
         hint!(
-            "no slot is named, and the default one is not set up here; if you mean an existing one, add --slot {flags}"
+            "no slot is specified, and the default one is not set up here; if you mean an existing one, add \
+             --slot {flags}"
         )
     }
 }
 
-/// Changes to the only other slot if the command may, and otherwise names the others. Returns whether it has changed.
+/// Switches to the only other slot if `unnamed` allows that, or else warns. Returns whether it switched.
 pub(crate) async fn follow(
     choice: &mut Choice,
     installation: &Installation,
@@ -75,7 +76,7 @@ pub(crate) async fn follow(
     if let Some(relay) = others.only.as_ref().filter(|_| unnamed != UnnamedSlot::IsDefault) {
         let changed = Box::pin(as_relay(choice, installation, relay)).await?;
         if unnamed == UnnamedSlot::OfOnlyRelay || Box::pin(continues_run(&changed.config, relay)).await? {
-            reporter.remark(&format!("using --slot {}, which the relay of this database has", relay.slot));
+            reporter.remark(&format!("using --slot {}, which the relay of this database uses", relay.slot));
             *choice = *changed;
             return Ok(true);
         }
@@ -101,7 +102,7 @@ async fn as_relay(given: &Choice, installation: &Installation, relay: &Relay) ->
     Ok(choice)
 }
 
-/// Returns whether a relay is that of `waljet run`, and has read exactly what this configuration would. With fewer
+/// Returns whether a relay belongs to `waljet run`, and has read exactly what this configuration would. With fewer
 /// tables or another stream, we would confirm events that it has yet to publish.
 async fn continues_run(config: &Config, relay: &Relay) -> Result<bool, Fault> {
     let source = &config.relay.source;
@@ -112,7 +113,7 @@ async fn continues_run(config: &Config, relay: &Relay) -> Result<bool, Fault> {
         && !unless_denied(Installation::inspect(source).await?.place().await)?.is_some_and(|place| place.is_of_slot))
 }
 
-/// Takes the source that `waljet serve` has chosen, and returns its note. `None` if it has never used the database.
+/// Adopts the source that `waljet serve` chose, and returns its record. `None` if it has never used the database.
 pub(super) async fn follow_serve(choice: &mut Choice, installation: &Installation) -> Result<Option<Place>, Fault> {
     let Some(place) = unless_denied(installation.place().await)? else { return Ok(None) };
     follow_polling(choice, installation).await.map(|()| Some(place))
@@ -122,7 +123,7 @@ async fn relays(installation: &Installation, Config { relay, .. }: &Config) -> R
     unless_denied(installation.relays(&relay.source, &relay.stream.stream).await)
 }
 
-/// The role of a service need not read the relay's tables. A command that needs them names the grant itself.
+/// Treats a privilege error as an empty result. A command that needs the relay's tables reports the grant itself.
 fn unless_denied<T: Default>(read: Result<T, Fault>) -> Result<T, Fault> {
     read.or_else(|fault| if fault.code == PRIVILEGE { Ok(T::default()) } else { Err(fault) })
 }
@@ -136,7 +137,7 @@ async fn follow_polling(choice: &mut Choice, installation: &Installation) -> Res
 }
 
 impl Choice {
-    /// Takes a value that the database shows, unless the user has given one, or it does not fit the other settings.
+    /// Applies a value found in the database, unless the user has set the key, or the value conflicts with others.
     fn assume(&mut self, key: &'static str, value: &str) {
         let mut inputs = self.inputs.clone();
         inputs.flags.push((key, "of the relay", value.to_owned()));

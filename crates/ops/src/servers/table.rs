@@ -1,4 +1,4 @@
-//! Notices that the default table may not be the outbox that the user means.
+//! Detects that the default table may not be the outbox that the user means.
 
 use waljet_config::Config;
 use waljet_fault::hint::command;
@@ -26,7 +26,7 @@ impl<'a> OtherTables<'a> {
         Ok((!tables.is_empty()).then_some(Self { relay, tables }))
     }
 
-    /// Names them for a command that continues with the default table.
+    /// Returns the warning that lists these tables, for a command that continues with the default table.
     pub(crate) fn warning(&self) -> Check {
         let default = self.relay.table_names();
         let what = format!("no table is configured, so the relay reads {default}, and not {}", names(&self.tables));

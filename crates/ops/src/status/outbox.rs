@@ -7,29 +7,29 @@ use waljet_relay::RelayOptions;
 use waljet_relay::assemble::FaultSummary;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
-use super::HOSTS_WITHIN;
-use crate::overview::{self, Condition, Part, Problem};
+use super::ALL_HOSTS_TIMEOUT;
+use crate::overview::{self, Condition, Problem, SystemPart};
 use crate::problem::counted;
 
 /// Finds configured columns that were renamed or dropped. The command reads the catalogue itself, so an idle relay
 /// needs no query for this.
 pub(super) async fn missing_columns(relay: &RelayOptions) -> Vec<Problem> {
-    let Ok(Ok(faults)) = timeout(HOSTS_WITHIN, waljet_postgres::missing_columns(&relay.source)).await else {
+    let Ok(Ok(faults)) = timeout(ALL_HOSTS_TIMEOUT, waljet_postgres::missing_columns(&relay.source)).await else {
         return Vec::new();
     };
     let problem = |Fault { message, code, advice: hint, .. }| {
         let what = format!("a relay cannot start with this configuration: {message} [{code}]");
-        Problem { hint, ..Problem::new(Part::Outbox, "", Condition::Attention, "column missing", what) }
+        Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Attention, "column missing", what) }
     };
     faults.into_iter().map(problem).collect()
 }
 
 pub(super) fn failed_clean_up(FaultSummary { code, message, hint, .. }: FaultSummary) -> Problem {
     let what = format!("the cleanup has failed: {message} [{code}]");
-    Problem { hint, ..Problem::new(Part::Outbox, "", Condition::Attention, "not cleaned up", what) }
+    Problem { hint, ..Problem::new(SystemPart::Outbox, "", Condition::Attention, "not cleaned up", what) }
 }
 
-/// Reads the dead letters from their store, for when no relay answers.
+/// Reads the dead letters from their store, for when no relay responds.
 pub(super) async fn open_dead_letters(relay: &RelayOptions) -> Vec<Problem> {
     let (mut dead, mut parked, mut released) = (0, 0, 0);
     let count = |record: DeadLetterRecord| match record.letter.state {
@@ -39,14 +39,14 @@ pub(super) async fn open_dead_letters(relay: &RelayOptions) -> Vec<Problem> {
         DeadLetterState::Stored | DeadLetterState::Discarded => {}
     };
     let store = RelayDeadLetters::new(relay);
-    if !matches!(timeout(HOSTS_WITHIN, Box::pin(store.list(&Scope::Open, count))).await, Ok(Ok(()))) {
+    if !matches!(timeout(ALL_HOSTS_TIMEOUT, Box::pin(store.list(&Scope::Open, count))).await, Ok(Ok(()))) {
         return Vec::new();
     }
     // Parked events are released together with the last dead letter before them.
     let released = if dead == 0 { released + parked } else { released };
     let unpublished = (released > 0).then(|| {
         let what = format!("a relay still has to publish {}", counted(released, "released dead letter"));
-        Problem::new(Part::Relay, "", Condition::Attention, "released", what).with_events("")
+        Problem::new(SystemPart::Relay, "", Condition::Attention, "released", what).with_events("")
     });
     overview::of_dead_letters(dead, parked).into_iter().chain(unpublished).collect()
 }

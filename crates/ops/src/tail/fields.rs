@@ -1,4 +1,4 @@
-//! What is known of the event in a message: from its headers, and from its subject by the template.
+//! Derives an event's id, type and aggregate from the message headers, or from the subject and its template.
 
 use percent_encoding::percent_decode_str;
 use waljet_event::headers;
@@ -10,7 +10,7 @@ use crate::Redaction;
 /// The templates of subjects, each as its tokens.
 pub(crate) struct Templates(Vec<Vec<String>>);
 
-/// What is known of the event in a message.
+/// The fields of an event that could be derived from its message.
 #[derive(Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[allow(missing_docs, reason = "the columns of the outbox table")]
 pub struct Fields {
@@ -52,7 +52,7 @@ impl Templates {
                 .map(|value| headers::decoded(value).into_owned())
                 .or_else(|| self.field(&message.subject, field))
         };
-        // A copy has an id of its own.
+        // A replayed copy has its own message id, so prefer the id of the original.
         let id = of(headers::REPLAY_ID, "").or_else(|| of(headers::MSG_ID, "id"));
         if let Some(whole) = message.headers.get(headers::WHOLE_TYPE) {
             // The tokens of its subject do not line up with those of the template.
@@ -70,7 +70,7 @@ impl Templates {
 }
 
 impl Fields {
-    /// Writes the ordering key as it is typed elsewhere: type, slash and id.
+    /// Formats the aggregate as commands accept it, such as `order/42`.
     pub fn aggregate(&self) -> Option<String> {
         let id = self.aggregate_id.as_ref()?;
         Some(match self.aggregate_type.as_deref() {

@@ -1,8 +1,8 @@
-//! Reports a target whose row has a pattern that matches no event. Nothing waits for it, so it seems healthy.
+//! Reports a target with a type pattern that matches no event. Such a target has no backlog, so it looks healthy.
 
 use waljet_deliver::TargetRow;
 
-use crate::problem::{Condition, Part, Problem};
+use crate::problem::{Condition, Problem, SystemPart};
 
 /// Returns the problem of a target's types, if it has one.
 pub(crate) fn of_patterns(row: &TargetRow) -> Option<Problem> {
@@ -10,5 +10,5 @@ pub(crate) fn of_patterns(row: &TargetRow) -> Option<Problem> {
     let what = format!("its type {pattern:?} {why}, so it probably misses events");
     // The id needs no quotes, whatever the name is.
     let hint = format!("{}: UPDATE waljet.target SET events = '{{TYPE,TYPE}}' WHERE id = {}", why.hint(), row.id);
-    Some(Problem::new(Part::Target, &row.name, Condition::Attention, "wrong type", what).hint(hint))
+    Some(Problem::new(SystemPart::Target, &row.name, Condition::Attention, "wrong type", what).hint(hint))
 }

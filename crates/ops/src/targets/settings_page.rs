@@ -6,21 +6,21 @@ use waljet_deliver::{Attempt, AttemptQuery, CredentialStatus, EventResend, NewCr
 use waljet_job::halt;
 use waljet_pipeline::dead_letter::Decision;
 
-use super::{Target, Targets, Viewer};
+use super::{TargetOperations, TargetReport, Viewer};
 use crate::history::history_entry;
 use crate::webhooks::{events, source};
-use crate::{Caller, Operation, Outcome};
+use crate::{Caller, Operation, OperationOutcome};
 
-/// How often credentials are written, if their row has changed meanwhile.
-const TRIES: usize = 10;
+/// How often to retry writing credentials when their row has changed concurrently (optimistic locking).
+const MAX_WRITE_ATTEMPTS: usize = 10;
 
 /// A target, and what may be shown of its credentials.
 #[derive(Debug, Serialize)]
 pub struct TargetState {
     /// The target.
     #[serde(flatten)]
-    pub target: Target,
-    /// Its credentials.
+    pub target: TargetReport,
+    /// The status of the target's credentials, without their secret values.
     pub credentials: CredentialStatus,
 }
 
@@ -40,7 +40,7 @@ pub struct AttemptReport {
     pub response: Option<Box<str>>,
 }
 
-/// Some attempts of a target, the newest one first.
+/// A page of a target's delivery attempts, newest first.
 #[derive(Debug, Serialize)]
 pub struct Attempts {
     /// The attempts.
@@ -63,7 +63,7 @@ pub struct EventResent {
 pub struct DeadLettersResent {
     /// The target.
     pub name: String,
-    /// Their number.
+    /// The number of dead letters that are resent.
     pub dead_letters: u64,
 }
 
@@ -72,7 +72,7 @@ pub struct DeadLettersResent {
 pub struct DeadLettersDiscarded {
     /// The target.
     pub name: String,
-    /// Their number.
+    /// The number of discarded dead letters.
     pub discarded: u64,
 }
 
@@ -85,13 +85,13 @@ impl From<Attempt> for AttemptReport {
     }
 }
 
-impl<'a> Targets<'a> {
+impl<'a> TargetOperations<'a> {
     /// Reads the state, the counters and the last failure of a target.
     pub fn state(&'a self, name: &'a str) -> Operation<'a, TargetState> {
         Box::pin(async move {
             let (prepared, (row, status)) = (self.prepared()?, self.find(name).await?);
             let credentials = prepared.credentials(&row);
-            Ok(Outcome::of(TargetState { target: Target::new(row, status), credentials }))
+            Ok(OperationOutcome::of(TargetState { target: TargetReport::new(row, status), credentials }))
         })
     }
 
@@ -100,7 +100,7 @@ impl<'a> Targets<'a> {
         Box::pin(async move {
             let prepared = self.prepared()?;
             // Another request may change the secret or the headers between reading and writing.
-            for _ in 0..TRIES {
+            for _ in 0..MAX_WRITE_ATTEMPTS {
                 if self.store.set_credentials(&self.find(name).await?.0, &prepared, new).await? {
                     return self.state(name).await;
                 }
@@ -118,11 +118,11 @@ impl<'a> Targets<'a> {
             let cursor = page.cursor.map(|cursor| cursor.to_string());
             let more = cursor.as_ref().map(|cursor| format!("for older attempts, add: --cursor {cursor}"));
             let attempts = page.attempts.iter().map(|attempt| self.shown(attempt).into()).collect();
-            Ok(Outcome::of(Attempts { attempts, cursor }).remarks(more))
+            Ok(OperationOutcome::of(Attempts { attempts, cursor }).remarks(more))
         })
     }
 
-    /// Sends one event again, whether it has arrived, waits for its next try, or is a dead letter.
+    /// Resends one event, whether it was delivered, is waiting for its next attempt, or is a dead letter.
     pub fn resend_event(&'a self, name: &'a str, event_id: &'a str, caller: Caller) -> Operation<'a, EventResent> {
         Box::pin(async move {
             let (row, _) = self.find(name).await?;
@@ -135,7 +135,7 @@ impl<'a> Targets<'a> {
             let entry = history_entry(caller, "retry");
             let resend = EventResend { target: &row, event_id, options, entry: &entry };
             Box::pin(resend.run(&self.store, &stream, self.logged(&row), events(self.config))).await?;
-            let outcome = Outcome::of(EventResent { name: row.name, event_id: event_id.to_owned() });
+            let outcome = OperationOutcome::of(EventResent { name: row.name, event_id: event_id.to_owned() });
             Ok(outcome.remarks(self.without_deliverer().await?))
         })
     }
@@ -146,7 +146,7 @@ impl<'a> Targets<'a> {
             let (row, _) = self.find(name).await?;
             let entry = history_entry(caller, "retry");
             let dead_letters = self.store.decide_dead(&row, None, (Decision::Retry, &entry)).await?;
-            let outcome = Outcome::of(DeadLettersResent { name: row.name, dead_letters });
+            let outcome = OperationOutcome::of(DeadLettersResent { name: row.name, dead_letters });
             Ok(outcome.remarks(self.without_deliverer().await?))
         })
     }
@@ -165,7 +165,7 @@ impl<'a> Targets<'a> {
                 let fault = halt(EVENT, format!("target {name:?} has no dead letter of event {event_id:?}"));
                 return Err(fault.hint("waljet.target_delivery lists its dead letters, with state = 'dead'").into());
             }
-            Ok(Outcome::of(DeadLettersDiscarded { name: row.name, discarded }))
+            Ok(OperationOutcome::of(DeadLettersDiscarded { name: row.name, discarded }))
         })
     }
 }

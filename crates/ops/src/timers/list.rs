@@ -1,24 +1,24 @@
-//! Lists the timers that wait.
+//! `waljet timers list`: lists the pending timers.
 
 use serde::Serialize;
 use waljet_config::Config;
 use waljet_postgres::timers::{Filter, Timer, TimerOptions, Timers};
 
 use crate::type_filter::{HOW_TO_ASK, check_type, full_type};
-use crate::{Operation, Outcome, Redaction};
+use crate::{Operation, OperationOutcome, Redaction};
 
-/// The timers that fit a filter.
+/// The timers that match a filter.
 #[derive(Debug, Serialize)]
-pub struct Listing {
-    /// Those that fire first.
-    pub timers: Vec<Listed>,
-    /// The number of all, also beyond the limit.
+pub struct TimerListing {
+    /// The matching timers that fire first.
+    pub timers: Vec<TimerEntry>,
+    /// The total number of matching timers, including those beyond the limit.
     pub total: u64,
 }
 
 /// A waiting timer, without its payload.
 #[derive(Debug, Serialize)]
-pub struct Listed {
+pub struct TimerEntry {
     /// The id that its next event will have.
     pub id: String,
     /// The type of its event, such as `order.overdue`.
@@ -26,7 +26,7 @@ pub struct Listed {
     pub event_type: String,
     /// The id of its aggregate.
     pub aggregate_id: String,
-    /// Its tenant.
+    /// The tenant of the timer's event.
     pub tenant_id: Option<String>,
     /// When it fires, and what holds it back.
     #[serde(flatten)]
@@ -34,25 +34,25 @@ pub struct Listed {
 }
 
 /// Lists the first `limit` timers that fit, in the order in which they fire.
-pub fn list<'a>(config: &'a Config, filter: Filter<'a>, limit: usize) -> Operation<'a, Listing> {
+pub fn list<'a>(config: &'a Config, filter: Filter<'a>, limit: usize) -> Operation<'a, TimerListing> {
     Box::pin(async move {
-        // Another relay may be the one that moves them.
+        // List the timers even if this relay is not the one that fires them.
         let options = TimerOptions { connect: config.relay.source.connect.clone(), outbox: None, yields: false };
         let timers = Timers::connect(&options).await?;
         let found = if timers.are_used().await? { timers.list(filter, limit).await? } else { Vec::new() };
         let total = if found.len() < limit { found.len() as u64 } else { timers.count(filter).await? };
         let warning = check_type(filter.pattern.filter(|_| total == 0))?;
         let redaction = Redaction::of(config);
-        let timers: Vec<_> = found.into_iter().map(|timer| Listed::new(timer, &redaction)).collect();
+        let timers: Vec<_> = found.into_iter().map(|timer| TimerEntry::new(timer, &redaction)).collect();
         let cut = (total > timers.len() as u64)
             .then(|| format!("these are the first {} of {total} timers; --limit shows more", timers.len()));
         let is_by_name = filter.pattern.is_some() || filter.aggregate.is_some();
         let how_to_ask = (total == 0 && is_by_name).then_some(HOW_TO_ASK);
-        Ok(Outcome::of(Listing { timers, total }).remarks(warning).remarks(cut).remarks(how_to_ask))
+        Ok(OperationOutcome::of(TimerListing { timers, total }).remarks(warning).remarks(cut).remarks(how_to_ask))
     })
 }
 
-impl Listed {
+impl TimerEntry {
     fn new(timer: Timer, redaction: &Redaction) -> Self {
         let names = timer.names.clone();
         let own_type = names.event_type.unwrap_or_default();

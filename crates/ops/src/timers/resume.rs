@@ -5,7 +5,7 @@ use waljet_postgres::timers::{TimerOptions, Timers};
 use waljet_relay::RelayOptions;
 
 use crate::type_filter::check_type;
-use crate::{Operation, Outcome};
+use crate::{Operation, OperationOutcome};
 
 /// The timers whose pause has ended.
 #[derive(Debug, Serialize)]
@@ -13,7 +13,7 @@ pub struct Resumed {
     /// The type or pattern. `*` is all types.
     #[serde(rename = "type")]
     pub pattern: String,
-    /// Their number.
+    /// The number of resumed timers.
     pub resumed: u64,
 }
 
@@ -21,12 +21,12 @@ pub struct Resumed {
 pub fn resume<'a>(relay: &'a RelayOptions, pattern: Option<&'a str>) -> Operation<'a, Resumed> {
     Box::pin(async move {
         let pattern = pattern.unwrap_or("*");
-        // Another relay may be the one that moves them.
+        // Resume the timers even if this relay is not the one that fires them.
         let options = TimerOptions { connect: relay.source.connect.clone(), outbox: None, yields: false };
         let timers = Timers::connect(&options).await?;
         let resumed = if timers.are_used().await? { timers.resume(pattern).await? } else { 0 };
         let warning = check_type((resumed == 0).then_some(pattern))?;
         let none = (resumed == 0).then(|| format!("no paused timer matches {pattern:?}"));
-        Ok(Outcome::of(Resumed { pattern: pattern.to_owned(), resumed }).remarks(warning).remarks(none))
+        Ok(OperationOutcome::of(Resumed { pattern: pattern.to_owned(), resumed }).remarks(warning).remarks(none))
     })
 }

@@ -1,4 +1,4 @@
-//! The headers and the payload of an event, without the values that must stay hidden.
+//! Reads the headers and payload of a traced event, and redacts sensitive values.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use waljet_stream::reader::Detail;
 use super::search::{Results, open_other_stream, open_stream};
 use crate::{ExactJson, Redaction};
 
-/// The largest payload that is shown, in bytes. The process that answers also relays the events.
-const LARGEST: usize = 1 << 20;
+/// The largest payload that is shown. The limit protects the process, which may also be relaying events.
+const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
 /// What an event carries.
 #[derive(Debug, Serialize)]
@@ -37,13 +37,16 @@ pub(super) async fn read(config: &Config, results: &Results) -> Result<Option<Co
     } else if let Some(letter) = finding.letter().filter(|letter| letter.is_open()) {
         RelayDeadLetters::new(&config.relay).payload(letter.letter).await?
     } else if let Some((outbox, row)) = results.outbox.as_ref().zip(finding.row.as_ref()) {
-        outbox.payload(row, LARGEST + 1).await?.map(Into::into)
+        outbox.payload(row, MAX_PAYLOAD_BYTES + 1).await?.map(Into::into)
     } else {
         None
     };
     let payload = payload.filter(|payload| !payload.is_empty()).map(|payload| match payload.len() {
-        ..=LARGEST => redaction.payload(&payload),
-        _ => ExactJson::Text(format!("more than {}, which is too large to be shown", human_bytes(LARGEST as u64))),
+        ..=MAX_PAYLOAD_BYTES => redaction.payload(&payload),
+        _ => ExactJson::Text(format!(
+            "more than {}, which is too large to be shown",
+            human_bytes(MAX_PAYLOAD_BYTES as u64)
+        )),
     });
     let shown = |(name, value): (&str, &str)| (name.to_owned(), redaction.header(name, &headers::decoded(value)));
     let headers = finding.stored().map(|stored| stored.event.sent_headers().rev().map(shown).collect());

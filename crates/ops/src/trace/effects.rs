@@ -1,4 +1,4 @@
-//! The way of events after the stream: to each consumer and target that wants them.
+//! Follows events from the stream to each consumer and target that wants them.
 
 mod consumers;
 mod step;
@@ -12,53 +12,53 @@ use tokio::time::timeout;
 use waljet_config::Config;
 use waljet_fault::{Hint, hint};
 
-pub use self::step::{Step, StepState};
-use super::finding::Finding;
-use super::names::Names;
+pub use self::step::{EffectStep, StepState};
+use super::finding::FoundEvent;
+use super::names::EventNames;
 use crate::Redaction;
 use crate::consumers::Consumers;
-use crate::consumers::reading::database_name;
-use crate::overview::{Part, durable_consumers};
-use crate::problem::why_unread;
+use crate::consumers::reader::database_name;
+use crate::overview::{SystemPart, durable_consumers};
+use crate::problem::explain_read_failure;
 
-/// For each event, so many consumers and so many targets are named that do not want it.
-const MOST_PASSING: usize = 20;
+/// The maximum number of consumers, and of targets, that are listed as not wanting an event.
+const MAX_PASSED_OVER_LISTED: usize = 20;
 
 /// What has become of an event after the stream.
 #[derive(Debug, Default, Serialize)]
 pub struct Effects {
-    /// The consumers that want it.
-    pub consumers: Vec<Step>,
-    /// The targets that want it.
-    pub targets: Vec<Step>,
-    /// Some consumers that do not want it, and some targets that would get an event of its tenant.
+    /// The consumers that want the event.
+    pub consumers: Vec<EffectStep>,
+    /// The targets that want the event.
+    pub targets: Vec<EffectStep>,
+    /// Some consumers that do not want the event, and some targets of its tenant that do not want it.
     pub passed_over: Vec<PassedOver>,
-    /// How many more of those there are.
+    /// How many more consumers and targets do not want the event.
     pub more_passed_over: usize,
-    /// A sentence, if it is in the stream and nobody wants it.
+    /// An explanation, if the event is in the stream but nobody wants it.
     pub unwanted: Option<String>,
 }
 
 /// Why a consumer or target does not get an event.
 #[derive(Debug, Serialize)]
 pub struct PassedOver {
-    /// Which of the two it is.
-    pub part: Part,
-    /// Its name.
+    /// Whether this is a consumer or a target.
+    pub part: SystemPart,
+    /// The name of the consumer or target.
     pub name: String,
-    /// Such as the types that it takes.
+    /// The reason, such as the types to which it subscribes.
     pub why: Hint,
-    /// Whether it has the type of the event, but has declared it only later.
+    /// Whether the consumer subscribes to the event's type, but declared it only later.
     #[serde(skip)]
     pub has_type: bool,
 }
 
-/// How much time the details may take.
+/// How much detail is read, and how long that may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Thoroughness {
-    /// The logs of attempts are read, too.
+pub(super) enum TraceDepth {
+    /// For a single event. The logs of delivery attempts are read too.
     OneEvent,
-    /// The search has taken some of the time that the page waits.
+    /// For a list. The timeout is shorter, because the search has used some of the status page's time.
     List,
 }
 
@@ -70,30 +70,30 @@ pub(super) struct Followed {
     pub(super) unread: Vec<Hint>,
 }
 
-/// What some consumers or targets say, each about the event with an index.
+/// The reactions of consumers or targets, each with the index of its event.
 type Reactions = Vec<(usize, Reaction)>;
 
 enum Reaction {
-    Wants(Step),
+    Wants(EffectStep),
     PassesOver(PassedOver),
-    /// So many others pass over it, too.
+    /// This many further consumers or targets do not want the event.
     MorePassOver(usize),
 }
 
 impl Reaction {
-    fn passes_over(part: Part, name: &str, why: String) -> Self {
+    fn passes_over(part: SystemPart, name: &str, why: String) -> Self {
         Self::PassesOver(PassedOver { part, name: name.to_owned(), why: why.into(), has_type: false })
     }
 }
 
 /// Asks all consumers and targets about these events. Each server is asked once for all of them.
-pub(super) async fn follow(config: &Config, events: &[Finding], thoroughness: Thoroughness) -> Followed {
+pub(super) async fn follow(config: &Config, events: &[FoundEvent], depth: TraceDepth) -> Followed {
     let mut followed = Followed { effects: events.iter().map(|_| Effects::default()).collect(), unread: Vec::new() };
     // An event that the stream has lost may still be a dead letter of a consumer.
-    if !events.iter().any(Finding::may_have_effects) {
+    if !events.iter().any(FoundEvent::may_have_effects) {
         return followed;
     }
-    let (databases, limit) = (Consumers::new(config, None).databases, thoroughness.database_timeout());
+    let (databases, limit) = (Consumers::new(config, None).databases, depth.database_timeout());
     let ask = |database| timeout(limit, Box::pin(consumers::of_database(config, database, events)));
     // Durable consumers and targets read only the relay's stream.
     let is_own = other_stream(events).is_none();
@@ -101,52 +101,52 @@ pub(super) async fn follow(config: &Config, events: &[Finding], thoroughness: Th
         if !is_own {
             return None;
         }
-        Some(join(Box::pin(durable_consumers(config)), Box::pin(targets::all(config, events, thoroughness))).await)
+        Some(join(Box::pin(durable_consumers(config)), Box::pin(targets::all(config, events, depth))).await)
     };
-    let (answers, others) = join(join_all(databases.iter().map(ask)), others).await;
-    for (database, answer) in databases.iter().map(database_name).zip(answers) {
-        let answer = match answer {
-            Ok(answer) => answer.map_err(|fault| why_unread(&fault)),
-            Err(_) => Err(format!("no answer within {} s", limit.as_secs()).into()),
+    let (responses, others) = join(join_all(databases.iter().map(ask)), others).await;
+    for (database, response) in databases.iter().map(database_name).zip(responses) {
+        let response = match response {
+            Ok(response) => response.map_err(|fault| explain_read_failure(&fault)),
+            Err(_) => Err(format!("no response within {} s", limit.as_secs()).into()),
         };
-        followed.add(Part::Consumer, answer.map_err(|why| hint!("{database}: {}", why)));
+        followed.add(SystemPart::Consumer, response.map_err(|why| hint!("{database}: {}", why)));
     }
     if let Some((durable, of_targets)) = others {
-        followed.add(Part::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
-        followed.add(Part::Target, of_targets.map_err(|fault| why_unread(&fault)));
+        followed.add(SystemPart::Consumer, durable.map(|stream| consumers::durable(&stream, events)));
+        followed.add(SystemPart::Target, of_targets.map_err(|fault| explain_read_failure(&fault)));
     }
     if followed.unread.is_empty() {
         let redaction = Redaction::of(config);
         for (effects, event) in followed.effects.iter_mut().zip(events) {
             let is_unwanted = effects.consumers.is_empty() && effects.targets.is_empty();
             let stored = event.stored().filter(|_| is_unwanted);
-            effects.unwanted = stored.map(|stored| unwanted(Names::of(&stored.event, &redaction), is_own));
+            effects.unwanted = stored.map(|stored| unwanted(EventNames::of(&stored.event, &redaction), is_own));
         }
     }
     followed
 }
 
-/// Returns the stream of the events, if it is that of another service.
-fn other_stream(events: &[Finding]) -> Option<&str> {
+/// Returns the stream of the events, if it belongs to another service.
+fn other_stream(events: &[FoundEvent]) -> Option<&str> {
     events.first()?.other_stream.as_deref()
 }
 
-fn unwanted(Names { event_type, tenant_id, .. }: Names, is_own: bool) -> String {
+fn unwanted(EventNames { event_type, tenant_id, .. }: EventNames, is_own: bool) -> String {
     let tenant = tenant_id.map_or_else(|| "without a tenant".to_owned(), |tenant| format!("of tenant {tenant}"));
     let nobody = if is_own { "no consumer and no target" } else { "no consumer of this service" };
     format!("{nobody} wants this event of type {} {tenant}", event_type.unwrap_or_default())
 }
 
 impl Followed {
-    fn add(&mut self, part: Part, answer: Result<Reactions, Hint>) {
-        for (index, reaction) in answer.map_err(|why| self.unread.push(why)).unwrap_or_default() {
+    fn add(&mut self, part: SystemPart, response: Result<Reactions, Hint>) {
+        for (index, reaction) in response.map_err(|why| self.unread.push(why)).unwrap_or_default() {
             let Effects { consumers, targets, passed_over, more_passed_over, .. } = &mut self.effects[index];
             match reaction {
-                Reaction::Wants(step) if part == Part::Target => targets.push(step),
+                Reaction::Wants(step) if part == SystemPart::Target => targets.push(step),
                 Reaction::Wants(step) => consumers.push(step),
                 Reaction::PassesOver(other) => {
                     let listed = passed_over.iter().filter(|known| known.part == other.part).count();
-                    if other.has_type || listed < MOST_PASSING {
+                    if other.has_type || listed < MAX_PASSED_OVER_LISTED {
                         passed_over.push(other);
                     } else {
                         *more_passed_over += 1;
@@ -158,8 +158,8 @@ impl Followed {
     }
 }
 
-impl Thoroughness {
-    /// Returns how long a database of consumers may take. The page waits a little longer for the whole answer.
+impl TraceDepth {
+    /// Returns the timeout for one consumer database. The status page waits slightly longer for the whole response.
     fn database_timeout(self) -> Duration {
         Duration::from_secs(if self == Self::OneEvent { 6 } else { 4 })
     }

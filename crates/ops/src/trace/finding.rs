@@ -1,4 +1,4 @@
-//! All that is known of one event before the consumers: its row, its dead letter and its messages.
+//! Collects what is known about an event upstream of the consumers: its row, its dead letter and its messages.
 
 use std::collections::HashMap;
 
@@ -17,7 +17,7 @@ use crate::timers::Timer;
 /// Where an event is. Scripts rely on the names of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum State {
+pub enum EventState {
     /// In the stream.
     Stored,
     /// Only a copy by `waljet replay` is in the stream.
@@ -36,7 +36,7 @@ pub enum State {
     Unknown,
 }
 
-impl State {
+impl EventState {
     pub(super) fn meaning(self) -> &'static str {
         match self {
             Self::Stored => "the stream holds it",
@@ -70,25 +70,25 @@ impl Letter {
     }
 }
 
-/// One event.
+/// Everything that a search has found about one event.
 #[derive(Debug)]
-pub(super) struct Finding {
-    /// Its id, type, aggregate and tenant, from the first place that had it.
+pub(super) struct FoundEvent {
+    /// The event's id, type, aggregate and tenant, from the first source that had them.
     pub(super) event: Event,
     pub(super) row: Option<OutboxRow>,
-    /// Whether only the row of a consumer or a target shows that it exists.
+    /// Whether the only evidence of the event is a row of a consumer or a target.
     pub(super) is_kept_by_reader: bool,
-    /// Whether its row is older than all messages of the stream.
+    /// Whether the event's row is older than all messages in the stream.
     pub(super) has_expired: bool,
-    /// Its stream, if that is not the relay's. A search finds such an event only by its id, and then no other one.
+    /// The event's stream, if it is not the relay's. Such an event is found only by id, and is the only result.
     pub(super) other_stream: Option<String>,
     pub(super) message: Option<FoundMessage>,
-    /// Its copies by `waljet replay`, in the order of the stream.
+    /// The copies published by `waljet replay`, in stream order.
     pub(super) copies: Vec<FoundMessage>,
     letter: Option<Letter>,
 }
 
-impl Finding {
+impl FoundEvent {
     fn new(event: Event) -> Self {
         Self {
             event,
@@ -102,12 +102,12 @@ impl Finding {
         }
     }
 
-    /// An event that does not exist, or not yet.
+    /// Creates a placeholder for an event that does not exist, or whose timer has not fired yet.
     pub(super) fn of_timer(id: &str, timer: Option<&Timer>) -> Self {
         Self::new(event_of(id, timer.map_or(&RowNames::default(), |timer| &timer.names)))
     }
 
-    /// Returns its message, or else its last copy.
+    /// Returns the event's message, or else its last replayed copy.
     pub(super) fn stored(&self) -> Option<&FoundMessage> {
         self.message.as_ref().or(self.copies.last())
     }
@@ -117,44 +117,47 @@ impl Finding {
         self.letter.as_ref().filter(|letter| self.message.is_none() || is_open(letter.state))
     }
 
-    /// `is_whole` says whether the whole stream was searched.
-    pub(super) fn state(&self, is_whole: bool) -> State {
+    /// Returns the state of the event. `is_whole` says whether the whole stream was searched.
+    pub(super) fn state(&self, is_whole: bool) -> EventState {
         match (self.letter.as_ref().map(|letter| letter.state), &self.row) {
-            _ if self.message.is_some() => State::Stored,
-            (Some(letter), _) if is_open(letter) => State::DeadLettered,
-            _ if !self.copies.is_empty() => State::Replayed,
+            _ if self.message.is_some() => EventState::Stored,
+            (Some(letter), _) if is_open(letter) => EventState::DeadLettered,
+            _ if !self.copies.is_empty() => EventState::Replayed,
             // A dead letter that was published later does not count: its message was removed from the stream.
-            (Some(DeadLetterState::Discarded), _) => State::DeadLettered,
-            (_, Some(found)) if found.row.stored == Some(false) => State::Pending,
-            (_, Some(_)) if is_whole || self.has_expired => State::Missing,
-            (_, Some(_)) => State::Committed,
-            (_, None) if self.is_kept_by_reader && self.has_expired => State::Missing,
-            (_, None) if self.is_kept_by_reader => State::Committed,
-            (_, None) => State::Unknown,
+            (Some(DeadLetterState::Discarded), _) => EventState::DeadLettered,
+            (_, Some(found)) if found.row.stored == Some(false) => EventState::Pending,
+            (_, Some(_)) if is_whole || self.has_expired => EventState::Missing,
+            (_, Some(_)) => EventState::Committed,
+            (_, None) if self.is_kept_by_reader && self.has_expired => EventState::Missing,
+            (_, None) if self.is_kept_by_reader => EventState::Committed,
+            (_, None) => EventState::Unknown,
         }
     }
 
     /// Returns whether it is in the stream, or may have been there.
     pub(super) fn may_have_effects(&self) -> bool {
-        matches!(self.state(true), State::Stored | State::Replayed | State::Missing | State::Committed)
+        matches!(
+            self.state(true),
+            EventState::Stored | EventState::Replayed | EventState::Missing | EventState::Committed
+        )
     }
 
     /// Returns whether its message is still to come.
     fn is_ahead(&self) -> bool {
-        self.state(true) == State::Pending || self.message.is_none() && self.letter().is_some_and(Letter::is_open)
+        self.state(true) == EventState::Pending || self.message.is_none() && self.letter().is_some_and(Letter::is_open)
     }
 }
 
 /// The events that a search has found.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct FoundEvents {
     /// In the order in which they were found. So those with a row come first, in the order of their rows.
-    pub(super) all: Vec<Finding>,
+    pub(super) all: Vec<FoundEvent>,
     by_id: HashMap<String, usize>,
 }
 
-impl Findings {
-    pub(super) fn get(&self, id: &str) -> Option<&Finding> {
+impl FoundEvents {
+    pub(super) fn get(&self, id: &str) -> Option<&FoundEvent> {
         self.all.get(*self.by_id.get(id)?)
     }
 
@@ -172,41 +175,41 @@ impl Findings {
 
     /// Keeps the first message of an event. The same one may be added again.
     pub(super) fn add_message(&mut self, stored: FoundMessage) {
-        let Finding { message, copies, .. } = self.entry(&stored.event);
+        let FoundEvent { message, copies, .. } = self.entry(&stored.event);
         if !stored.is_copy() {
             if message.as_ref().is_none_or(|known| stored.position < known.position) {
                 *message = Some(stored);
             }
-        } else if let Err(place) = copies.binary_search_by_key(&stored.position, |copy| copy.position) {
-            copies.insert(place, stored);
+        } else if let Err(position) = copies.binary_search_by_key(&stored.position, |copy| copy.position) {
+            copies.insert(position, stored);
         }
     }
 
     /// Returns the finding of an event, which is added if it is new.
-    pub(super) fn entry(&mut self, event: &Event) -> &mut Finding {
+    pub(super) fn entry(&mut self, event: &Event) -> &mut FoundEvent {
         let index = *self.by_id.entry(event.original_id().to_owned()).or_insert_with(|| {
-            self.all.push(Finding::new(event.clone()));
+            self.all.push(FoundEvent::new(event.clone()));
             self.all.len() - 1
         });
         &mut self.all[index]
     }
 
-    /// Returns them in the order of the stream. One that it does not have follows the row before it, or comes last if
-    /// it is still to be published. One that only a reader keeps comes first.
-    pub(super) fn in_order(self) -> Vec<Finding> {
+    /// Returns the events in stream order. An event without a message follows the preceding row, or comes last if it
+    /// is still to be published. An event that only a consumer or target still has comes first.
+    pub(super) fn in_order(self) -> Vec<FoundEvent> {
         let mut sequence = 0;
-        let with_place = |finding: Finding| {
+        let with_position = |finding: FoundEvent| {
             sequence = finding.message.as_ref().map_or(sequence, |message| message.position.sequence);
-            let place = match (&finding.row, finding.stored()) {
+            let position = match (&finding.row, finding.stored()) {
                 _ if finding.is_ahead() => u64::MAX,
                 (None, Some(stored)) => stored.position.sequence,
                 _ => sequence,
             };
-            (place, finding)
+            (position, finding)
         };
-        let mut placed: Vec<_> = self.all.into_iter().map(with_place).collect();
-        placed.sort_by_key(|(place, finding)| (!finding.is_kept_by_reader).then_some(*place));
-        placed.into_iter().map(|(_, finding)| finding).collect()
+        let mut positioned: Vec<_> = self.all.into_iter().map(with_position).collect();
+        positioned.sort_by_key(|(position, finding)| (!finding.is_kept_by_reader).then_some(*position));
+        positioned.into_iter().map(|(_, finding)| finding).collect()
     }
 }
 

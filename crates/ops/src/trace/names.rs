@@ -1,4 +1,4 @@
-//! What names an event in a report.
+//! The fields that identify an event in a report.
 
 use std::borrow::Cow;
 
@@ -7,21 +7,21 @@ use waljet_stream::Event;
 
 use crate::Redaction;
 
-/// What names an event: decoded, and without the columns that `dead_letter.redact` names.
+/// The identifying fields of an event: decoded, and redacted according to `dead_letter.redact`.
 #[derive(Debug, Serialize)]
-pub struct Names {
-    /// Its id.
+pub struct EventNames {
+    /// The event id.
     pub id: String,
-    /// Its type, as workers and targets know it.
+    /// The full type, as workers and targets see it.
     #[serde(rename = "type")]
     pub event_type: Option<String>,
-    /// Such as `order/42`.
+    /// The aggregate, such as `order/42`.
     pub aggregate: Option<String>,
-    /// Its tenant.
+    /// The tenant.
     pub tenant_id: Option<String>,
 }
 
-impl Names {
+impl EventNames {
     pub(super) fn of(event: &Event, redaction: &Redaction) -> Self {
         let shown = |column, value: Option<Cow<'_, str>>| value.map(|value| redaction.column(column, value));
         let full_type = Some(event.full_type()).filter(|full_type| !full_type.is_empty());

@@ -1,4 +1,4 @@
-//! The outbox tables of a relay, by the ids of events instead of rows.
+//! Searches a relay's outbox tables, and translates between row ids and event ids.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use super::found_message::FoundMessage;
 
 /// A session that searches all outbox tables.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(super) struct OutboxSearch {
     search: RowSearch,
     tables: Vec<(SearchedTable, EventIds)>,
-    /// Why it cannot tell the rows that the relay has passed from those that wait.
+    /// Why the checkpoint could not be read. Without it, published rows cannot be told from pending ones.
     pub(super) unread: Option<Fault>,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct OutboxRow {
     pub(super) row: EventRow,
 }
 
-/// What the tables have of an aggregate.
+/// The outbox rows of one aggregate.
 #[derive(Default)]
 pub(super) struct AggregateRows {
     /// The last rows of each table, the oldest first.
@@ -37,8 +37,8 @@ pub(super) struct AggregateRows {
     pub(super) missing_indexes: Vec<String>,
 }
 
-impl Outbox {
-    /// Connects. The search of a table ends after `limit`.
+impl OutboxSearch {
+    /// Connects to the database. `limit` is the timeout for searching one table.
     pub(super) async fn open(relay: &RelayOptions, limit: Duration) -> Result<Self, Fault> {
         let checkpoint = checkpoint::load(relay).await;
         let stored = checkpoint.as_ref().ok().and_then(|checkpoint| checkpoint.as_ref()?.visible.clone());
@@ -85,9 +85,9 @@ impl Outbox {
         Ok(row.row.created_at.is_none_or(|written_at| Timestamp(time) < written_at))
     }
 
-    /// Reads the first `most_bytes` of the payload of a row.
-    pub(super) async fn payload(&self, row: &OutboxRow, most_bytes: usize) -> Result<Option<Vec<u8>>, Fault> {
-        self.search.payload(&self.tables[row.table_index].0, &row.row.names.id, most_bytes).await
+    /// Reads the first `max_bytes` of the payload of a row.
+    pub(super) async fn payload(&self, row: &OutboxRow, max_bytes: usize) -> Result<Option<Vec<u8>>, Fault> {
+        self.search.payload(&self.tables[row.table_index].0, &row.row.names.id, max_bytes).await
     }
 
     fn placed(&self, table_index: usize, row: EventRow) -> OutboxRow {

@@ -11,50 +11,50 @@ use waljet_stream::Event;
 
 use super::content::Content;
 use super::effects::Effects;
-use super::finding::{Finding, Letter, State, event_of};
+use super::finding::{EventState, FoundEvent, Letter, event_of};
 use super::found_message::FoundMessage;
-use super::names::Names;
+use super::names::EventNames;
 use super::search::Searched;
 use crate::timers::Timer;
 use crate::{Redaction, running_relay};
 
-/// The way of one event.
+/// The path of one event from the outbox to its consumers and targets.
 #[derive(Debug, Serialize)]
 pub struct Trace {
-    /// What a list shows of it. Its id is the one that was given.
+    /// The summary that a list would show. Its id is the one that was requested.
     #[serde(flatten)]
     pub event: Summary,
-    /// The timer with its id.
+    /// The timer with the event's id.
     pub timer: Option<Timer>,
-    /// Its row.
+    /// The event's row in the outbox.
     pub table: InTable,
-    /// Its message.
+    /// The event's message in the stream.
     pub stream: InStream,
     /// The copies by `waljet replay` that were seen on the way to its message.
     pub copies: Vec<ReplayedCopy>,
-    /// What the relay says, if the event waits for it.
-    pub relay: Option<RelayAnswer>,
+    /// The relay's status, if the event has not been published yet.
+    pub relay: Option<RelayResponse>,
     /// How far back the stream was searched, if its message was not found.
     pub searched: Option<Searched>,
     /// Why some consumers or targets could not be read, and are not listed.
     pub unread: Vec<Hint>,
     /// Which other places could not be searched, and why.
     pub warnings: Vec<Hint>,
-    /// Its headers and its payload, if they were requested.
+    /// The event's headers and payload, if they were requested.
     #[serde(flatten)]
     pub content: Option<Content>,
 }
 
 /// The events that a search has found.
 #[derive(Debug, Serialize)]
-pub struct Listing {
+pub struct EventListing {
     /// The oldest comes first.
     pub events: Vec<Summary>,
     /// The timers that have not fired, in the order of their times.
     pub timers: Vec<ListedTimer>,
-    /// What the relay says, if an event waits for it.
-    pub relay: Option<RelayAnswer>,
-    /// How far back it has looked; `None` if it has found the wanted id.
+    /// The relay's status, if any event has not been published yet.
+    pub relay: Option<RelayResponse>,
+    /// How far back the search went; `None` if it found the wanted id.
     pub searched: Option<Searched>,
     /// Why some consumers or targets could not be read, and are not listed.
     pub unread: Vec<Hint>,
@@ -65,23 +65,23 @@ pub struct Listing {
 /// An event, and what has become of it.
 #[derive(Debug, Serialize)]
 pub struct Summary {
-    /// Which one it is.
+    /// The identifying fields.
     #[serde(flatten)]
-    pub names: Names,
+    pub names: EventNames,
     /// When it was committed, or else when its row was written.
     pub at: Option<Timestamp>,
     /// The sequence of its message in the relay's stream, or else of its last copy.
     pub sequence: Option<u64>,
-    /// Its stream, if it is an event of another service.
+    /// The stream, if the event belongs to another service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other_stream: Option<String>,
-    /// How far it has come.
-    pub state: State,
-    /// What that means.
+    /// How far the event has progressed.
+    pub state: EventState,
+    /// An explanation of `state`.
     pub meaning: &'static str,
     /// The relay's dead letter with its id.
     pub dead_letter: Option<Letter>,
-    /// How far the consumers and targets are with it.
+    /// The state of the event in each consumer and target.
     #[serde(flatten)]
     pub effects: Effects,
 }
@@ -91,7 +91,7 @@ pub struct Summary {
 pub struct ListedTimer {
     /// The event.
     #[serde(flatten)]
-    pub names: Names,
+    pub names: EventNames,
     /// The timer.
     #[serde(flatten)]
     pub timer: Timer,
@@ -137,16 +137,16 @@ pub struct ReplayedCopy {
 
 /// Whether a relay runs, and what it waits for.
 #[derive(Debug, Serialize)]
-pub struct RelayAnswer {
+pub struct RelayResponse {
     answers: bool,
     /// Why events do not flow.
     pub reason: Option<String>,
-    /// `None` if no relay answers.
+    /// `None` if no relay responds.
     #[serde(flatten)]
     pub readiness: Option<Readiness>,
 }
 
-/// What a running relay says.
+/// The readiness that a running relay reports.
 #[derive(Debug, Serialize)]
 pub struct Readiness {
     /// Whether events flow.
@@ -157,14 +157,15 @@ pub struct Readiness {
 
 impl Summary {
     /// Describes an event, without its effects.
-    pub(super) fn of(finding: &Finding, state: State, redaction: &Redaction) -> Self {
+    pub(super) fn of(finding: &FoundEvent, state: EventState, redaction: &Redaction) -> Self {
         let stored = finding.stored();
         let committed_at = stored.and_then(|stored| stored.event.commit_time()).map(Timestamp);
         let written_at = finding.row.as_ref().and_then(|found| found.row.created_at);
-        let mut names = Names::of(&finding.event, redaction);
-        // The message decides: a dead letter may have been edited, and without headers the subject is the type.
+        let mut names = EventNames::of(&finding.event, redaction);
+        // The message takes precedence: a dead letter may have been edited, and without headers the subject is the
+        // type.
         if let Some(stored) = stored {
-            names.event_type = Names::of(&stored.event, redaction).event_type;
+            names.event_type = EventNames::of(&stored.event, redaction).event_type;
         }
         Self {
             names,
@@ -181,12 +182,12 @@ impl Summary {
 
 impl ListedTimer {
     pub(super) fn of(timer: Timer, redaction: &Redaction) -> Self {
-        Self { names: Names::of(&event_of(&timer.names.id, &timer.names), redaction), timer }
+        Self { names: EventNames::of(&event_of(&timer.names.id, &timer.names), redaction), timer }
     }
 }
 
 impl InTable {
-    pub(super) fn of(relay: &RelayOptions, Finding { row, .. }: &Finding, refusal: Option<&Fault>) -> Self {
+    pub(super) fn of(relay: &RelayOptions, FoundEvent { row, .. }: &FoundEvent, refusal: Option<&Fault>) -> Self {
         Self {
             name: row.as_ref().map_or_else(|| relay.table_names(), |found| found.table.clone()),
             committed: refusal.is_none().then_some(row.is_some()),
@@ -198,7 +199,7 @@ impl InTable {
 }
 
 impl InStream {
-    pub(super) fn of(relay: &RelayOptions, finding: &Finding) -> Self {
+    pub(super) fn of(relay: &RelayOptions, finding: &FoundEvent) -> Self {
         let message = finding.message.as_ref();
         let event = message.map(|message| &message.event);
         Self {
@@ -219,7 +220,7 @@ impl ReplayedCopy {
     }
 }
 
-impl RelayAnswer {
+impl RelayResponse {
     pub(super) async fn ask(config: &Config) -> Self {
         match Box::pin(running_relay::status(config)).await {
             Ok((relay, _)) => {

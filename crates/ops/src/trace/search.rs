@@ -1,7 +1,8 @@
-//! Finds the wanted events in all places before the consumers.
+//! Searches for the wanted events in the timers, the outbox, the relay's dead letters and the stream.
 //!
-//! A stream has no index, and gives about a tenth as many events in a second as a table. So the tables are asked first,
-//! and say where in the stream to look. But their rows may have been deleted, so the stream is also read backwards.
+//! A stream has no index, and a scan of it is about ten times slower than a table scan. So the tables are queried
+//! first, and their rows show where to look in the stream. Rows may have been deleted, so the stream is also scanned
+//! backwards.
 
 mod elsewhere;
 mod stream;
@@ -24,17 +25,17 @@ use waljet_relay::RelayOptions;
 use waljet_relay::dead_letters::RelayDeadLetters;
 
 pub(super) use self::stream::{open_other_stream, open_stream};
-use self::waiting::Waiting;
-use super::finding::{Finding, Findings, Letter, event_of};
+use self::waiting::WaitingEvents;
+use super::finding::{FoundEvent, FoundEvents, Letter, event_of};
 use super::found_message::FoundMessage;
-use super::outbox::{AggregateRows, Outbox};
+use super::outbox::{AggregateRows, OutboxSearch};
 use super::wanted::Wanted;
-use crate::problem::why_unread;
+use crate::problem::explain_read_failure;
 use crate::tail::Templates;
 use crate::timers::{self, Timer};
 
-/// The search of a table gets the patience of the request, but at least and at most this time.
-const TABLE_TIME: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
+/// The lower and upper bounds to which the request's timeout is clamped for the search of a table.
+const TABLE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
 
 /// What is searched for, and how far.
 #[derive(Clone, Debug)]
@@ -45,38 +46,38 @@ pub struct SearchRequest {
     pub since: Option<Timestamp>,
     /// Continues an earlier search, whose result has this sequence in [`Searched::before`].
     pub before: Option<u64>,
-    /// It ends when it has found so many events.
+    /// The search stops after finding this many events.
     pub limit: usize,
-    /// It ends when it has read the stream for this time.
+    /// The timeout for scanning the stream.
     pub patience: Duration,
 }
 
 /// How far back a search has looked. Scripts rely on the member names.
 #[derive(Clone, Debug, Serialize)]
 pub struct Searched {
-    /// When the oldest of the messages was stored; `None` if there is none.
+    /// When the oldest scanned message was stored; `None` if there is none.
     pub back_to: Option<Timestamp>,
     /// How many of the newest messages it has covered, together with the searches that it continues.
     pub messages: u64,
     /// How many the stream has.
     pub of: u64,
-    /// Where it can be continued; `None` if it has reached the beginning of the stream.
+    /// The sequence from which the search can continue; `None` if it has reached the beginning of the stream.
     pub before: Option<u64>,
-    /// Whether it has also found all rows in an outbox that goes back as far as the stream. Then the older messages
-    /// have only those of the wanted events whose rows somebody has deleted.
+    /// Whether the search also found all rows in an outbox that reaches as far back as the stream. If so, older
+    /// messages can contain only those wanted events whose rows were deleted.
     pub whole_outbox: bool,
 }
 
 /// What a search has found.
 #[derive(Debug, Default)]
 pub(super) struct Results {
-    pub(super) findings: Findings,
-    /// Those that have not fired.
+    pub(super) findings: FoundEvents,
+    /// The matching timers that have not fired.
     pub(super) timers: Vec<Timer>,
     /// The exact id of the event or timer that has the wanted id. It may differ from what the user has typed.
     id: Option<String>,
     /// `None` if the role may not read it, or if it was not needed.
-    pub(super) outbox: Option<Outbox>,
+    pub(super) outbox: Option<OutboxSearch>,
     /// Why the role may not read the outbox.
     pub(super) refusal: Option<Fault>,
     /// Whether the tables were searched for the aggregate in time.
@@ -97,9 +98,9 @@ pub(super) async fn run(
     reporter: &dyn Reporter,
 ) -> Result<Results, Fault> {
     let (relay, templates, mut results) = (&config.relay, Templates::new(&config.relay), Results::default());
-    // Only the stream is searched in parts, and only the stream says which events are the newest.
+    // Only the stream search is paginated, and only the stream shows which events are the newest.
     if request.before.is_none() && !matches!(request.wanted, Wanted::Newest { .. }) {
-        // An event moves through the places in this order. So one that moves meanwhile is found in one of them.
+        // Search in the order in which an event travels, so that one that moves meanwhile is still found.
         Box::pin(results.add_timers(config, request)).await;
         match Box::pin(results.add_rows(relay, request)).await {
             // Without the privilege to read the table, the stream can still be searched.
@@ -143,7 +144,7 @@ pub(super) async fn run(
 }
 
 impl SearchRequest {
-    /// Returns the request for the wanted id alone. Such a search has nothing to show before its end.
+    /// Returns a request for the wanted id alone. It has no timeout, because it has no useful partial result.
     pub(super) fn for_the_id(&self) -> Option<Self> {
         Some(Self { wanted: Wanted::Id(self.wanted.id()?.to_owned()), patience: Duration::MAX, ..self.clone() })
     }
@@ -170,11 +171,11 @@ impl Results {
     }
 
     /// Returns the event with the wanted id.
-    pub(super) fn finding(&self) -> Option<&Finding> {
+    pub(super) fn finding(&self) -> Option<&FoundEvent> {
         self.findings.get(self.id.as_deref()?)
     }
 
-    pub(super) fn take_finding(&mut self) -> Option<Finding> {
+    pub(super) fn take_finding(&mut self) -> Option<FoundEvent> {
         let (id, all) = (self.id.as_deref()?, std::mem::take(&mut self.findings).all);
         all.into_iter().find(|finding| finding.event.original_id() == id)
     }
@@ -194,13 +195,13 @@ impl Results {
                 self.id = with_id.as_ref().map(|timer| timer.names.id.clone());
                 self.timers = with_id.into_iter().chain(of_aggregate).collect();
             }
-            Err(fault) => self.warnings.push(hint!("the timers could not be read: {}", why_unread(&fault))),
+            Err(fault) => self.warnings.push(hint!("the timers could not be read: {}", explain_read_failure(&fault))),
         }
     }
 
     async fn add_rows(&mut self, relay: &RelayOptions, request: &SearchRequest) -> Result<(), Fault> {
-        let time = request.patience.clamp(TABLE_TIME.0, TABLE_TIME.1);
-        let outbox = Outbox::open(relay, time).await?;
+        let time = request.patience.clamp(TABLE_TIMEOUT_RANGE.0, TABLE_TIMEOUT_RANGE.1);
+        let outbox = OutboxSearch::open(relay, time).await?;
         let with_id = match request.wanted.id() {
             Some(id) => outbox.with_id(id).await?,
             None => None,
@@ -228,9 +229,9 @@ impl Results {
         Ok(())
     }
 
-    /// A store that is missing counts as empty.
+    /// Adds the relay's matching dead letters. A missing dead-letter store counts as empty.
     async fn add_letters(&mut self, relay: &RelayOptions, request: &SearchRequest, templates: &Templates) {
-        let (mut room, mut left_out) = (request.limit, 0_u64);
+        let (mut capacity, mut left_out) = (request.limit, 0_u64);
         let each = |DeadLetterRecord { number, letter, .. }| {
             let text = letter.event.map(|value| String::from_utf8_lossy(&value).into_owned());
             let (aggregate_type, aggregate_id) = (text.aggregate_type, text.aggregate_id);
@@ -240,14 +241,14 @@ impl Results {
             if request.wanted.has_id_of(&event) {
                 self.id.get_or_insert(names.id);
             } else if self.findings.get(event.id()).is_none() {
-                if !request.wanted.takes(&event, templates) {
+                if !request.wanted.matches(&event, templates) {
                     return;
                 }
-                if room == 0 {
+                if capacity == 0 {
                     left_out += 1;
                     return;
                 }
-                room -= 1;
+                capacity -= 1;
             }
             let letter = Letter { letter: number, state: letter.state, reason: letter.reason, error: letter.error };
             self.findings.add_letter(&event, letter);
@@ -255,7 +256,7 @@ impl Results {
         if let Err(fault) = RelayDeadLetters::new(relay).list(&Scope::All, each).await
             && fault.code != DEAD_LETTERS_MISSING
         {
-            self.warnings.push(hint!("the dead letters could not be read: {}", why_unread(&fault)));
+            self.warnings.push(hint!("the dead letters could not be read: {}", explain_read_failure(&fault)));
         }
         if left_out > 0 {
             self.warnings
@@ -264,12 +265,14 @@ impl Results {
     }
 
     /// Adds the waiting events that no search of the stream finds, not even a continued one.
-    fn add_expired(&mut self, waiting: Waiting, request: &SearchRequest, templates: &Templates) {
+    fn add_expired(&mut self, waiting: WaitingEvents, request: &SearchRequest, templates: &Templates) {
         self.warnings.extend(waiting.warnings);
         let (limit, mut added) = (request.limit, 0);
         for (sequence, event) in waiting.events {
             let is_gone = sequence < self.first_sequence || self.is_whole();
-            if !is_gone || self.findings.get(event.original_id()).is_some() || !request.wanted.takes(&event, templates)
+            if !is_gone
+                || self.findings.get(event.original_id()).is_some()
+                || !request.wanted.matches(&event, templates)
             {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! The effects of events whose places in the stream are known, so that nothing has to be searched.
+//! Traces events whose stream sequences are already known, so that no search is needed.
 
 use std::collections::HashMap;
 
@@ -6,18 +6,18 @@ use waljet_config::Config;
 use waljet_fault::Fault;
 use waljet_stream::reader::Detail;
 
-use super::effects::{Effects, Thoroughness, follow};
-use super::finding::Findings;
+use super::effects::{Effects, TraceDepth, follow};
+use super::finding::FoundEvents;
 use super::found_message::FoundMessage;
-use super::names::Names;
+use super::names::EventNames;
 use super::search::open_stream;
 use crate::Redaction;
 
 /// What has become of some messages.
 #[derive(Default)]
 pub struct StoredEvents {
-    /// It lacks the messages that the stream no longer has.
-    pub by_sequence: HashMap<u64, (Names, Effects)>,
+    /// The events by sequence, without the messages that the stream no longer has.
+    pub by_sequence: HashMap<u64, (EventNames, Effects)>,
     /// Whether all consumers and targets could be read.
     pub is_complete: bool,
 }
@@ -27,17 +27,17 @@ pub async fn stored(config: &Config, sequences: &[u64]) -> Result<StoredEvents, 
     if sequences.is_empty() {
         return Ok(StoredEvents::default());
     }
-    let (stream, mut findings) = (Box::pin(open_stream(config)).await?, Findings::default());
+    let (stream, mut findings) = (Box::pin(open_stream(config)).await?, FoundEvents::default());
     for sequence in sequences {
         if let Some(message) = stream.message(*sequence, Detail::Headers).await? {
             findings.add_message(FoundMessage::new(message, &config.relay.stream.stream));
         }
     }
     let (followed, redaction) =
-        (Box::pin(follow(config, &findings.all, Thoroughness::List)).await, Redaction::of(config));
+        (Box::pin(follow(config, &findings.all, TraceDepth::List)).await, Redaction::of(config));
     let each = findings.all.iter().zip(followed.effects).filter_map(|(finding, effects)| {
         let FoundMessage { position, event } = finding.stored()?;
-        Some((position.sequence, (Names::of(event, &redaction), effects)))
+        Some((position.sequence, (EventNames::of(event, &redaction), effects)))
     });
     Ok(StoredEvents { by_sequence: each.collect(), is_complete: followed.unread.is_empty() })
 }

@@ -15,9 +15,9 @@ pub enum Wanted {
     Id(String),
     /// The events of an aggregate.
     Aggregate(String),
-    /// Both, for a text that somebody has typed.
+    /// Both, for a text that the user has entered.
     IdOrAggregate(String),
-    /// The aggregate only if no row and no timer has this id. That spares a large table the search for it.
+    /// The aggregate, but only if no row or timer has this id. This avoids scanning a large table for the aggregate.
     IdElseAggregate(String),
     /// All events of the stream that meet these conditions.
     Newest {
@@ -42,7 +42,7 @@ impl Wanted {
         }
     }
 
-    pub(super) fn takes(&self, event: &Event, templates: &Templates) -> bool {
+    pub(super) fn matches(&self, event: &Event, templates: &Templates) -> bool {
         if let Self::Newest { event_type, tenant } = self {
             return event_type.as_deref().is_none_or(|wanted| has_type(event, wanted))
                 && tenant.as_deref().is_none_or(|wanted| event.tenant_id().as_deref() == Some(wanted));
@@ -62,7 +62,7 @@ fn has_type(event: &Event, wanted: &str) -> bool {
         || matches_pattern(wanted, &event.full_type())
 }
 
-/// A message that does not say the type of its aggregate may be of the wanted one, so it is taken.
+/// Matches an aggregate. A message without an aggregate type may belong to the wanted one, so it matches too.
 fn has_aggregate(event: &Event, wanted: &str, templates: &Templates) -> bool {
     let is_wanted = |id: &Cow<'_, str>| pasted::readings(wanted).any(|(_, wanted)| pasted::is_id(wanted, id));
     let Some(id) = event.aggregate_id().filter(is_wanted) else { return false };
@@ -79,15 +79,15 @@ mod tests {
 
     use super::*;
 
-    fn takes(wanted: &Wanted, subject: &str, headers: &[(&str, &str)]) -> bool {
+    fn matches(wanted: &Wanted, subject: &str, headers: &[(&str, &str)]) -> bool {
         let templates = Templates::new(&waljet_config::parsed("postgres.url = 'postgres://a@b/c'").relay);
         let event = Event::from_parts("7:replay:r".into(), subject.to_owned(), PackedHeaders::new(headers), "".into());
-        wanted.takes(&event, &templates)
+        wanted.matches(&event, &templates)
     }
 
     #[test]
     fn an_aggregate_is_named_with_or_without_its_type_which_may_be_only_in_the_subject() {
-        let finds = |text: &str, subject, headers| takes(&Wanted::Aggregate(text.to_owned()), subject, headers);
+        let finds = |text: &str, subject, headers| matches(&Wanted::Aggregate(text.to_owned()), subject, headers);
         let order = &[("Aggregate-Type", "order"), ("Aggregate-Id", "42")][..];
         let found = ["order/42", "42", "user/42", "order/142", "142", "order42"].map(|text| finds(text, "", order));
         assert_eq!(found, [true, true, false, false, false, false]);
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_copy_is_found_by_both_of_its_ids() {
-        let finds = |id: &str| takes(&Wanted::Id(id.to_owned()), "", &[("Waljet-Replay", "r")]);
+        let finds = |id: &str| matches(&Wanted::Id(id.to_owned()), "", &[("Waljet-Replay", "r")]);
         assert_eq!(["7", "7:replay:r", "7:replay"].map(finds), [true, true, false]);
     }
 }

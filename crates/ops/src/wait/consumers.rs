@@ -1,4 +1,4 @@
-//! Whether the consumers have processed a stream up to its end.
+//! Checks whether the consumers have processed their streams up to a given end.
 
 use std::collections::HashMap;
 
@@ -10,33 +10,33 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
 
 use super::Ends;
-use super::report::{State, Unfinished};
-use super::without_workers::Search;
+use super::report::{Unfinished, UnfinishedState};
+use super::without_workers::UnreadEventSearch;
 use crate::consumers::ConsumerState;
-use crate::consumers::failed_events::{Kind, Lister};
-use crate::consumers::reading::Reader;
-use crate::overview::Part;
+use crate::consumers::failed_events::{FailedEventKind, FailedEventLister};
+use crate::consumers::reader::ConsumerReader;
+use crate::overview::SystemPart;
 use crate::streams::Streams;
 
-pub(super) struct Consumers<'a> {
+pub(super) struct ConsumerProgress<'a> {
     config: &'a Config,
     streams: &'a Streams,
-    databases: Vec<Database>,
+    databases: Vec<ConsumerDatabase>,
 }
 
-struct Database {
-    reader: Reader,
+struct ConsumerDatabase {
+    reader: ConsumerReader,
     session: Option<SqlSession>,
     /// Whether the role has only the privileges of a watcher, which do not include the rows of events.
     is_only_watched: bool,
-    /// By the names of the consumers.
-    searches: HashMap<String, Search>,
+    /// The state of each consumer's search, by consumer name.
+    searches: HashMap<String, UnreadEventSearch>,
 }
 
-impl<'a> Consumers<'a> {
+impl<'a> ConsumerProgress<'a> {
     pub(super) fn new(config: &'a Config, streams: &'a Streams) -> Self {
-        let database = |database| Database {
-            reader: Reader::new(database, streams.clone()),
+        let database = |database| ConsumerDatabase {
+            reader: ConsumerReader::new(database, streams.clone()),
             session: None,
             is_only_watched: false,
             searches: HashMap::new(),
@@ -71,7 +71,7 @@ impl<'a> Consumers<'a> {
                 let has_passed = consumer.position >= end
                     || consumer.lag_messages == Some(0)
                     || search.finds_nothing((&database.reader.database, self.streams), &consumer, (stream, end)).await;
-                let unread = search.refusal.take().as_ref().map(crate::problem::why_unread);
+                let unread = search.refusal.take().as_ref().map(crate::problem::explain_read_failure);
                 if consumer.gap.is_some()
                     || consumer.has_backfill()
                     || !has_passed
@@ -82,7 +82,7 @@ impl<'a> Consumers<'a> {
                 }
                 if consumer.dead_letters > 0 {
                     let (name, counts) = (&consumer.name, (consumer.dead_letters, consumer.behind_dead_letters));
-                    let dead = Unfinished::dead(Part::Consumer, name, counts, &shell_option("--consumer", name));
+                    let dead = Unfinished::dead(SystemPart::Consumer, name, counts, &shell_option("--consumer", name));
                     unfinished.push(Unfinished { database: Some(consumer.database.clone()), ..dead });
                 }
             }
@@ -92,16 +92,20 @@ impl<'a> Consumers<'a> {
 
     /// Adds the first failed events with their errors.
     pub(super) async fn list_events(&self, all: &mut [Unfinished]) {
-        let mut lister = Lister::new(self.config);
+        let mut lister = FailedEventLister::new(self.config);
         for unfinished in all {
             let Some(database) = &unfinished.database else { continue };
-            let kind = if unfinished.state == State::Dead { Kind::Dead } else { Kind::FailingOrPostponed };
+            let kind = if unfinished.state == UnfinishedState::Dead {
+                FailedEventKind::Dead
+            } else {
+                FailedEventKind::FailingOrPostponed
+            };
             unfinished.failed = lister.list(database, &unfinished.name, kind).await.unwrap_or_default();
         }
     }
 }
 
-impl Database {
+impl ConsumerDatabase {
     /// Returns whether an event up to a sequence waits in the database, and not behind a dead letter. The position has
     /// passed such an event, and the row was written before that.
     async fn has_waiting_rows(&mut self, consumer: &ConsumerState, end: u64) -> Result<bool, Fault> {
@@ -148,6 +152,6 @@ fn waiting(consumer: &ConsumerState) -> Unfinished {
     Unfinished {
         database: Some(consumer.database.clone()),
         hint: causes.iter().find_map(|cause| cause.hint.clone()),
-        ..Unfinished::waiting(Part::Consumer, &consumer.name, what)
+        ..Unfinished::waiting(SystemPart::Consumer, &consumer.name, what)
     }
 }

@@ -1,4 +1,4 @@
-//! The way to the stream: due timers, the outbox, and the relay's dead letters.
+//! Checks whether everything has reached the stream: due timers, outbox rows, and the relay's dead letters.
 
 use tokio::time::Instant;
 use waljet_config::Config;
@@ -19,20 +19,20 @@ use waljet_relay::source::is_read;
 use waljet_relay::{CheckpointStore, RelayOptions};
 
 use super::report::Unfinished;
-use crate::dev_locks::Held;
-use crate::overview::Part;
+use crate::dev_locks::HeldLocks;
+use crate::overview::SystemPart;
 use crate::problem::counted;
 use crate::streams::Streams;
 
-/// Separates what was committed before a moment from what is committed later.
-pub(super) enum Mark {
+/// A watermark that separates the transactions committed before a moment from those committed later.
+pub(super) enum CommitWatermark {
     /// For a relay that polls.
     Snapshot(String),
-    /// For one that reads the WAL.
+    /// For a relay that reads the WAL.
     Position(Lsn),
 }
 
-pub(super) struct Relay<'a> {
+pub(super) struct RelayProgress<'a> {
     options: &'a RelayOptions,
     database: &'a SqlSession,
     checkpoints: Store,
@@ -42,7 +42,7 @@ pub(super) struct Relay<'a> {
     streams: &'a Streams,
 }
 
-impl<'a> Relay<'a> {
+impl<'a> RelayProgress<'a> {
     pub(super) fn new(config: &'a Config, database: &'a SqlSession, streams: &'a Streams) -> Self {
         let options = &config.relay;
         Self {
@@ -74,29 +74,29 @@ impl<'a> Relay<'a> {
             let late = timers.late().await?;
             if late.overdue > 0 && late.overdue_seconds >= since {
                 let what = format!("{} due, and not fired", counted(late.overdue, "timer"));
-                unfinished.push(Unfinished::waiting(Part::Timers, "", what).hint(command("status")));
+                unfinished.push(Unfinished::waiting(SystemPart::Timers, "", what).hint(command("status")));
             }
             unfinished.extend(late.refused_id.map(|id| {
-                let what = format!("the outbox has refused {}", counted(late.refused, "timer"));
-                Unfinished::waiting(Part::Timers, "", what).hint(command(format!("trace {id}")))
+                let what = format!("the outbox has rejected {}", counted(late.refused, "timer"));
+                Unfinished::waiting(SystemPart::Timers, "", what).hint(command(format!("trace {id}")))
             }));
         }
         self.timers = Some(timers);
         Ok(unfinished)
     }
 
-    pub(super) async fn mark(&self) -> Result<Mark, Fault> {
+    pub(super) async fn mark(&self) -> Result<CommitWatermark, Fault> {
         if !self.options.polls() {
-            return checkpoint_target(self.database).await.map(Mark::Position);
+            return checkpoint_target(self.database).await.map(CommitWatermark::Position);
         }
         let snapshot = self.database.first_column("note what is committed now", "SELECT pg_current_snapshot()").await?;
-        Ok(Mark::Snapshot(snapshot.concat()))
+        Ok(CommitWatermark::Snapshot(snapshot.concat()))
     }
 
-    /// Returns what is not stored of all that was committed before a mark. If nothing waits, it sets the stream's `end`.
-    pub(super) async fn unfinished(&mut self, mark: &Mark, end: &mut u64) -> Result<Vec<Unfinished>, Fault> {
-        let waiting = |what: &str| Ok(vec![Unfinished::waiting(Part::Relay, "", what).hint(command("status"))]);
-        if Held::read(self.database).await?.shows_set_up() {
+    /// Returns what was committed before `mark` but is not stored yet. If nothing is pending, sets the stream's `end`.
+    pub(super) async fn unfinished(&mut self, mark: &CommitWatermark, end: &mut u64) -> Result<Vec<Unfinished>, Fault> {
+        let waiting = |what: &str| Ok(vec![Unfinished::waiting(SystemPart::Relay, "", what).hint(command("status"))]);
+        if HeldLocks::read(self.database).await?.shows_set_up() {
             return waiting("waljet dev is starting its parts");
         }
         let checkpoint = self.checkpoints.load().await?;
@@ -118,7 +118,7 @@ impl<'a> Relay<'a> {
         };
         Box::pin(self.dead_letters.list(&Scope::Open, count)).await?;
         if retried > 0 || dead == 0 && parked > 0 {
-            return waiting("it has not stored the dead letters yet that were let go");
+            return waiting("it has not stored the released dead letters yet");
         }
 
         *end = match self.streams.end(self.stream_name()).await {
@@ -128,28 +128,29 @@ impl<'a> Relay<'a> {
         if checkpoint.and_then(|checkpoint| checkpoint.stream).is_some_and(|stored| stored.last_sequence > *end) {
             return waiting("the stream has lost messages, which are not stored again yet");
         }
-        Ok(Vec::from_iter((dead > 0).then(|| Unfinished::dead(Part::Relay, "", (dead, parked), ""))))
+        Ok(Vec::from_iter((dead > 0).then(|| Unfinished::dead(SystemPart::Relay, "", (dead, parked), ""))))
     }
 
-    async fn has_passed(&self, mark: &Mark, checkpoint: Option<&Checkpoint>) -> Result<bool, Fault> {
+    async fn has_passed(&self, mark: &CommitWatermark, checkpoint: Option<&Checkpoint>) -> Result<bool, Fault> {
         let Some(checkpoint) = checkpoint else {
-            // Beside a checkpoint, a slot proves nothing: it may have replaced a lost one.
-            let (Mark::Position(position), CheckpointStore::None) = (mark, self.options.checkpoint.store) else {
+            // If checkpoints are in use, the slot proves nothing: it may have replaced a lost slot.
+            let (CommitWatermark::Position(position), CheckpointStore::None) = (mark, self.options.checkpoint.store)
+            else {
                 return Ok(false);
             };
             let slot = slot::show(&self.options.source.connect, &self.options.source.slot).await?;
             return Ok(slot.and_then(|slot| slot.confirmed_flush) >= Some(*position));
         };
         match (mark, checkpoint.publication.as_deref() == Some(POLLED)) {
-            (Mark::Position(position), false) => Ok(checkpoint.confirmed.lsn >= *position),
-            (Mark::Snapshot(snapshot), true) => match &checkpoint.visible {
+            (CommitWatermark::Position(position), false) => Ok(checkpoint.confirmed.lsn >= *position),
+            (CommitWatermark::Snapshot(snapshot), true) => match &checkpoint.visible {
                 Some(stored) => Ok(!self.polled.has_rows_between(&stored.snapshot, snapshot).await?),
                 None => Ok(false),
             },
             (_, polls) => {
                 let source = if polls { "poll" } else { "wal" };
                 let what =
-                    format!("the relay of this database has postgres.source = {source:?}, and this command has not");
+                    format!("the relay of this database has postgres.source = {source:?}, but this command does not");
                 Err(halt(CONFIG_CONFLICT, what).hint(format!("export WALJET_POSTGRES__SOURCE={source}")))
             }
         }

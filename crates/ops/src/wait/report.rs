@@ -5,30 +5,30 @@ use waljet_fault::Hint;
 use waljet_fault::hint::command;
 
 use crate::consumers::FailedEvents;
-use crate::overview::Part;
+use crate::overview::SystemPart;
 use crate::problem::dead_letters;
 
-/// The end of a wait.
+/// The result of a wait.
 #[derive(Debug, Serialize)]
 pub struct Waited {
-    /// Whether each event has had all of its effects.
+    /// Whether every event has been fully processed.
     pub done: bool,
-    /// Where that is not so.
+    /// The parts that still have unfinished events.
     pub unfinished: Vec<Unfinished>,
 }
 
-/// Events that have not had their effect at one place.
+/// The unfinished events of one part.
 #[derive(Clone, Debug, Serialize)]
 pub struct Unfinished {
-    /// Where they are.
-    pub part: Part,
+    /// The part in which the events are waiting.
+    pub part: SystemPart,
     /// The name of the consumer or the target.
     pub name: String,
     /// The database of a consumer.
     pub database: Option<String>,
     /// Whether waiting may help.
-    pub state: State,
-    /// The same for a person, with the reason.
+    pub state: UnfinishedState,
+    /// A description of the state, with the reason.
     pub what: String,
     /// A command that helps.
     pub hint: Option<Hint>,
@@ -40,22 +40,30 @@ pub struct Unfinished {
 /// Whether waiting may help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
-    /// The events may still have their effect.
+pub enum UnfinishedState {
+    /// The events may still be processed.
     Waiting,
-    /// They are dead letters, or wait behind one.
+    /// The events are dead letters, or wait behind one.
     Dead,
 }
 
 impl Unfinished {
-    pub(super) fn waiting(part: Part, name: &str, what: impl Into<String>) -> Self {
+    pub(super) fn waiting(part: SystemPart, name: &str, what: impl Into<String>) -> Self {
         let (name, what) = (name.to_owned(), what.into());
-        Self { part, name, database: None, state: State::Waiting, what, hint: None, failed: FailedEvents::default() }
+        Self {
+            part,
+            name,
+            database: None,
+            state: UnfinishedState::Waiting,
+            what,
+            hint: None,
+            failed: FailedEvents::default(),
+        }
     }
 
-    /// `flag` names their owner in a command.
-    pub(super) fn dead(part: Part, name: &str, (dead, behind): (u64, u64), flag: &str) -> Self {
-        let dead = Self { state: State::Dead, ..Self::waiting(part, name, dead_letters(dead, behind)) };
+    /// Describes dead letters. `flag` selects their consumer or target in the suggested command.
+    pub(super) fn dead(part: SystemPart, name: &str, (dead, behind): (u64, u64), flag: &str) -> Self {
+        let dead = Self { state: UnfinishedState::Dead, ..Self::waiting(part, name, dead_letters(dead, behind)) };
         dead.hint(command(format!("dead-letters list {flag}")))
     }
 

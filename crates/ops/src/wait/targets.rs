@@ -1,4 +1,4 @@
-//! Whether the targets have accepted their webhooks up to the end of the stream.
+//! Checks whether the targets have accepted their webhooks up to the end of the stream.
 
 use serde::Deserialize;
 use waljet_config::Config;
@@ -11,14 +11,14 @@ use waljet_job::halt;
 use waljet_postgres::SqlSession;
 
 use super::report::Unfinished;
-use crate::overview::Part;
+use crate::overview::SystemPart;
 use crate::streams::Streams;
 
 /// Has a row if the database has ever had a target. It needs no privilege, and the table need not exist.
 const IS_USED: &str = "SELECT 1 FROM pg_class
     WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet') AND pg_relation_size(oid) > 0";
 
-pub(super) struct Targets<'a> {
+pub(super) struct TargetProgress<'a> {
     config: &'a Config,
     database: &'a SqlSession,
     streams: &'a Streams,
@@ -29,15 +29,15 @@ pub(super) struct Targets<'a> {
 struct Saved {
     has_targets: bool,
     runs: bool,
-    /// Up to where it has read the stream.
+    /// The sequence up to which the deliverer has read the stream.
     head: u64,
     /// Whether a change of a target, or a request to send events again, is not applied yet.
     has_changes: bool,
-    targets: Vec<Target>,
+    targets: Vec<SavedTarget>,
 }
 
 #[derive(Deserialize)]
-struct Target {
+struct SavedTarget {
     name: String,
     paused: bool,
     waits: bool,
@@ -45,7 +45,7 @@ struct Target {
     dead_letters: u64,
 }
 
-impl<'a> Targets<'a> {
+impl<'a> TargetProgress<'a> {
     pub(super) fn new(config: &'a Config, database: &'a SqlSession, streams: &'a Streams) -> Self {
         Self { config, database, streams }
     }
@@ -66,15 +66,15 @@ impl<'a> Targets<'a> {
         let mut unfinished = Vec::new();
         let is_behind = (saved.has_targets || is_configured) && end > 0 && (has_unread || saved.has_changes);
         if !saved.runs && (is_behind || saved.targets.iter().any(|target| target.waits)) {
-            unfinished.push(Unfinished::waiting(Part::Webhooks, "", "no deliverer runs").hint(StartDeliverer));
+            unfinished.push(Unfinished::waiting(SystemPart::Webhooks, "", "no deliverer runs").hint(StartDeliverer));
         } else if is_behind {
-            unfinished.push(Unfinished::waiting(Part::Webhooks, "", "the deliverer has not read all events yet"));
+            unfinished.push(Unfinished::waiting(SystemPart::Webhooks, "", "the deliverer has not read all events yet"));
         }
         for target in &saved.targets {
             unfinished.extend(target.waits.then(|| target.waiting()));
             let (name, flag) = (&target.name, shell_option("--target", &target.name));
             let dead = Some(target.dead_letters).filter(|dead| *dead > 0);
-            unfinished.extend(dead.map(|dead| Unfinished::dead(Part::Target, name, (dead, 0), &flag)));
+            unfinished.extend(dead.map(|dead| Unfinished::dead(SystemPart::Target, name, (dead, 0), &flag)));
         }
         Ok(unfinished)
     }
@@ -104,20 +104,20 @@ impl<'a> Targets<'a> {
                         FROM waljet.target t LEFT JOIN waljet.target_state s ON s.target = t.id) judged
                     WHERE waits OR dead_letters > 0 ORDER BY waits DESC, name) listed))"#
         );
-        let found = self.database.first_column("read how far the targets are", &query).await?;
+        let found = self.database.first_column("read the progress of the targets", &query).await?;
         serde_json::from_str(&found.concat())
-            .map_err(|error| halt(TABLES, "could not read how far the targets are").cause(error))
+            .map_err(|error| halt(TABLES, "could not read the progress of the targets").cause(error))
     }
 }
 
-impl Target {
+impl SavedTarget {
     fn waiting(&self) -> Unfinished {
         let (what, verb) = match self.failures_in_a_row {
             _ if self.paused => ("it is paused", "resume"),
             0 => ("it has not accepted all webhooks yet", "show"),
             _ => ("its last request has failed; more attempts follow", "show"),
         };
-        Unfinished::waiting(Part::Target, &self.name, what)
+        Unfinished::waiting(SystemPart::Target, &self.name, what)
             .hint(command(format!("targets {verb} {}", shell_operand(&self.name))))
     }
 }

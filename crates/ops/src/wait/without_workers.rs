@@ -1,6 +1,6 @@
-//! Whether the stream has an event for a consumer without workers.
+//! Checks whether the stream has any event for a consumer that currently has no workers.
 //!
-//! Its position stays where it is, because its next worker may declare further types.
+//! The position of such a consumer does not advance, because its next worker may declare further types.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 
 use crate::consumers::ConsumerState;
-use crate::consumers::reading::connect;
-use crate::consumers::unread::Unread;
+use crate::consumers::reader::connect;
+use crate::consumers::unread::UnreadEvents;
 use crate::streams::Streams;
 
-/// For how long one look reads. The next one continues there.
-const READING_TIME: Duration = Duration::from_secs(5);
+/// How long one poll may scan the stream. The next poll resumes where this one stopped.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What earlier looks have found for one consumer.
+/// The progress of the scan for one consumer, kept between polls.
 #[derive(Default)]
-pub(super) struct Search {
-    /// The position and the types for which that holds.
+pub(super) struct UnreadEventSearch {
+    /// The consumer's position and types for which the progress is valid.
     of: (u64, Vec<String>),
     read_to: u64,
     has_found: bool,
-    /// Why the role may not look.
+    /// The privilege error, if the role may not read the events.
     pub(super) refusal: Option<Fault>,
 }
 
-impl Search {
+impl UnreadEventSearch {
     /// Returns whether a consumer has no workers, and certainly no event in a stream up to its `end`.
     pub(super) async fn finds_nothing(
         &mut self,
@@ -39,7 +39,7 @@ impl Search {
         let Some(workers) = consumer.of_workers.as_ref().filter(|of| of.workers.unwrap_or(0) == 0) else {
             return false;
         };
-        // A backfill makes events count that an earlier look has passed over.
+        // A backfill can make events relevant that an earlier poll skipped.
         if consumer.has_backfill() {
             *self = Self::default();
             return false;
@@ -48,11 +48,11 @@ impl Search {
         if self.of != of {
             *self = Self { of, ..Self::default() };
         }
-        // An event may move into the database during the reading, so its result counts only at the next look.
+        // An event may move into the database during the scan, so the result counts only at the next poll.
         let is_clear = !self.has_found && self.read_to >= end;
         if !self.has_found && !is_clear {
             // A role or a user that may not read the events has only the position, and waits for that.
-            let read = timeout(READING_TIME, Box::pin(self.read(servers, &consumer.name, (stream, end)))).await;
+            let read = timeout(SCAN_TIMEOUT, Box::pin(self.read(servers, &consumer.name, (stream, end)))).await;
             self.refusal = read.ok().and_then(Result::err).filter(|fault| fault.code == PRIVILEGE);
         }
         is_clear
@@ -67,7 +67,7 @@ impl Search {
         let tables = connect(database).await?;
         let row = tables.consumers().await?.into_iter().find(|row| row.name == name);
         let subscription = tables.subscription(name, row.as_ref()).await?;
-        let mut unread = Unread::open(streams, &tables, row.as_ref(), (stream, &subscription)).await?;
+        let mut unread = UnreadEvents::open(streams, &tables, row.as_ref(), (stream, &subscription)).await?;
         unread.rest = unread.rest.start.max(self.read_to + 1)..unread.rest.end.min(end + 1);
         loop {
             self.read_to = unread.rest.start - 1;

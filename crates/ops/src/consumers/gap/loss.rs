@@ -21,69 +21,69 @@ use waljet_stream::reader::Stream;
 use waljet_stream::{Event, Message, Refused};
 
 use crate::consumers::given_up::Span;
-use crate::consumers::reading::{removed_after, stream_of};
+use crate::consumers::reader::{removed_after, stream_of};
 use crate::earlier;
 use crate::error::CONSUMER;
 use crate::streams::Streams;
 
 /// How long the comparison with the outbox may take. A gap can be accepted without it.
-const LIMIT: Duration = Duration::from_secs(120);
-/// How far the broker's clock may be behind the time in a row, in microseconds.
-const BROKER_BEHIND: i64 = 15 * 60 * 1_000_000;
-/// The same, where a wrong guess would count rows as lost that the relay has yet to publish.
-const BROKER_SLIGHTLY_BEHIND: i64 = 1_000_000;
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(120);
+/// How far the NATS server's clock may lag behind the timestamp in a row, in microseconds.
+const MAX_CLOCK_SKEW_MICROS: i64 = 15 * 60 * 1_000_000;
+/// A smaller clock skew, used where too large a value would count rows as lost that the relay has yet to publish.
+const STRICT_CLOCK_SKEW_MICROS: i64 = 1_000_000;
 
-/// So many microseconds before the consumer's position, rows are still looked at. The stream is read from there on.
-const LONGEST_TRANSACTION: i64 = 3_600_000_000;
+/// The longest expected transaction. Rows and messages are compared from this long before the consumer's position.
+const MAX_TRANSACTION_MICROS: i64 = 3_600_000_000;
 
 /// What a consumer has lost.
 #[derive(Debug)]
-pub(super) struct Loss {
+pub(super) struct GapLoss {
     /// `None` if the stream could not be read.
     pub(super) damage: Option<Damage>,
-    pub(super) outbox: Outbox,
+    pub(super) outbox: OutboxFinding,
 }
 
 /// What has happened to the stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Damage {
-    /// It has removed this many messages that the consumer has not read. They need not be events of its types.
+    /// The stream has removed this many unread messages. They are not necessarily events of the consumer's types.
     Removed(u64),
-    /// It has lost its newest messages, or all. Nothing says how many there were.
+    /// The stream has lost its newest messages, or all messages. Their number is unknown.
     WentBack {
-        /// The most messages up to the consumer's position that it stores again.
+        /// The maximum number of messages up to the consumer's position that the stream stores again.
         stored_again: u64,
     },
 }
 
-/// What the outbox can do about a loss.
+/// The result of checking whether the outbox can restore the lost events.
 #[derive(Debug)]
-pub(super) enum Outbox {
-    Compared(Comparison),
+pub(super) enum OutboxFinding {
+    Compared(OutboxComparison),
     /// The relay has not repaired its own gap yet, and would publish the lost events a second time after a replay.
     RelayHasGap,
-    /// It could not be compared, for this reason.
+    /// The outbox could not be compared with the stream, for the given reason.
     Unknown(String),
 }
 
 /// The rows from the consumer's position on, compared with the stream.
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(super) struct OutboxComparison {
     /// The rows whose events the stream lacks.
     pub(super) lost: u64,
-    /// When they were inserted.
+    /// When the lost rows were inserted.
     pub(super) span: Option<Span>,
-    /// Those of them of which the named replays have no copy.
+    /// The lost rows for which the specified replays have no copy.
     pub(super) without_copy: u64,
     /// The copies of lost events whose rows were removed after the replay.
     pub(super) only_copied: u64,
-    /// The rows of the span whose events the consumer has had, or gets without a replay.
+    /// The rows within `span` whose events the consumer has already received, or gets without a replay.
     pub(super) needless: u64,
     /// Whether cleanup may have removed rows after the consumer's position.
     pub(super) may_be_cleaned_up: bool,
-    /// The most events with still earlier rows that the consumer may have lost. A row does not say when it was committed.
+    /// The maximum number of even older rows whose events may be lost. A row does not record its commit time.
     pub(super) in_doubt: u64,
-    /// When the first of those rows was inserted.
+    /// When the first row counted by `in_doubt` was inserted.
     pub(super) doubt_since: Option<Timestamp>,
 }
 
@@ -97,8 +97,8 @@ pub(super) fn start(consumer: Option<&ConsumerRow>) -> Timestamp {
     consumer.and_then(read_at).map_or(Timestamp(0), earlier)
 }
 
-impl Loss {
-    /// Reads the servers. `replays` are the runs whose copies are looked for.
+impl GapLoss {
+    /// Determines the loss from NATS and PostgreSQL. `replays` are the runs whose copies count as filling the gap.
     pub(super) async fn find(
         relay: &RelayOptions,
         streams: &Streams,
@@ -106,22 +106,24 @@ impl Loss {
         replays: &[String],
     ) -> Self {
         let Some(consumer) = consumer else {
-            return Self { damage: None, outbox: Outbox::Unknown("the consumer has no position".to_owned()) };
+            return Self { damage: None, outbox: OutboxFinding::Unknown("the consumer has no position".to_owned()) };
         };
-        let search = match Search::open(relay, streams, consumer).await {
+        let search = match LossSearch::open(relay, streams, consumer).await {
             Ok(search) => search,
-            Err(fault) => return Self { damage: None, outbox: Outbox::Unknown(fault.summary()) },
+            Err(fault) => return Self { damage: None, outbox: OutboxFinding::Unknown(fault.summary()) },
         };
-        let outbox = match timeout(LIMIT, Box::pin(search.outbox(replays))).await {
-            Ok(outbox) => outbox.unwrap_or_else(|fault| Outbox::Unknown(fault.summary())),
-            Err(_) => Outbox::Unknown(format!("the comparison took more than {} s", LIMIT.as_secs())),
+        let outbox = match timeout(COMPARISON_TIMEOUT, Box::pin(search.outbox(replays))).await {
+            Ok(outbox) => outbox.unwrap_or_else(|fault| OutboxFinding::Unknown(fault.summary())),
+            Err(_) => {
+                OutboxFinding::Unknown(format!("the comparison took more than {} s", COMPARISON_TIMEOUT.as_secs()))
+            }
         };
         Self { damage: Some(search.damage), outbox }
     }
 }
 
-/// A consumer's stream, and what it shows without the outbox.
-struct Search<'a> {
+/// The state of one comparison: the consumer's stream, and the damage that is visible without the outbox.
+struct LossSearch<'a> {
     relay: &'a RelayOptions,
     consumer: &'a ConsumerRow,
     streams: &'a Streams,
@@ -131,8 +133,8 @@ struct Search<'a> {
     continues_after: u64,
 }
 
-/// The event of a row in the outbox, and when the row was inserted.
-type Row = (IdDigest, Timestamp);
+/// The event id of an outbox row, and the time at which the row was inserted.
+type EventRowTime = (IdDigest, Timestamp);
 
 /// The events of the stream from some time on.
 #[derive(Default)]
@@ -144,7 +146,7 @@ struct InStream {
     last_commit: Option<Timestamp>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> LossSearch<'a> {
     async fn open(relay: &'a RelayOptions, streams: &'a Streams, consumer: &'a ConsumerRow) -> Result<Self, Fault> {
         let stream = stream_of(streams, consumer, 0).await?;
         let position = consumer.position;
@@ -153,13 +155,13 @@ impl<'a> Search<'a> {
             let read_at = consumer.stored_at.unwrap_or_default();
             let broker = streams.broker(&consumer.stream, consumer.subjects.clone()).await?;
             let failed = |refused: Refused| refused.fault("find where the consumer continues");
-            // Only the owner's own search knows how far back it goes in such a stream.
+            // In a merged stream, only the search that the consumer's owner uses knows how far back it goes.
             let continues_after = if broker.is_merged().await.map_err(failed)? {
                 broker.position_at(consumer.stream_position()).await.map_err(failed)?.sequence
             } else {
                 stream.last_before(Timestamp(read_at.0 + 1)).await?
             };
-            // The stream's end is no limit, since the relay may still be storing these events.
+            // The end of the stream is not an upper bound, because the relay may still be storing these events.
             let damage = Damage::WentBack { stored_again: position.saturating_sub(continues_after) };
             return Ok(Self { relay, consumer, streams, stream, damage, continues_after });
         }
@@ -172,24 +174,25 @@ impl<'a> Search<'a> {
         Ok(Self { relay, consumer, streams, stream, damage, continues_after: position })
     }
 
-    async fn outbox(&self, replays: &[String]) -> Result<Outbox, Fault> {
+    async fn outbox(&self, replays: &[String]) -> Result<OutboxFinding, Fault> {
         let name = &self.consumer.stream;
         if *name != self.relay.stream.stream {
-            return Err(halt(CONSUMER, format!("this configuration is not that of the relay of stream {name:?}")));
+            return Err(halt(CONSUMER, format!("this configuration does not belong to the relay of stream {name:?}")));
         }
         if matches!(self.damage, Damage::WentBack { .. }) && self.relay_has_gap().await? {
-            return Ok(Outbox::RelayHasGap);
+            return Ok(OutboxFinding::RelayHasGap);
         }
-        // In the order in which an event moves, so that one that moves meanwhile does not count as lost.
-        let mut rows = self.rows(self.horizon()).await?;
+        // Read in the order in which an event travels, so that an event that moves meanwhile does not count as lost.
+        let mut rows = self.rows(self.comparison_start()).await?;
         let dead_letters = self.dead_letters().await?;
         let stored = self.stored(replays).await?;
         let is_lost = self.is_lost(&dead_letters, &stored);
         let since = self.first_unread_row(&mut rows, &is_lost).await?;
         let (rows, older) = rows.split_at(rows.partition_point(|(_, created_at)| *created_at >= since));
-        // The consumer has had an older event that the stream lacks, unless its transaction was open for long.
-        let doubtful =
-            older.iter().filter(|row| row.1 >= self.horizon() && is_lost(row) && !stored.copied.contains(&row.0));
+        // The consumer has received any older event that the stream lacks, unless its transaction was long-running.
+        let doubtful = older
+            .iter()
+            .filter(|row| row.1 >= self.comparison_start() && is_lost(row) && !stored.copied.contains(&row.0));
         let certain = rows.iter().filter(|row| is_lost(row) && Some(row.1) > read_at(self.consumer)).count() as u64;
         let unexplained = match self.damage {
             Damage::Removed(messages) => messages.saturating_sub(certain),
@@ -197,12 +200,12 @@ impl<'a> Search<'a> {
         };
         let in_doubt = unexplained.min(doubtful.clone().count() as u64);
         let doubt_since = doubtful.map(|(_, created_at)| *created_at).min().filter(|_| in_doubt > 0);
-        Ok(Outbox::Compared(Comparison { in_doubt, doubt_since, ..self.compare(rows, &is_lost, &stored) }))
+        Ok(OutboxFinding::Compared(OutboxComparison { in_doubt, doubt_since, ..self.compare(rows, &is_lost, &stored) }))
     }
 
     /// Returns the time of the first row that is compared with the stream.
-    fn horizon(&self) -> Timestamp {
-        Timestamp(start(Some(self.consumer)).0 - LONGEST_TRANSACTION)
+    fn comparison_start(&self) -> Timestamp {
+        Timestamp(start(Some(self.consumer)).0 - MAX_TRANSACTION_MICROS)
     }
 
     /// A relay that has not run since the loss has not stored its gap, but its checkpoint is ahead of the stream.
@@ -213,16 +216,20 @@ impl<'a> Search<'a> {
         Ok(is_ahead || waljet_relay::gap::pending(self.relay).await.is_some())
     }
 
-    /// Returns [`start`], or a time early enough for all expired events. It adds their rows, and sorts the newest first.
+    /// Returns [`start`], or an earlier time that covers all expired events. Adds their rows, and sorts newest first.
     ///
-    /// A relay that was behind has stored its events long after their rows were inserted. So the broker's time of the
-    /// consumer's position is later than rows that the consumer has not had.
-    async fn first_unread_row(&self, rows: &mut Vec<Row>, is_lost: impl Fn(&Row) -> bool) -> Result<Timestamp, Fault> {
+    /// A lagging relay stores events long after their rows were inserted. The NATS timestamp at the consumer's position
+    /// can therefore be later than rows that the consumer has not received.
+    async fn first_unread_row(
+        &self,
+        rows: &mut Vec<EventRowTime>,
+        is_lost: impl Fn(&EventRowTime) -> bool,
+    ) -> Result<Timestamp, Fault> {
         let (start, is_removed) = (start(Some(self.consumer)), matches!(self.damage, Damage::Removed(_)));
         let expired =
             if is_removed { self.stream.bounds.first.saturating_sub(self.consumer.position + 1) as usize } else { 0 };
         if rows.iter().filter(|row| is_lost(row)).count() < expired {
-            rows.extend(self.rows(Timestamp(0)).await?.into_iter().filter(|(_, at)| *at < self.horizon()));
+            rows.extend(self.rows(Timestamp(0)).await?.into_iter().filter(|(_, at)| *at < self.comparison_start()));
         }
         rows.sort_unstable_by_key(|(_, created_at)| Reverse(*created_at));
         let oldest = rows.iter().filter(|row| is_lost(row)).take(expired).last().map(|(_, created_at)| *created_at);
@@ -230,7 +237,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the rows that were inserted since a time.
-    async fn rows(&self, since: Timestamp) -> Result<Vec<Row>, Fault> {
+    async fn rows(&self, since: Timestamp) -> Result<Vec<EventRowTime>, Fault> {
         let relay = self.relay.fitted().await?;
         if relay.outbox.tables.is_empty() {
             return Err(halt(CONSUMER, "the events are logical messages, which have no rows"));
@@ -244,7 +251,7 @@ impl<'a> Search<'a> {
             let mut scan =
                 TableScan::open(&relay.source, relay.message_options(), name, &table.columns, options).await?;
             if scan.time() != RowTime::Exact {
-                let what = format!("outbox.columns.created_at names no column of {name} with the type timestamptz");
+                let what = format!("outbox.columns.created_at does not refer to a timestamptz column of {name}");
                 return Err(halt(CONSUMER, what));
             }
             let mut take = |row: ScannedRow| {
@@ -273,7 +280,7 @@ impl<'a> Search<'a> {
     async fn stored(&self, replays: &[String]) -> Result<InStream, Fault> {
         let name = self.consumer.stream.as_str();
         let search = self.streams.open(name, &self.relay.stream.subject_space).await?;
-        let first = self.stream.last_before(Timestamp(self.horizon().0 - BROKER_BEHIND)).await? + 1;
+        let first = self.stream.last_before(Timestamp(self.comparison_start().0 - MAX_CLOCK_SKEW_MICROS)).await? + 1;
         let mut stored = InStream::default();
         let mut take = |message: Message| {
             let is_after_gap = message.position.sequence > self.continues_after;
@@ -293,29 +300,34 @@ impl<'a> Search<'a> {
         Ok(stored)
     }
 
-    /// Returns the test for whether the stream has lost the event of a row.
+    /// Returns a predicate that tests whether the stream has lost the event of a row.
     fn is_lost<'b>(
         &self,
         dead_letters: &'b HashSet<IdDigest>,
         stored: &'b InStream,
-    ) -> impl Fn(&Row) -> bool + use<'b> {
+    ) -> impl Fn(&EventRowTime) -> bool + use<'b> {
         let InStream { events, last_commit, .. } = stored;
         // The relay has yet to publish later rows. An empty stream still knows the time of its last message.
         let published_until = last_commit.or(match self.damage {
-            Damage::Removed(_) => self.stream.bounds.last_at.map(|at| Timestamp(at.0 + BROKER_SLIGHTLY_BEHIND)),
+            Damage::Removed(_) => self.stream.bounds.last_at.map(|at| Timestamp(at.0 + STRICT_CLOCK_SKEW_MICROS)),
             Damage::WentBack { .. } => None,
         });
-        move |(id, created_at): &Row| {
+        move |(id, created_at): &EventRowTime| {
             !events.contains(id)
                 && !dead_letters.contains(id)
                 && published_until.is_none_or(|until| *created_at <= until)
         }
     }
 
-    fn compare(&self, rows: &[Row], is_lost: impl Fn(&Row) -> bool, stored: &InStream) -> Comparison {
+    fn compare(
+        &self,
+        rows: &[EventRowTime],
+        is_lost: impl Fn(&EventRowTime) -> bool,
+        stored: &InStream,
+    ) -> OutboxComparison {
         let mut copied = stored.copied.clone();
         let read_at = read_at(self.consumer);
-        let may_be_read = |(_, created_at): &Row| read_at.is_some_and(|read_at| *created_at <= read_at);
+        let may_be_read = |(_, created_at): &EventRowTime| read_at.is_some_and(|read_at| *created_at <= read_at);
         let lost = || rows.iter().filter(|row| is_lost(row));
         let times = || lost().map(|(_, created_at)| *created_at);
         let span = times().min().zip(times().max()).map(|(first, last)| Span { first, last });
@@ -326,19 +338,19 @@ impl<'a> Search<'a> {
         }
         // Cleanup begins with the oldest rows.
         let has_older_rows = rows.iter().any(may_be_read);
-        Comparison {
+        OutboxComparison {
             lost: lost().count() as u64,
             span,
             without_copy,
             only_copied: copied.difference(&stored.events).count() as u64,
             needless: replayed.filter(|row| !is_lost(row) || may_be_read(row)).count() as u64,
             may_be_cleaned_up: !has_older_rows && (read_at.is_some() || self.relay.retention.mode.is_some()),
-            ..Comparison::default()
+            ..OutboxComparison::default()
         }
     }
 }
 
-/// Returns the time after the rows that the first start has left unpublished. No stream has lost their events.
+/// Returns a time just after the rows that the first start left unpublished. Their events do not count as lost.
 async fn end_of_unsent_rows(relay: &RelayOptions) -> Result<Option<Timestamp>, Fault> {
     let unsent = Installation::inspect(&relay.source).await?.unsent_rows().await?;
     let Some(is_unsent) = unsent.and_then(|unsent| unsent.condition) else { return Ok(None) };

@@ -1,13 +1,13 @@
-//! Derives the JSON template of a body or a header. It leaves out what is not from the row.
+//! Infers the JSON template of a body or a header. Values that do not come from the row are left out.
 
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::sources::{Findings, NUMBERS, Observed, Source, Sources, is_related};
+use super::sources::{NUMBERS, Observed, SourceColumn, SourceColumns, TemplateFindings, is_related};
 use super::text::Text;
 use crate::detect::names::has_type;
 use crate::detect::secrets::{is_secret_name, is_secret_value};
-use crate::detect::values::{folded, is_same, json, members};
+use crate::detect::values::{is_same, json, members, normalized};
 
 /// Larger objects and arrays are data, not an envelope.
 const MAX_MEMBERS: usize = 200;
@@ -18,36 +18,36 @@ pub(super) struct JsonField<'a> {
     /// The name of its member or header.
     pub(super) name: &'a str,
     pub(super) path: &'a str,
-    /// Whether it is inside something whose name is that of a secret.
+    /// Whether the value is nested in a member whose name suggests a secret.
     pub(super) is_secret: bool,
 }
 
-/// Derives one template.
+/// Infers one JSON template.
 pub(super) struct DocumentLearner<'a> {
-    pub(super) sources: &'a Sources<'a>,
-    pub(super) findings: Findings,
+    pub(super) sources: &'a SourceColumns<'a>,
+    pub(super) findings: TemplateFindings,
 }
 
 /// Returns the JSON string that embeds a column's JSON.
-pub(super) fn embedded(source: &Source<'_>) -> String {
+pub(super) fn embedded(source: &SourceColumn<'_>) -> String {
     placeholder(source, if has_type(source.column, "text bytea") { ":json" } else { "" })
 }
 
-fn placeholder(source: &Source<'_>, form: &str) -> String {
+fn placeholder(source: &SourceColumn<'_>, form: &str) -> String {
     Value::from(format!("{{column.{}{form}}}", source.name())).to_string()
 }
 
 /// Returns whether a column's plain placeholder gives another JSON type than a string.
-fn is_typed(source: &Source<'_>) -> bool {
+fn is_typed(source: &SourceColumn<'_>) -> bool {
     has_type(source.column, NUMBERS) || has_type(source.column, "bool json jsonb")
 }
 
-fn as_string(source: &Source<'_>) -> String {
+fn as_string(source: &SourceColumn<'_>) -> String {
     placeholder(source, if is_typed(source) || source.column.type_name == "bytea" { ":text" } else { "" })
 }
 
-/// Returns the placeholder that gives a value in one pair, if this column has it.
-fn placeholder_for(source: &Source<'_>, pair: usize, value: &Value) -> Option<String> {
+/// Returns the placeholder that produces `value` in one pair, if this column contains the value.
+fn placeholder_for(source: &SourceColumn<'_>, pair: usize, value: &Value) -> Option<String> {
     match value {
         Value::String(text) if source.has_text(pair, text) => Some(as_string(source)),
         _ if source.has_json(pair, value) => {
@@ -63,20 +63,22 @@ fn placeholder_for(source: &Source<'_>, pair: usize, value: &Value) -> Option<St
 
 impl<'a> DocumentLearner<'a> {
     /// Returns the template for these JSON texts; `None` if they are not from the row.
-    pub(super) fn learn(&mut self, place: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
+    pub(super) fn learn(&mut self, location: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let values: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, json(text)?))).collect();
-        let columns = self.fitting_columns(place.name, &values);
+        let columns = self.fitting_columns(location.name, &values);
         let mut exact = columns.iter().filter(|(count, ..)| *count == values.len());
         if let Some((_, source, template)) = exact.next() {
-            self.findings.ambiguous.extend(exact.map(|(_, other, _)| (place.path.to_owned(), other.name().to_owned())));
-            self.findings.add_column(source, (place.name, place.path), observed);
+            self.findings
+                .ambiguous
+                .extend(exact.map(|(_, other, _)| (location.path.to_owned(), other.name().to_owned())));
+            self.findings.add_column(source, (location.name, location.path), observed);
             return Some(template.clone());
         }
         let composed = match values.iter().map(|(_, value)| value).find(|value| !value.is_null()) {
-            Some(Value::Object(_)) => self.object(place, observed, &values),
-            Some(Value::Array(_)) => self.array(place, observed),
-            Some(Value::String(_)) => self.string(place, &values),
-            _ => self.constant(place, observed),
+            Some(Value::Object(_)) => self.object(location, observed, &values),
+            Some(Value::Array(_)) => self.array(location, observed),
+            Some(Value::String(_)) => self.string(location, &values),
+            _ => self.constant(location, observed),
         };
         let template = composed.or_else(|| {
             let (count, source, template) = columns.into_iter().rev().max_by_key(|(count, ..)| *count)?;
@@ -88,11 +90,11 @@ impl<'a> DocumentLearner<'a> {
     }
 
     /// Returns the columns that have the value in some pairs, each with the number of those pairs and its placeholder.
-    fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<(usize, &'a Source<'a>, String)> {
+    fn fitting_columns(&self, name: &str, values: &[(usize, Value)]) -> Vec<(usize, &'a SourceColumn<'a>, String)> {
         // Any empty column equals null, and half of all flags equal false.
         let is_trivial =
             values.iter().all(|(_, value)| (value.is_null() || value.is_boolean()) && *value == values[0].1);
-        let fit = |source: &'a Source<'a>| {
+        let fit = |source: &'a SourceColumn<'a>| {
             let found: Vec<_> =
                 values.iter().filter_map(|(pair, value)| placeholder_for(source, *pair, value)).collect();
             let nulls = values.iter().filter(|(pair, value)| value.is_null() && source.bytes[*pair].is_none()).count();
@@ -104,7 +106,12 @@ impl<'a> DocumentLearner<'a> {
         ranked.filter(|source| !is_trivial || is_related(source.name(), name)).filter_map(fit).collect()
     }
 
-    fn object(&mut self, place: JsonField<'_>, observed: &Observed<'_>, values: &[(usize, Value)]) -> Option<String> {
+    fn object(
+        &mut self,
+        location: JsonField<'_>,
+        observed: &Observed<'_>,
+        values: &[(usize, Value)],
+    ) -> Option<String> {
         let mut all: Vec<(String, Vec<(usize, &str)>)> = Vec::new();
         let objects: Vec<_> = observed.iter().filter_map(|(pair, text)| Some((*pair, members(text)?))).collect();
         for (pair, (name, value)) in
@@ -119,14 +126,14 @@ impl<'a> DocumentLearner<'a> {
         let (redaction, before) = (self.sources.redaction, self.findings.clone());
         let merged = self.sources.all.iter().find(|source| is_merged_into(source, values));
         // In a list of attributes, one member has the name and another one the value.
-        let has_value = all.iter().any(|(name, _)| folded(name).ends_with("value"));
+        let has_value = all.iter().any(|(name, _)| normalized(name).ends_with("value"));
         let names_secret = all.iter().any(|(name, values)| {
-            (has_value || ["name", "key"].contains(&folded(name).as_str())) && self.names_secret(values[0].1)
+            (has_value || ["name", "key"].contains(&normalized(name).as_str())) && self.names_secret(values[0].1)
         });
         let (mut written, space) = (Vec::new(), spacing(observed, "\":"));
         for (name, values) in &all {
-            let is_secret = place.is_secret || names_secret || is_secret_name(redaction, name);
-            let (path, mut outer) = (format!("{}.{name}", place.path), self.findings.clone());
+            let is_secret = location.is_secret || names_secret || is_secret_name(redaction, name);
+            let (path, mut outer) = (format!("{}.{name}", location.path), self.findings.clone());
             let template = self.learn(JsonField { name, path: &path, is_secret }, values);
             // A value that only some events have, or that is from inside the payload, is not a constant.
             let is_in_payload = merged
@@ -141,19 +148,19 @@ impl<'a> DocumentLearner<'a> {
                 }
             }
         }
-        let is_used = |source: &&Source<'_>| {
+        let is_used = |source: &&SourceColumn<'_>| {
             self.findings.columns[before.columns.len()..].iter().any(|name| name == source.name())
         };
-        // The relay has added or removed members of the payload. The payload as it is comes closest to that.
+        // The relay has added or removed members of the payload. The unchanged payload is the closest approximation.
         if let Some(source) = merged.filter(|source| self.findings.gaps > before.gaps && !is_used(source)) {
-            self.findings = Findings { gaps: before.gaps + 1, ..before };
+            self.findings = TemplateFindings { gaps: before.gaps + 1, ..before };
             self.findings.columns.push(source.name().to_owned());
             return Some(embedded(source));
         }
         (!written.is_empty() || all.is_empty()).then(|| format!("{{{}}}", written.join(&format!(",{space}"))))
     }
 
-    fn array(&mut self, place: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
+    fn array(&mut self, location: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let parse = |(_, text): &(usize, &'_ str)| serde_json::from_str::<Vec<Box<RawValue>>>(text).ok();
         let arrays: Vec<_> = observed.iter().map(parse).collect::<Option<_>>()?;
         let length = arrays.first()?.len();
@@ -164,8 +171,8 @@ impl<'a> DocumentLearner<'a> {
             let items: Vec<_> =
                 observed.iter().zip(&arrays).map(|((pair, _), items)| (*pair, items[index].get())).collect();
             // In a list of attributes, a value follows its name.
-            let is_secret = place.is_secret || arrays[0][..index].iter().any(|name| self.names_secret(name.get()));
-            self.learn(JsonField { path: &format!("{}[{index}]", place.path), is_secret, ..place }, &items)
+            let is_secret = location.is_secret || arrays[0][..index].iter().any(|name| self.names_secret(name.get()));
+            self.learn(JsonField { path: &format!("{}[{index}]", location.path), is_secret, ..location }, &items)
         };
         let separator = format!(",{}", spacing(observed, ","));
         Some(format!("[{}]", (0..length).map(item).collect::<Option<Vec<_>>>()?.join(&separator)))
@@ -176,19 +183,20 @@ impl<'a> DocumentLearner<'a> {
         matches!(json(text), Some(Value::String(name)) if is_secret_name(self.sources.redaction, &name))
     }
 
-    fn string(&mut self, place: JsonField<'_>, values: &[(usize, Value)]) -> Option<String> {
+    fn string(&mut self, location: JsonField<'_>, values: &[(usize, Value)]) -> Option<String> {
         let texts: Vec<_> = values.iter().filter_map(|(pair, value)| Some((*pair, value.as_str()?))).collect();
-        let text = Text::learn(self.sources, (place.name, place.path), place.is_secret, &texts, &mut self.findings)?;
+        let text =
+            Text::learn(self.sources, (location.name, location.path), location.is_secret, &texts, &mut self.findings)?;
         Some(text.whole().map_or_else(|| Value::from(text.template()).to_string(), as_string))
     }
 
     /// Returns a number, a boolean or null, if it is the same in all pairs.
-    fn constant(&mut self, place: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
+    fn constant(&mut self, location: JsonField<'_>, observed: &Observed<'_>) -> Option<String> {
         let (_, first) = observed.first()?;
-        let is_harmless =
-            !first.contains(|c: char| c.is_ascii_digit()) || !place.is_secret && self.sources.may_copy(first, observed);
+        let is_harmless = !first.contains(|c: char| c.is_ascii_digit())
+            || !location.is_secret && self.sources.may_copy(first, observed);
         (is_harmless && observed.iter().all(|(_, other)| other == first)).then(|| {
-            self.findings.constants.push(place.path.to_owned());
+            self.findings.constants.push(location.path.to_owned());
             (*first).to_owned()
         })
     }
@@ -202,7 +210,7 @@ fn spacing(observed: &Observed<'_>, separator: &str) -> &'static str {
 }
 
 /// Returns whether most objects have at least half of the members of a column's JSON object.
-fn is_merged_into(source: &Source<'_>, values: &[(usize, Value)]) -> bool {
+fn is_merged_into(source: &SourceColumn<'_>, values: &[(usize, Value)]) -> bool {
     let has_members = |(pair, value): &&(usize, Value)| {
         let Some(Value::Object(own)) = &source.json[*pair] else { return false };
         let filled = || own.iter().filter(|(_, own)| !own.is_null());

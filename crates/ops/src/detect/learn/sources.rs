@@ -1,4 +1,4 @@
-//! The columns from which a template may take values, and the record of what a person should check.
+//! The columns from which a template may take values, and the record of inferences that the user should check.
 
 use serde_json::Value;
 use waljet_event::Timestamp;
@@ -10,7 +10,7 @@ use crate::detect::mark;
 use crate::detect::names::{self, has_type, is_one_of};
 use crate::detect::pairing::Pairs;
 use crate::detect::secrets::{is_secret_value, masked};
-use crate::detect::values::{bytes, folded, instant, is_same, is_same_text, json, number_text};
+use crate::detect::values::{bytes, instant, is_same, is_same_text, json, normalized, number_text};
 
 pub(super) const NUMBERS: &str = "int2 int4 int8 numeric float4 float8";
 
@@ -26,14 +26,14 @@ pub(super) type Observed<'a> = [(usize, &'a str)];
 
 /// A column with its value in each pair.
 #[derive(Debug)]
-pub(super) struct Source<'a> {
+pub(super) struct SourceColumn<'a> {
     pub(super) column: &'a SampledColumn,
     pub(super) bytes: Vec<Option<Vec<u8>>>,
     /// The values that are valid JSON.
     pub(super) json: Vec<Option<Value>>,
 }
 
-impl Source<'_> {
+impl SourceColumn<'_> {
     pub(super) fn name(&self) -> &str {
         &self.column.name
     }
@@ -66,16 +66,16 @@ impl Source<'_> {
     }
 }
 
-/// The columns of a table that the present relay does not change.
+/// The columns that templates may use: those that the current relay does not update.
 #[derive(Debug)]
-pub(super) struct Sources<'a> {
-    pub(super) all: Vec<Source<'a>>,
+pub(super) struct SourceColumns<'a> {
+    pub(super) all: Vec<SourceColumn<'a>>,
     pub(super) redaction: &'a Redaction,
     /// When the messages were stored.
     times: Vec<Timestamp>,
 }
 
-impl<'a> Sources<'a> {
+impl<'a> SourceColumns<'a> {
     /// `table` is the whole sample.
     pub(super) fn new(
         Pairs { rows, messages }: &'a Pairs<'_>,
@@ -91,7 +91,7 @@ impl<'a> Sources<'a> {
         };
         let source = |column| {
             let bytes: Vec<_> = (0..rows.rows()).map(|row| bytes(column, row)).collect();
-            Source { column, json: bytes.iter().map(|value| json(value.as_ref()?)).collect(), bytes }
+            SourceColumn { column, json: bytes.iter().map(|value| json(value.as_ref()?)).collect(), bytes }
         };
         let mut all: Vec<_> = rows.columns.iter().filter(is_usable).map(source).collect();
         // Of several equal columns, the one with a known role is the most likely source.
@@ -103,16 +103,18 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the columns, first those whose names resemble that of a header or a member.
-    pub(super) fn ranked(&self, name: &str) -> Vec<&Source<'a>> {
+    pub(super) fn ranked(&self, name: &str) -> Vec<&SourceColumn<'a>> {
         let mut ranked: Vec<_> = self.all.iter().collect();
-        ranked.sort_by_cached_key(|source| (folded(source.name()) != folded(name), !is_related(source.name(), name)));
+        ranked.sort_by_cached_key(|source| {
+            (normalized(source.name()) != normalized(name), !is_related(source.name(), name))
+        });
         ranked
     }
 
     /// Returns whether a text that is the same in all of `observed` may be written into the configuration.
     pub(super) fn may_copy(&self, text: &str, observed: &Observed<'_>) -> bool {
-        // One or two messages cannot show that a value from inside the payload is fixed.
-        let is_in_payload = |source: &Source<'_>| {
+        // One or two messages cannot prove that a value from inside the payload is constant.
+        let is_in_payload = |source: &SourceColumn<'_>| {
             let json = source.json[observed[0].0].as_ref();
             json.is_some_and(|json| (json.is_object() || json.is_array()) && has_value_of(text, json))
         };
@@ -121,7 +123,7 @@ impl<'a> Sources<'a> {
             && (observed.len() > 2 || !self.all.iter().any(is_in_payload))
     }
 
-    /// Returns where a text has the date on which a message was published. Another date can be a version.
+    /// Returns the offset at which a text contains the publish date of a message. Any other date may be a version.
     pub(super) fn publish_date_at(&self, text: &str) -> Option<usize> {
         (0..text.len()).find(|at| {
             let date = text.get(*at..at + 10).map(|date| date.replace(['.', '/', '_'], "-"));
@@ -148,14 +150,14 @@ fn has_value_of(text: &str, json: &Value) -> bool {
 
 /// Returns whether one name is part of the other, as with `version` and `payloadVersion`, or they begin alike.
 pub(super) fn is_related(a: &str, b: &str) -> bool {
-    let (a, b) = (folded(a), folded(b));
+    let (a, b) = (normalized(a), normalized(b));
     let is_alike = a.contains(&b) || b.contains(&a) || a.get(..7).is_some_and(|stem| b.starts_with(stem));
     a == b || a.len().min(b.len()) > 2 && is_alike
 }
 
-/// waljet sees a row as it is inserted, so it would send another value for such a column than a poller did.
+/// Returns whether a poller updates the column. waljet sees a row as inserted, so it would send a different value.
 fn is_changed_by_poller(column: &SampledColumn) -> bool {
-    let name = folded(&column.name);
+    let name = normalized(&column.name);
     // An optional number such as `error_code` belongs to the event, unless its name is that of a counter.
     let is_counter = ["attempts", "tries", "errors", "failures", "count"].iter().any(|word| name.contains(word));
     let is_of_event = !is_counter && has_type(column, NUMBERS) && column.is_nullable && column.default.is_none();
@@ -166,14 +168,14 @@ fn is_changed_by_poller(column: &SampledColumn) -> bool {
 
 /// What the pairs could not prove about a template.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Findings {
-    /// The places whose values became constants.
+pub(super) struct TemplateFindings {
+    /// The locations (subject, headers or JSON paths) whose values became constants.
     pub(super) constants: Vec<String>,
-    /// Places at which several columns fit, each with the column that was not taken.
+    /// Locations that match several columns, each with a column that was not chosen.
     pub(super) ambiguous: Vec<(String, String)>,
-    /// Places with fixed text that may be computed, each with the column that it resembles.
+    /// Locations whose fixed text may be computed, each with the column that it resembles.
     pub(super) resembling: Vec<(String, String)>,
-    /// Places that may equal their column by chance, each with that column.
+    /// Locations that may equal their column by coincidence, each with that column.
     pub(super) coincidences: Vec<(String, String)>,
     /// The columns in use.
     pub(super) columns: Vec<String>,
@@ -181,24 +183,33 @@ pub(super) struct Findings {
     pub(super) gaps: usize,
 }
 
-impl Findings {
+impl TemplateFindings {
     /// Records that the header or member `name` is taken from `source`.
-    pub(super) fn add_column(&mut self, source: &Source<'_>, (name, place): (&str, &str), observed: &Observed<'_>) {
+    pub(super) fn add_column(
+        &mut self,
+        source: &SourceColumn<'_>,
+        (name, location): (&str, &str),
+        observed: &Observed<'_>,
+    ) {
         if has_type(source.column, NUMBERS) && !source.varies(observed) && !is_related(source.name(), name) {
-            self.coincidences.push((place.to_owned(), source.name().to_owned()));
+            self.coincidences.push((location.to_owned(), source.name().to_owned()));
         }
         self.columns.push(source.name().to_owned());
     }
 
     pub(super) fn doubts(&self) -> Vec<String> {
-        let places: Vec<_> = self.constants.iter().map(|place| masked(place)).collect();
+        let locations: Vec<_> = self.constants.iter().map(|location| masked(location)).collect();
         let constants =
-            format!("No column has the fixed text of {}. Is it the same for all events?", places.join(", "));
-        let ambiguous = |(place, column): &(String, String)| format!("Column {column:?} also fits {}.", masked(place));
-        let coincidence = |(place, column): &(String, String)| {
-            format!("Column {column:?} has the same number in all pairs. Does {} really come from it?", masked(place))
+            format!("No column has the fixed text of {}. Is it the same for all events?", locations.join(", "));
+        let ambiguous =
+            |(location, column): &(String, String)| format!("Column {column:?} also fits {}.", masked(location));
+        let coincidence = |(location, column): &(String, String)| {
+            format!(
+                "Column {column:?} has the same number in all pairs. Does {} really come from it?",
+                masked(location)
+            )
         };
         let others = self.ambiguous.iter().map(ambiguous).chain(self.coincidences.iter().map(coincidence));
-        (!places.is_empty()).then_some(constants).into_iter().chain(others).collect()
+        (!locations.is_empty()).then_some(constants).into_iter().chain(others).collect()
     }
 }

@@ -12,12 +12,12 @@ use waljet_jetstream::RecentMessage;
 
 use crate::Redaction;
 use crate::detect::secrets::is_secret_name;
-use crate::detect::values::{document, folded, instant, json, number_text};
+use crate::detect::values::{document, instant, json, normalized, number_text};
 
 /// Longer texts are not searched for ids.
 const MAX_ID_LENGTH: usize = 200;
 
-/// Where in a message a value is.
+/// Where a value occurs in a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Location {
     /// A header whose name says that it is the event's id.
@@ -36,18 +36,18 @@ pub(super) struct Contents {
     pub(super) values: HashSet<u64>,
     pub(super) header_ids: HashSet<u64>,
     pub(super) member_ids: HashSet<u64>,
-    /// Texts that may be the id of its row.
+    /// Strings that may be the id of the message's row.
     pub(super) keys: Vec<String>,
-    /// The letters and digits of its subject.
+    /// The letters and digits of the subject.
     pub(super) subject: String,
 }
 
 impl Contents {
     pub(super) fn of(message: &RecentMessage, redaction: &Redaction) -> Self {
-        let mut contents = Self { subject: folded(&message.subject), ..Self::default() };
-        let location = |name: &str, id: Location| match folded(name).as_str() {
+        let mut contents = Self { subject: normalized(&message.subject), ..Self::default() };
+        let location = |name: &str, id: Location| match normalized(name).as_str() {
             name if is_id_name(name) => id,
-            folded if folded.contains("parent") || is_secret_name(redaction, name) => Location::Excluded,
+            normalized if normalized.contains("parent") || is_secret_name(redaction, name) => Location::Excluded,
             _ => Location::Other,
         };
         let of_member = |name: &str| location(name, Location::IdMember);
@@ -121,10 +121,10 @@ impl Contents {
     }
 }
 
-fn is_id_name(folded: &str) -> bool {
-    ["id", "xid", "ceid", "seq", "sequence", "offset"].contains(&folded)
-        || ["eventid", "messageid", "msgid", "uuid"].iter().any(|end| folded.ends_with(end))
-        || ["outbox", "dedup", "idempot"].iter().any(|part| folded.contains(part))
+fn is_id_name(normalized: &str) -> bool {
+    ["id", "xid", "ceid", "seq", "sequence", "offset"].contains(&normalized)
+        || ["eventid", "messageid", "msgid", "uuid"].iter().any(|end| normalized.ends_with(end))
+        || ["outbox", "dedup", "idempot"].iter().any(|part| normalized.contains(part))
 }
 
 /// Returns the UUIDs in a text, with or without their hyphens, as PostgreSQL writes them.

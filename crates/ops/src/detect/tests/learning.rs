@@ -1,10 +1,10 @@
-//! The rules for pairing and learning, on messages that are written as `subject name=value… body`.
+//! Tests of pairing and template inference. Messages are written as `subject name=value… body`.
 
 use waljet_jetstream::RecentMessage;
 
 use super::super::messages::StreamSample;
 use super::super::pairing::Candidates;
-use super::super::plan::Plan;
+use super::super::plan::ConfigPlan;
 use super::super::secrets::{is_secret_name, is_secret_value};
 use super::super::{learned_plan, values};
 use super::{assert_has, streams, table};
@@ -40,7 +40,7 @@ fn learn_from(count: usize, more_columns: &str, text: &str) -> (usize, Vec<super
     let (tables, streams) = ([table(&format!("{COLUMNS}{more_columns}"))], streams(&["s.> t.*"]));
     let messages = (1..=count).map(|number| message(text, number)).collect();
     let samples = [StreamSample { stream: &streams[0], messages, failure: None }];
-    let guess = Plan::guess(&tables, &streams);
+    let guess = ConfigPlan::guess(&tables, &streams);
     let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
     let (plan, _) = learned_plan(&guess, &pairing, &samples, &redaction());
     (pairing.tables.iter().map(|pairs| pairs.messages.len()).sum(), plan.settings())
@@ -145,7 +145,7 @@ fn an_unused_aggregate_type_gets_a_comment() {
         assert_has(&settings, if subject == "s.@" { "aggregate_type=aggregate_type" } else { "aggregate_type=?" });
     }
     let tables = [table("aggregate_type text = order; topic text = a.b")];
-    assert_has(&Plan::guess(&tables, &[]).settings(), "aggregate_type=? event_type=topic");
+    assert_has(&ConfigPlan::guess(&tables, &[]).settings(), "aggregate_type=? event_type=topic");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn the_debezium_messages_of_another_service_are_not_adopted() {
         let streams = streams(&["s.>", "t.>"]);
         let messages = vec![message(r#"t.other id="x" {"n":#}"#, 1)];
         let samples = [StreamSample { stream: &streams[1], messages, failure: None }];
-        let guess = Plan::guess(&tables, &streams);
+        let guess = ConfigPlan::guess(&tables, &streams);
         let pairing = Candidates::new(&samples, &redaction()).pair(&guess, &tables);
         assert_has(&learned_plan(&guess, &pairing, &samples, &redaction()).0.settings(), expected);
     }

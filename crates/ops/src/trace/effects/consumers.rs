@@ -1,4 +1,4 @@
-//! How far the consumers are with some events: those that keep their position in a database, and the durable ones.
+//! Determines the state of events in each consumer: those with a position in a database, and durable NATS consumers.
 
 use waljet_config::Config;
 use waljet_dispatch::backfill::backfill_command;
@@ -10,23 +10,23 @@ use waljet_jetstream::DurableConsumer;
 use waljet_postgres::ConnectOptions;
 use waljet_postgres::consumers::EventProgress;
 
-use super::step::{Obstacle, Step, StepState};
+use super::step::{EffectStep, StepState, WaitReason};
 use super::{PassedOver, Reaction, Reactions, other_stream};
 use crate::Redaction;
-use crate::consumers::reading::{Reader, connect};
+use crate::consumers::reader::{ConsumerReader, connect};
 use crate::consumers::{ConsumerState, GivenUp, given_up};
-use crate::overview::{Part, of_durable};
+use crate::overview::{SystemPart, of_durable};
 use crate::streams::{DurableConsumers, Streams};
-use crate::trace::finding::Finding;
+use crate::trace::finding::FoundEvent;
 use crate::trace::found_message::FoundMessage;
 
-/// So many types or subjects of a consumer are named.
-const MOST_NAMED: usize = 10;
+/// The maximum number of types or subjects that are listed for a consumer.
+const MAX_NAMED: usize = 10;
 
 /// A consumer that keeps its position in a database.
-struct Consumer {
+struct TracedConsumer {
     state: ConsumerState,
-    /// A service with the crate names the replays that it accepts only in its code.
+    /// For a service that uses the `waljet-consumer` crate, this lacks the accepted replays, which are set in code.
     subscription: Subscription,
     /// The gaps after which it has continued without some events.
     given_up: Vec<GivenUp>,
@@ -36,17 +36,17 @@ struct Consumer {
 pub(super) async fn of_database(
     config: &Config,
     database: &ConnectOptions,
-    events: &[Finding],
+    events: &[FoundEvent],
 ) -> Result<Reactions, Fault> {
-    // These come first, because their fault names the privileges for a trace, and not only those for watching.
+    // Query these first: their error lists the privileges for a trace, not only those for a watcher.
     let (tables, mut reactions) = (connect(database).await?, Vec::new());
     let rows = tables.consumers().await?;
     tables.check_declarations_readable().await?;
-    let (states, fault) = Reader::new(database, Streams::new(config)).read().await;
+    let (states, fault) = ConsumerReader::new(database, Streams::new(config)).read().await;
     if states.is_empty() {
         return fault.map_or(Ok(reactions), Err);
     }
-    let places: Vec<_> = events
+    let positions: Vec<_> = events
         .iter()
         .map(|found| (found.event.original_id(), found.stored().map(|stored| stored.position.sequence)))
         .collect();
@@ -60,47 +60,49 @@ pub(super) async fn of_database(
         // In this order, an event that a backfill stores meanwhile is not taken for a processed one.
         let subscription = tables.subscription(&state.name, row).await?;
         let progress = match row {
-            Some(row) => tables.progress(row, &places).await?,
+            Some(row) => tables.progress(row, &positions).await?,
             None => vec![EventProgress::Ahead; events.len()],
         };
         let given_up = all_given_up.iter().filter(|gap| gap.consumer == state.name).cloned().collect();
-        let consumer = Consumer { state, subscription, given_up };
+        let consumer = TracedConsumer { state, subscription, given_up };
         for (index, (found, progress)) in events.iter().zip(progress).enumerate() {
-            reactions.extend(consumer.judge(found, progress, &redaction).map(|reaction| (index, reaction)));
+            reactions.extend(consumer.reaction_to(found, progress, &redaction).map(|reaction| (index, reaction)));
         }
     }
     Ok(reactions)
 }
 
-impl Consumer {
+impl TracedConsumer {
     /// `None` if neither the stream nor the consumer's database knows the event.
-    fn judge(&self, found: &Finding, progress: EventProgress, redaction: &Redaction) -> Option<Reaction> {
+    fn reaction_to(&self, found: &FoundEvent, progress: EventProgress, redaction: &Redaction) -> Option<Reaction> {
         let name = &self.state.name;
-        let obstacle = self.obstacle(&found.stored().map_or(&found.event, |stored| &stored.event).full_type());
+        let wait_reason = self.wait_reason(&found.stored().map_or(&found.event, |stored| &stored.event).full_type());
         let step = match (progress, self.gave_up(found)) {
-            (EventProgress::Open(_), _) if self.state.gap.is_some() => at_gap(name, obstacle),
-            (EventProgress::Open(row), _) => Step::open(name, row, "--consumer", obstacle, redaction),
-            (_, Some(gap)) => Step::new(name, StepState::Unknown, format!("it may have given this event up: {gap}")),
-            (EventProgress::Ahead, None) => return Some(self.explain(found.stored()?, Place::Ahead, obstacle)),
-            (EventProgress::Done, None) => return Some(self.explain(found.stored()?, Place::Behind, obstacle)),
+            (EventProgress::Open(_), _) if self.state.gap.is_some() => at_gap(name, wait_reason),
+            (EventProgress::Open(row), _) => EffectStep::open(name, row, "--consumer", wait_reason, redaction),
+            (_, Some(gap)) => {
+                EffectStep::new(name, StepState::Unknown, format!("it may have given this event up: {gap}"))
+            }
+            (EventProgress::Ahead, None) => return Some(self.explain(found.stored()?, Place::Ahead, wait_reason)),
+            (EventProgress::Done, None) => return Some(self.explain(found.stored()?, Place::Behind, wait_reason)),
         };
         Some(self.wants(step))
     }
 
-    /// Puts the verdict on an event without a row into words.
+    /// Describes the state of an event that has no row in the consumer's database.
     fn explain(
         &self,
         FoundMessage { position, event }: &FoundMessage,
-        place: Place,
-        obstacle: Option<Obstacle>,
+        location: Place,
+        wait_reason: Option<WaitReason>,
     ) -> Reaction {
         let Self { state: ConsumerState { name, gap, of_workers, .. }, subscription, .. } = self;
         let passes_over = |why: Hint, has_type| {
-            Reaction::PassesOver(PassedOver { part: Part::Consumer, name: name.clone(), why, has_type })
+            Reaction::PassesOver(PassedOver { part: SystemPart::Consumer, name: name.clone(), why, has_type })
         };
-        let unknown = |what: String| Step::new(name, StepState::Unknown, what);
+        let unknown = |what: String| EffectStep::new(name, StepState::Unknown, what);
         let run = event.replay().unwrap_or_default();
-        self.wants(match subscription.verdict_on(event, *position, place) {
+        self.wants(match subscription.verdict_on(event, *position, location) {
             Verdict::OtherSubject => return passes_over(only("reads", &subscription.subjects).into(), false),
             Verdict::OtherType => {
                 return passes_over(only("takes", &subscription.patterns().cloned().collect::<Vec<_>>()).into(), false);
@@ -111,32 +113,35 @@ impl Consumer {
                     hint!("its workers declared {pattern} only after the event; to get earlier ones: {}", backfill);
                 return passes_over(why, true);
             }
-            Verdict::Dropped(range) if place == Place::Ahead => {
-                return passes_over(format!("{} was dropped before it came to the event", range.pattern).into(), true);
+            Verdict::Dropped(range) if location == Place::Ahead => {
+                return passes_over(
+                    format!("{} was dropped before the consumer reached the event", range.pattern).into(),
+                    true,
+                );
             }
             Verdict::Dropped(range) => unknown(format!(
                 "{} was dropped or skipped, and nothing records whether this event had its effect before that",
                 range.pattern
             )),
-            _ if gap.is_some() => at_gap(name, obstacle),
-            Verdict::Ignored if of_workers.is_some() => Step::ignores_copy(name, &run),
+            _ if gap.is_some() => at_gap(name, wait_reason),
+            Verdict::Ignored if of_workers.is_some() => EffectStep::ignores_copy(name, &run),
             Verdict::Ignored => unknown(format!("it takes the copy only if its code names replay {run}")),
-            Verdict::Skipped(_) => Step::new(name, StepState::Dead, "an operator has skipped it"),
-            Verdict::AwaitsBackfill { .. } => Step::waiting(name, obstacle),
-            Verdict::Wanted if place == Place::Behind => Step::new(name, StepState::Done, "processed"),
+            Verdict::Skipped(_) => EffectStep::new(name, StepState::Dead, "an operator has skipped it"),
+            Verdict::AwaitsBackfill { .. } => EffectStep::waiting(name, wait_reason),
+            Verdict::Wanted if location == Place::Behind => EffectStep::new(name, StepState::Done, "processed"),
             Verdict::Wanted => {
-                let unseen = || Obstacle::plain("not finished yet: a handler has it now, or it waits for its turn");
-                Step::waiting(name, Some(obstacle.unwrap_or_else(unseen)))
+                let unseen = || WaitReason::plain("not finished yet: a handler has it now, or it waits for its turn");
+                EffectStep::waiting(name, Some(wait_reason.unwrap_or_else(unseen)))
             }
         })
     }
 
-    fn wants(&self, step: Step) -> Reaction {
-        Reaction::Wants(Step { database: Some(self.state.database.clone()), ..step })
+    fn wants(&self, step: EffectStep) -> Reaction {
+        Reaction::Wants(EffectStep { database: Some(self.state.database.clone()), ..step })
     }
 
-    /// Returns the gap at which it has continued without the events of that time, unless it gets the event anyway.
-    fn gave_up(&self, found: &Finding) -> Option<&GivenUp> {
+    /// Returns the accepted gap that covers the time of the event, unless the consumer gets the event anyway.
+    fn gave_up(&self, found: &FoundEvent) -> Option<&GivenUp> {
         let is_accepted = |copy: &FoundMessage| {
             copy.event.replay().is_some_and(|run| self.subscription.replays.iter().any(|own| *own == run))
         };
@@ -149,45 +154,45 @@ impl Consumer {
         self.given_up.iter().find(|gap| gap.rows.is_some_and(|rows| rows.contains(created_at)))
     }
 
-    fn obstacle(&self, event_type: &str) -> Option<Obstacle> {
-        let cause = self.state.causes.iter().find(|cause| cause.holds_back(event_type))?;
+    fn wait_reason(&self, event_type: &str) -> Option<WaitReason> {
+        let cause = self.state.causes.iter().find(|cause| cause.delays_type(event_type))?;
         let resume = cause.resumed_by(event_type).map(str::to_owned);
-        Some(Obstacle { what: cause.what.clone(), hint: cause.hint.clone(), resume })
+        Some(WaitReason { what: cause.what.clone(), hint: cause.hint.clone(), resume })
     }
 }
 
-/// The position of a consumer with a gap may be that of another stream.
-fn at_gap(name: &str, obstacle: Option<Obstacle>) -> Step {
-    Step { state: StepState::Unknown, ..Step::waiting(name, obstacle) }
+/// Returns an unknown state, because the position of a consumer with a gap may refer to another stream.
+fn at_gap(name: &str, wait_reason: Option<WaitReason>) -> EffectStep {
+    EffectStep { state: StepState::Unknown, ..EffectStep::waiting(name, wait_reason) }
 }
 
 /// Asks the durable consumers of the stream.
-pub(super) fn durable(stream: &DurableConsumers, events: &[Finding]) -> Reactions {
+pub(super) fn durable(stream: &DurableConsumers, events: &[FoundEvent]) -> Reactions {
     let stored = events.iter().enumerate().filter_map(|(index, found)| Some((index, found.stored()?)));
-    let judge = |consumer: &DurableConsumer, FoundMessage { position, event }: &FoundMessage| {
+    let reaction_to = |consumer: &DurableConsumer, FoundMessage { position, event }: &FoundMessage| {
         if consumer.subjects.iter().any(|subject| covers(subject, event.subject())) {
             Reaction::Wants(durable_step(consumer, stream.last_sequence, position.sequence))
         } else {
-            Reaction::passes_over(Part::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
+            Reaction::passes_over(SystemPart::DurableConsumer, &consumer.name, only("reads", &consumer.subjects))
         }
     };
-    let each = |(index, stored)| stream.consumers.iter().map(move |consumer| (index, judge(consumer, stored)));
+    let each = |(index, stored)| stream.consumers.iter().map(move |consumer| (index, reaction_to(consumer, stored)));
     stored.flat_map(each).collect()
 }
 
-fn durable_step(consumer: &DurableConsumer, last_sequence: u64, sequence: u64) -> Step {
-    let waiting = Step::waiting(&consumer.name, of_durable(consumer, last_sequence).map(Obstacle::from));
+fn durable_step(consumer: &DurableConsumer, last_sequence: u64, sequence: u64) -> EffectStep {
+    let waiting = EffectStep::waiting(&consumer.name, of_durable(consumer, last_sequence).map(WaitReason::from));
     match consumer.stuck_on {
-        _ if consumer.delivered > last_sequence => Step { state: StepState::Unknown, ..waiting },
-        _ if sequence <= consumer.position => Step::new(&consumer.name, StepState::Done, "acknowledged"),
-        Some(stuck) if stuck.sequence == sequence => Step {
+        _ if consumer.delivered > last_sequence => EffectStep { state: StepState::Unknown, ..waiting },
+        _ if sequence <= consumer.position => EffectStep::new(&consumer.name, StepState::Done, "acknowledged"),
+        Some(stuck) if stuck.sequence == sequence => EffectStep {
             state: StepState::Retry,
             attempts: stuck.deliveries.and_then(|times| times.try_into().ok()),
             ..waiting
         },
-        // The server shows only up to where all are acknowledged.
+        // NATS reports only the ack floor, not which later messages are acknowledged.
         _ if sequence < consumer.delivered => {
-            Step::new(&consumer.name, StepState::Unknown, "delivered, while an earlier one is not acknowledged")
+            EffectStep::new(&consumer.name, StepState::Unknown, "delivered, while an earlier one is not acknowledged")
         }
         _ => waiting,
     }
@@ -195,7 +200,7 @@ fn durable_step(consumer: &DurableConsumer, last_sequence: u64, sequence: u64) -
 
 /// Says which types or subjects a consumer or target is limited to.
 pub(super) fn only(verb: &str, all: &[String]) -> String {
-    match all.split_at(all.len().min(MOST_NAMED)) {
+    match all.split_at(all.len().min(MAX_NAMED)) {
         ([], _) => format!("it {verb} nothing"),
         (named, []) => format!("it {verb} only {}", named.join(", ")),
         (named, others) => format!("it {verb} only {} and {} more", named.join(", "), others.len()),

@@ -1,4 +1,4 @@
-//! How far one consumer or target is with an event, and what helps.
+//! The state of one event in one consumer or target, with a hint if it is not done.
 
 use serde::Serialize;
 use waljet_event::headers;
@@ -11,16 +11,16 @@ use crate::Redaction;
 use crate::history::SKIP;
 use crate::overview::Problem;
 
-/// How far one consumer or target is with an event.
+/// The state of an event in one consumer or target.
 #[derive(Debug, Serialize)]
-pub struct Step {
-    /// Its name.
+pub struct EffectStep {
+    /// The name of the consumer or target.
     pub name: String,
     /// The database of a consumer.
     pub database: Option<String>,
-    /// How far it is.
+    /// The state of the event.
     pub state: StepState,
-    /// The same for a person, with the reason.
+    /// A description of the state, with the reason.
     pub what: String,
     /// A command that helps.
     pub hint: Option<Hint>,
@@ -28,69 +28,69 @@ pub struct Step {
     pub attempts: Option<u32>,
     /// The number with which the failed event is retried or discarded.
     pub letter: Option<u64>,
-    /// The id of the earlier event for which it waits.
+    /// The id of the earlier event that blocks this one.
     pub behind: Option<String>,
     /// The type or pattern that has to be resumed so that the event is tried; `*` for the consumer or target itself.
     pub resume: Option<String>,
 }
 
-/// How far a consumer or target is. Scripts rely on the names.
+/// The processing state of an event in a consumer or target. Scripts rely on the names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StepState {
-    /// It has had its effect.
+    /// The event has been processed or delivered.
     Done,
-    /// It was not tried yet.
+    /// The event has not been attempted yet.
     Waiting,
-    /// A request with it is in flight.
+    /// A webhook request for the event is in flight.
     Sending,
-    /// It has failed, and is tried again.
+    /// The event has failed, and will be retried.
     Retry,
-    /// It is not tried any more.
+    /// The event is no longer retried.
     Dead,
-    /// Nothing says what became of it.
+    /// There is no record of what happened to the event.
     Unknown,
 }
 
-/// Why a consumer or target does not get to an event.
+/// Why a consumer or target is not processing an event.
 #[derive(Clone)]
-pub(super) struct Obstacle {
+pub(super) struct WaitReason {
     pub(super) what: String,
     pub(super) hint: Option<Hint>,
-    /// As in a [`Step`].
+    /// As in a [`EffectStep`].
     pub(super) resume: Option<String>,
 }
 
-impl Obstacle {
+impl WaitReason {
     pub(super) fn plain(what: &str) -> Self {
         Self { what: what.to_owned(), hint: None, resume: None }
     }
 }
 
-impl From<Problem> for Obstacle {
+impl From<Problem> for WaitReason {
     fn from(Problem { what, hint, .. }: Problem) -> Self {
         Self { what: what.plain(), hint, resume: None }
     }
 }
 
-impl Step {
+impl EffectStep {
     pub(super) fn new(name: &str, state: StepState, what: impl Into<String>) -> Self {
         let (name, what) = (name.to_owned(), what.into());
         Self { name, database: None, state, what, hint: None, attempts: None, letter: None, behind: None, resume: None }
     }
 
-    /// An event that was not tried.
-    pub(super) fn waiting(name: &str, obstacle: Option<Obstacle>) -> Self {
-        let Obstacle { what, hint, resume } = obstacle.unwrap_or_else(|| Obstacle::plain("not reached yet"));
+    /// Describes an event that has not been attempted.
+    pub(super) fn waiting(name: &str, wait_reason: Option<WaitReason>) -> Self {
+        let WaitReason { what, hint, resume } = wait_reason.unwrap_or_else(|| WaitReason::plain("not reached yet"));
         Self { hint, resume, ..Self::new(name, StepState::Waiting, what) }
     }
 
-    /// An event that has a row. `flag` names the owner of the row in a command.
+    /// Describes an event that has a row in the database. `flag` is `--consumer` or `--target`, for the hint.
     pub(super) fn open(
         name: &str,
         row: OpenRow,
         flag: &str,
-        obstacle: Option<Obstacle>,
+        wait_reason: Option<WaitReason>,
         redaction: &Redaction,
     ) -> Self {
         let error = row.error.map(|error| redaction.text(&error).into_owned());
@@ -120,17 +120,17 @@ impl Step {
                     .due
                     .and_then(headers::commit_time)
                     .map_or_else(|| "as soon as possible".to_owned(), |due| format!("at {due}"));
-                with_letter(StepState::Retry, format!("{result}: {error}; again {due}"), "show").unless(obstacle)
+                with_letter(StepState::Retry, format!("{result}: {error}; again {due}"), "show").unless(wait_reason)
             }
             (None, reason) => {
-                let own = || Obstacle::plain(reason.as_deref().unwrap_or("it waits for its turn"));
-                Self::waiting(name, Some(obstacle.unwrap_or_else(own)))
+                let own = || WaitReason::plain(reason.as_deref().unwrap_or("it waits for its turn"));
+                Self::waiting(name, Some(wait_reason.unwrap_or_else(own)))
             }
         };
         Self { attempts: Some(row.attempts), ..step }
     }
 
-    /// The copy by a replay, for a consumer or target that passes over the copies of that run.
+    /// Describes a replayed copy, for a consumer or target that ignores the copies of that run.
     pub(super) fn ignores_copy(name: &str, run: &str) -> Self {
         let what = format!("it ignores the copies of replay {run}; it may have had the event itself");
         Self::new(name, StepState::Unknown, what)
@@ -141,14 +141,14 @@ impl Step {
         Self { hint: Some(command(format!("trace {}", shell_operand(&earlier)))), behind: Some(earlier), ..step }
     }
 
-    /// Adds what may keep a failed event from being tried at its time.
-    fn unless(self, obstacle: Option<Obstacle>) -> Self {
-        let Some(Obstacle { what, resume, .. }) = obstacle else { return self };
+    /// Adds the reason why the retry of a failed event may be delayed.
+    fn unless(self, wait_reason: Option<WaitReason>) -> Self {
+        let Some(WaitReason { what, resume, .. }) = wait_reason else { return self };
         Self { what: format!("{}, or later: {what}", self.what), resume, ..self }
     }
 }
 
-/// Says who has given an event up with `waljet consumers skip`.
+/// Describes a discarded event, including who skipped it with `waljet consumers skip`.
 fn discarded(last_change: Option<HistoryEntry>, redaction: &Redaction) -> String {
     match last_change.filter(|change| change.did == SKIP) {
         Some(HistoryEntry { by, at, reason, .. }) => {
@@ -180,7 +180,7 @@ mod tests {
                 is_postponed: false,
                 is_being_sent: false,
             };
-            Step::open("billing", row, "--consumer", None, &redaction)
+            EffectStep::open("billing", row, "--consumer", None, &redaction)
         };
         let failed = step("no such order");
         assert_eq!((failed.state, failed.attempts, failed.letter), (StepState::Retry, Some(2), Some(7)));

@@ -1,4 +1,4 @@
-//! How far the targets are with some events.
+//! Determines the delivery state of events for each webhook target.
 
 use tokio::sync::OnceCell;
 use waljet_config::Config;
@@ -10,15 +10,15 @@ use waljet_fault::{Fault, Hint, shell_operand};
 use waljet_postgres::consumers::EventProgress;
 
 use super::consumers::only;
-use super::step::{Obstacle, Step, StepState};
-use super::{MOST_PASSING, Reaction, Reactions, Thoroughness};
+use super::step::{EffectStep, StepState, WaitReason};
+use super::{MAX_PASSED_OVER_LISTED, Reaction, Reactions, TraceDepth};
 use crate::Redaction;
-use crate::overview::{Part, of_target};
-use crate::trace::finding::Finding;
+use crate::overview::{SystemPart, of_target};
+use crate::trace::finding::FoundEvent;
 use crate::webhooks::attempts;
 
-/// For how many targets the log of attempts is read.
-const MOST_LOGS: usize = 20;
+/// The maximum number of targets whose attempt log is read.
+const MAX_ATTEMPT_LOGS: usize = 20;
 
 /// What all targets have in common.
 struct Deliverer<'a> {
@@ -28,7 +28,7 @@ struct Deliverer<'a> {
 }
 
 /// Asks all targets.
-pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoroughness) -> Result<Reactions, Fault> {
+pub(super) async fn all(config: &Config, events: &[FoundEvent], depth: TraceDepth) -> Result<Reactions, Fault> {
     let (targets, options) = (Targets::new(&config.relay.source.connect), &config.deliver.options);
     if !targets.is_installed().await? {
         return Ok(Vec::new());
@@ -38,40 +38,44 @@ pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoro
         overview => overview?.owner.is_some(),
     };
     let deliverer = Deliverer { runs, replays: &options.replays, redaction: Redaction::of(config) };
-    let places: Vec<_> = events
+    let positions: Vec<_> = events
         .iter()
         .map(|found| found.stored().map_or((&found.event, None), |stored| (&stored.event, Some(stored.position))))
         .collect();
     let (mut reactions, mut passing, mut with_logs) = (Reactions::new(), vec![0; events.len()], Vec::new());
-    let each = |target: TargetRow, status: TargetStatus, answers: Vec<Result<EventProgress, Mismatch>>| {
-        for (index, (found, answer)) in events.iter().zip(answers).enumerate() {
-            let is_done = matches!(answer, Ok(EventProgress::Done)) && deliverer.ignored_run(found).is_none();
-            if is_done && thoroughness == Thoroughness::OneEvent && with_logs.len() < MOST_LOGS {
+    let each = |target: TargetRow, status: TargetStatus, responses: Vec<Result<EventProgress, Mismatch>>| {
+        for (index, (found, response)) in events.iter().zip(responses).enumerate() {
+            let is_done = matches!(response, Ok(EventProgress::Done)) && deliverer.ignored_run(found).is_none();
+            if is_done && depth == TraceDepth::OneEvent && with_logs.len() < MAX_ATTEMPT_LOGS {
                 with_logs.push((reactions.len(), target.clone()));
             }
-            let reaction = match answer {
+            let reaction = match response {
                 Ok(progress) => deliverer.step(&status, found, progress).map(Reaction::Wants),
                 Err(mismatch) => why_not(&target, mismatch).and_then(|why| {
                     passing[index] += 1;
                     // There can be thousands of targets.
-                    (passing[index] <= MOST_PASSING).then(|| Reaction::passes_over(Part::Target, &target.name, why))
+                    (passing[index] <= MAX_PASSED_OVER_LISTED)
+                        .then(|| Reaction::passes_over(SystemPart::Target, &target.name, why))
                 }),
             };
             reactions.extend(reaction.map(|reaction| (index, reaction)));
         }
     };
-    targets.progress(options, &places, each).await?;
+    targets.progress(options, &positions, each).await?;
     reactions.extend(
-        passing.into_iter().map(|all: usize| Reaction::MorePassOver(all.saturating_sub(MOST_PASSING))).enumerate(),
+        passing
+            .into_iter()
+            .map(|all: usize| Reaction::MorePassOver(all.saturating_sub(MAX_PASSED_OVER_LISTED)))
+            .enumerate(),
     );
     let source = OnceCell::new();
-    for (place, target) in with_logs {
-        let (index, reaction) = &mut reactions[place];
+    for (reaction_index, target) in with_logs {
+        let (index, reaction) = &mut reactions[reaction_index];
         let log = attempts(config, (&targets, &source), &target).await.unwrap_or_default();
         let last = log.iter().rfind(|attempt| attempt.is_of(events[*index].event.original_id()));
         if let Some(last) = last.filter(|attempt| attempt.reason.is_none()) {
-            let step = Step::new(&target.name, StepState::Done, format!("accepted at {}", last.at));
-            *reaction = Reaction::Wants(Step { attempts: Some(last.attempt), ..step });
+            let step = EffectStep::new(&target.name, StepState::Done, format!("accepted at {}", last.at));
+            *reaction = Reaction::Wants(EffectStep { attempts: Some(last.attempt), ..step });
         }
     }
     Ok(reactions)
@@ -79,49 +83,57 @@ pub(super) async fn all(config: &Config, events: &[Finding], thoroughness: Thoro
 
 impl Deliverer<'_> {
     /// `None` if neither the stream nor the target's rows have the event.
-    fn step(&self, target: &TargetStatus, found: &Finding, progress: EventProgress) -> Option<Step> {
+    fn step(&self, target: &TargetStatus, found: &FoundEvent, progress: EventProgress) -> Option<EffectStep> {
         let name = &target.name;
         let step = match (progress, self.ignored_run(found)) {
             (EventProgress::Open(row), _) => {
                 // The problem of a target that is not paused would only repeat why the event has failed.
                 let has_failed = row.attempts > 0 && target.state != "paused";
-                let step = Step::open(name, row, "--target", obstacle(target).filter(|_| !has_failed), &self.redaction);
-                // Resuming a target also brings its next tries forward.
-                if step.state == StepState::Retry { Step { resume: Some("*".to_owned()), ..step } } else { step }
+                let step = EffectStep::open(
+                    name,
+                    row,
+                    "--target",
+                    wait_reason(target).filter(|_| !has_failed),
+                    &self.redaction,
+                );
+                // Resuming a target also brings its next attempts forward.
+                if step.state == StepState::Retry { EffectStep { resume: Some("*".to_owned()), ..step } } else { step }
             }
             _ if found.stored().is_none() => return None,
-            (_, Some(run)) => Step::ignores_copy(name, &run),
-            (EventProgress::Ahead, None) => Step { attempts: Some(0), ..Step::waiting(name, obstacle(target)) },
-            (EventProgress::Done, None) if target.expired > 0 => {
-                Step::new(name, StepState::Unknown, "accepted, or among those that expired")
+            (_, Some(run)) => EffectStep::ignores_copy(name, &run),
+            (EventProgress::Ahead, None) => {
+                EffectStep { attempts: Some(0), ..EffectStep::waiting(name, wait_reason(target)) }
             }
-            (EventProgress::Done, None) => Step::new(name, StepState::Done, "accepted"),
+            (EventProgress::Done, None) if target.expired > 0 => {
+                EffectStep::new(name, StepState::Unknown, "accepted, or among those that expired")
+            }
+            (EventProgress::Done, None) => EffectStep::new(name, StepState::Done, "accepted"),
         };
         if self.runs || !matches!(step.state, StepState::Waiting | StepState::Sending) {
             return Some(step);
         }
         let (what, hint) = ("no deliverer runs".to_owned(), Some(Hint::from(StartDeliverer)));
-        Some(Step { state: StepState::Waiting, what, hint, ..step })
+        Some(EffectStep { state: StepState::Waiting, what, hint, ..step })
     }
 
     /// Returns the name of the replay, if the stream has only a copy that is not delivered.
-    fn ignored_run(&self, found: &Finding) -> Option<String> {
+    fn ignored_run(&self, found: &FoundEvent) -> Option<String> {
         let run = found.stored()?.event.replay()?.into_owned();
         (!self.replays.contains(&run)).then_some(run)
     }
 }
 
-fn obstacle(target: &TargetStatus) -> Option<Obstacle> {
+fn wait_reason(target: &TargetStatus) -> Option<WaitReason> {
     let resume = ["paused", "unhealthy"].contains(&&*target.state).then(|| "*".to_owned());
     // A pause holds back every event, so it comes before the dead letters of other aggregates.
     if target.state == "paused" && target.pause_cause.is_none() {
         let hint = Some(command(format!("targets resume {}", shell_operand(&target.name))));
-        return Some(Obstacle { what: "it is paused".to_owned(), hint, resume });
+        return Some(WaitReason { what: "it is paused".to_owned(), hint, resume });
     }
-    of_target(target).map(|problem| Obstacle { resume, ..problem.into() })
+    of_target(target).map(|problem| WaitReason { resume, ..problem.into() })
 }
 
-/// The targets of other tenants are not named: there may be thousands, and nobody expects the event there.
+/// Explains why a target does not get an event. Other tenants' targets are omitted: there may be thousands of them.
 fn why_not(target: &TargetRow, mismatch: Mismatch) -> Option<String> {
     match mismatch {
         Mismatch::Tenant => None,

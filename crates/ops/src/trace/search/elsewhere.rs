@@ -1,7 +1,7 @@
-//! The part of a search for an id that the service's own tables and stream do not have.
+//! The fallback search for an id that is in neither the service's own outbox nor its own stream.
 //!
-//! Its consumers may read the streams of other services. They and its targets also keep events for longer than any
-//! stream does.
+//! The service's consumers may read the streams of other services. Consumers and targets also keep waiting events for
+//! longer than any stream does.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use waljet_stream::{Event, StoredHead};
 use super::stream::open_other_stream;
 use super::{Results, SearchRequest};
 use crate::consumers::Consumers;
-use crate::consumers::reading::{connect, database_name};
-use crate::problem::why_unread;
+use crate::consumers::reader::{connect, database_name};
+use crate::problem::explain_read_failure;
 use crate::trace::found_message::FoundMessage;
 
 /// How many messages are read in one step.
 const STEP: u64 = 4096;
-/// How much longer than the patience of the request a server may take.
-const GRACE: Duration = Duration::from_secs(2);
+/// How much longer than the request's timeout a server may take.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// What the consumers of some databases know.
 #[derive(Default)]
@@ -42,22 +42,22 @@ struct OfConsumers {
 
 /// What a stream has of the wanted event.
 struct OfStream {
-    /// Its message, and its copies by `waljet replay`.
+    /// The event's message, and its copies published by `waljet replay`.
     messages: Vec<FoundMessage>,
     /// Whether all of the stream was read.
     is_whole: bool,
 }
 
-/// Adds the event with this id to the results. The patience of the request is what the earlier parts have left.
+/// Adds the event with this id to the results. The request's timeout is the time left by the earlier searches.
 pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, results: &mut Results) {
     let own = &config.relay.stream.stream;
     let targets = Targets::new(&config.relay.source.connect);
-    let copy = timeout(GRACE, Box::pin(targets.kept_event(id)));
+    let copy = timeout(GRACE_PERIOD, Box::pin(targets.kept_event(id)));
     let (OfConsumers { mut streams, kept }, copy) = join(ask_consumers(config, id, &mut results.warnings), copy).await;
     if copy.is_err() {
         results.warnings.push(hint!("the events that wait for targets could not be searched in time"));
     }
-    // The search of the outbox has reported a database that is away. A role need not be allowed to read the targets.
+    // The outbox search has already reported an unreachable database, and the role may be unable to read the targets.
     let kept = kept.or_else(|| Some((own.clone(), copy.ok()?.ok()??)));
     streams.extend(config.dispatch.options.streams.iter().cloned());
     streams.remove(own);
@@ -66,8 +66,8 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
     for stream in streams {
         searches.push(Box::pin(ask_stream(config, request, stream)));
     }
-    while let Some((stream, answer)) = searches.next().await {
-        match answer {
+    while let Some((stream, response)) = searches.next().await {
+        match response {
             Ok(OfStream { messages, .. }) if !messages.is_empty() => {
                 for stored in messages {
                     results.findings.entry(&stored.event).other_stream = Some(stream.clone());
@@ -93,17 +93,17 @@ pub(super) async fn search(config: &Config, request: &SearchRequest, id: &str, r
 
 async fn ask_consumers(config: &Config, id: &str, warnings: &mut Vec<Hint>) -> OfConsumers {
     let (databases, mut all) = (Consumers::new(config, None).databases, OfConsumers::default());
-    let ask = |database| timeout(GRACE, Box::pin(ask_database(database, id)));
-    let answers = join_all(databases.iter().map(ask)).await;
-    for (database, answer) in databases.iter().zip(answers) {
-        let why = match answer {
+    let ask = |database| timeout(GRACE_PERIOD, Box::pin(ask_database(database, id)));
+    let responses = join_all(databases.iter().map(ask)).await;
+    for (database, response) in databases.iter().zip(responses) {
+        let why = match response {
             Ok(Ok(OfConsumers { streams, kept })) => {
                 all.streams.extend(streams);
                 all.kept = all.kept.or(kept);
                 continue;
             }
-            Ok(Err(fault)) => why_unread(&fault),
-            Err(_) => format!("no answer within {} s", GRACE.as_secs()).into(),
+            Ok(Err(fault)) => explain_read_failure(&fault),
+            Err(_) => format!("no response within {} s", GRACE_PERIOD.as_secs()).into(),
         };
         warnings.push(hint!("the consumers in {} could not be searched: {}", database_name(database), why));
     }
@@ -121,15 +121,15 @@ async fn ask_database(database: &ConnectOptions, id: &str) -> Result<OfConsumers
     Ok(OfConsumers { streams, kept: kept.filter(|(_, event)| !event.id().is_empty()) })
 }
 
-/// Returns the name of the stream with its answer. A stream that does not exist counts as empty.
+/// Searches one stream, and returns its name with the result. A stream that does not exist counts as empty.
 async fn ask_stream(config: &Config, request: &SearchRequest, stream: String) -> (String, Result<OfStream, Hint>) {
-    let limit = request.patience.saturating_add(GRACE);
-    let answer = match timeout(limit, Box::pin(read_backwards(config, request, &stream))).await {
+    let limit = request.patience.saturating_add(GRACE_PERIOD);
+    let response = match timeout(limit, Box::pin(read_backwards(config, request, &stream))).await {
         Ok(Err(fault)) if fault.code == STREAM_MISSING => Ok(OfStream { messages: Vec::new(), is_whole: true }),
-        Ok(answer) => answer.map_err(|fault| why_unread(&fault)),
-        Err(_) => Err(hint!("NATS has not answered in time; {SILENCE_HINT}")),
+        Ok(response) => response.map_err(|fault| explain_read_failure(&fault)),
+        Err(_) => Err(hint!("NATS did not respond in time; {SILENCE_HINT}")),
     };
-    (stream, answer)
+    (stream, response)
 }
 
 /// Reads until it has the event's own message, or the request allows no further step.

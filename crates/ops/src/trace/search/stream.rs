@@ -1,6 +1,6 @@
-//! The part of a search that reads the stream: first near the rows that were found, then backwards from its end.
+//! Searches the stream: first by binary search near the outbox rows that were found, then by scanning backwards.
 //!
-//! It keeps only the wanted messages, and these without their payloads. So its memory does not grow with the stream.
+//! Only matching messages are kept, without their payloads, so memory use does not grow with the stream.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,25 +18,25 @@ use waljet_stream::reader::{Absence, Absent, Detail, Stream};
 use super::{Results, SearchRequest, Searched};
 use crate::streams::Streams;
 use crate::tail::Templates;
-use crate::trace::finding::State;
+use crate::trace::finding::EventState;
 use crate::trace::found_message::FoundMessage;
-use crate::trace::outbox::{Outbox, OutboxRow};
+use crate::trace::outbox::{OutboxRow, OutboxSearch};
 use crate::trace::wanted::Wanted;
 
-/// How many messages are read on each side of the place where that of a row is expected: at first, and if it is not
-/// among them. Transactions are not committed in the order of their rows.
+/// How many messages are read on each side of a row's expected sequence, in the first and in the second pass.
+/// Transactions do not commit in the order of their rows.
 const RADII: [u64; 2] = [64, 8192];
-/// How long the messages of rows are looked for, if the request has less patience.
-const ROWS_TIME: Duration = Duration::from_millis(1500);
+/// The minimum time allowed for locating the messages of rows, even if the request's timeout is shorter.
+const MIN_ROW_SEARCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long the stream is read backwards if the outbox has answered the question. That finds the events without rows.
-const GLANCE: Duration = Duration::from_millis(500);
-/// How many messages are read in the first step. The steps are doubled for as long as they are quick, so that a search
-/// ends in time even if each message needs a request of its own.
+/// How long the stream is scanned backwards if the outbox rows are conclusive. The scan finds events without rows.
+const INITIAL_SCAN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The size of the first batch. As in slow start, the size doubles while batches are quick, so that a search ends in
+/// time even if each message needs its own request.
 const FIRST_STEP: u64 = 1024;
-const QUICK_STEP: Duration = Duration::from_millis(100);
+const QUICK_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
-struct Search<'a> {
+struct StreamSearch<'a> {
     relay: &'a RelayOptions,
     request: &'a SearchRequest,
     templates: &'a Templates,
@@ -67,23 +67,23 @@ pub(super) async fn search(
     let all = stream.bounds.sequences();
     results.first_sequence = all.start;
     let start = match request.since {
-        // The search by the commit reads thousands of ids, which may have to come over a slow connection.
+        // A search by commit time reads thousands of ids, possibly over a slow connection.
         Some(time) if relay.has_own_broker => stream.last_before(time).await? + 1,
         Some(time) => find_commit(&stream, SeekTarget::Time(time)).await?.sequence,
         None => all.start,
     };
     let [start, end] = [start, request.before.unwrap_or(all.end)].map(|sequence| sequence.clamp(all.start, all.end));
     let (outbox, mut search) =
-        (results.outbox.take(), Search { relay, request, templates, stream, results, without_rows: None });
+        (results.outbox.take(), StreamSearch { relay, request, templates, stream, results, without_rows: None });
     let mut covers_stream = false;
     if let Some(outbox) = &outbox {
-        Box::pin(search.near_rows(outbox)).await?;
+        Box::pin(search.search_near_rows(outbox)).await?;
         covers_stream = search.results.has_searched_tables && Box::pin(search.is_covered_by(outbox)).await?;
     }
     search.results.outbox = outbox;
-    let oldest = Box::pin(search.backwards(start..end, covers_stream, reporter)).await?;
+    let oldest = Box::pin(search.scan_backwards(start..end, covers_stream, reporter)).await?;
     if !search.has_the_message() {
-        search.results.searched = Some(search.how_far(oldest, covers_stream).await?);
+        search.results.searched = Some(search.searched_range(oldest, covers_stream).await?);
         if let Some((from, to)) = search.without_rows {
             search.results.warnings.push(hint!(
                 "the result may be incomplete: some events from sequence {from} to {to} cannot be read, since their \
@@ -101,23 +101,23 @@ pub(super) async fn search(
     Ok(())
 }
 
-impl Search<'_> {
-    /// Looks for the message of each row where the order of the rows says that it is, for the newest row first.
-    async fn near_rows(&mut self, outbox: &Outbox) -> Result<(), Fault> {
+impl StreamSearch<'_> {
+    /// Looks for each row's message near its expected sequence, starting with the newest row.
+    async fn search_near_rows(&mut self, outbox: &OutboxSearch) -> Result<(), Fault> {
         let (all, began) = (self.stream.bounds.sequences(), Instant::now());
         for radius in RADII {
-            let mut last_place = None;
+            let mut last_expected = None;
             for index in (0..self.results.findings.all.len()).rev() {
                 let finding = &self.results.findings.all[index];
                 let Some(row) = finding.row.as_ref().filter(|_| finding.message.is_none()) else { continue };
-                if began.elapsed() >= ROWS_TIME.max(self.request.patience / 2) {
+                if began.elapsed() >= MIN_ROW_SEARCH_TIMEOUT.max(self.request.patience / 2) {
                     return Ok(());
                 }
-                let place = self.place_of(row, outbox).await?;
-                self.results.findings.all[index].has_expired = place == all.start && radius > RADII[0];
+                let expected = self.expected_sequence(row, outbox).await?;
+                self.results.findings.all[index].has_expired = expected == all.start && radius > RADII[0];
                 // Rows that the stream does not have are all expected at its beginning, or at its end.
-                if last_place.replace(place) != Some(place) {
-                    let near = place.saturating_sub(radius).max(all.start)..(place + radius).min(all.end);
+                if last_expected.replace(expected) != Some(expected) {
+                    let near = expected.saturating_sub(radius).max(all.start)..(expected + radius).min(all.end);
                     self.read(near, 0).await?;
                 }
             }
@@ -125,8 +125,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Finds the sequence at which the message of a row is expected, by halving the stream.
-    async fn place_of(&self, row: &OutboxRow, outbox: &Outbox) -> Result<u64, Fault> {
+    /// Finds the sequence at which the message of a row is expected, by binary search over sequences.
+    async fn expected_sequence(&self, row: &OutboxRow, outbox: &OutboxSearch) -> Result<u64, Fault> {
         let Range { start: mut low, end: mut high } = self.stream.bounds.sequences();
         while high - low > RADII[0] / 2 {
             let middle = low.midpoint(high);
@@ -138,8 +138,8 @@ impl Search<'_> {
         Ok(low)
     }
 
-    /// Returns whether all events have rows, and the cleanup has not removed that of the stream's oldest message.
-    async fn is_covered_by(&self, outbox: &Outbox) -> Result<bool, Fault> {
+    /// Returns whether all events have rows, and the row of the stream's oldest message has not been cleaned up.
+    async fn is_covered_by(&self, outbox: &OutboxSearch) -> Result<bool, Fault> {
         let oldest = self.next(self.stream.bounds.first).await?;
         match oldest.filter(|_| self.relay.outbox.message_prefix.is_none()) {
             Some(oldest) => Ok(outbox.with_id(oldest.event.id()).await?.is_some()),
@@ -148,35 +148,37 @@ impl Search<'_> {
     }
 
     /// Reads a range from its end, until there is a reason to stop. Returns the oldest sequence that it has covered.
-    async fn backwards(
+    async fn scan_backwards(
         &mut self,
         range: Range<u64>,
         covers_stream: bool,
         reporter: &dyn Reporter,
     ) -> Result<u64, Fault> {
         let (mut progress, began) = (reporter.begin("searching the stream"), Instant::now());
-        let (mut oldest, mut step, mut room) = (range.end, FIRST_STEP, self.request.limit);
-        let glance = if self.stream.bounds.has_store { GLANCE } else { Duration::ZERO };
-        while oldest > range.start && room > 0 && !self.has_the_message() {
+        let (mut oldest, mut step, mut capacity) = (range.end, FIRST_STEP, self.request.limit);
+        let initial_scan = if self.stream.bounds.has_store { INITIAL_SCAN_TIMEOUT } else { Duration::ZERO };
+        while oldest > range.start && capacity > 0 && !self.has_the_message() {
             let (from, step_began) = (oldest.saturating_sub(step).max(range.start), Instant::now());
-            let (count, cut_at) = self.read(from..oldest, room).await?;
-            (oldest, room) = (cut_at.unwrap_or(from), room - count);
-            step *= if step_began.elapsed() < QUICK_STEP { 2 } else { 1 };
+            let (count, cut_at) = self.read(from..oldest, capacity).await?;
+            (oldest, capacity) = (cut_at.unwrap_or(from), capacity - count);
+            step *= if step_began.elapsed() < QUICK_STEP_THRESHOLD { 2 } else { 1 };
             progress.show(range.end - oldest, range.end - range.start);
-            let is_glance = self.request.since.is_none() && self.outbox_has_answered(covers_stream);
-            if began.elapsed() >= if is_glance { glance.min(self.request.patience) } else { self.request.patience } {
+            let is_initial_scan = self.request.since.is_none() && self.is_outbox_conclusive(covers_stream);
+            if began.elapsed()
+                >= if is_initial_scan { initial_scan.min(self.request.patience) } else { self.request.patience }
+            {
                 break;
             }
         }
         Ok(oldest)
     }
 
-    /// Adds the messages of a range that have the wanted id or a row, and the newest `most` of the other wanted ones.
-    /// Returns the number of those, and the sequence of the first one if there are more.
-    async fn read(&mut self, mut range: Range<u64>, most: usize) -> Result<(usize, Option<u64>), Fault> {
+    /// Adds the messages in `range` that have the wanted id or a known row, and the newest `limit` other matches.
+    /// Returns the number of those other matches and, if there were more, the sequence of the first one added.
+    async fn read(&mut self, mut range: Range<u64>, limit: usize) -> Result<(usize, Option<u64>), Fault> {
         let mut evicted = 0..0;
-        if most == 0 || matches!(self.request.wanted, Wanted::Id(_)) {
-            // Ids need no rows, so the archive reads far fewer of those.
+        if limit == 0 || matches!(self.request.wanted, Wanted::Id(_)) {
+            // Reading only ids needs no outbox rows, so first narrow down the range that is read from the archive.
             let first_in_store = self.stream.bounds.first_in_store.clamp(range.start, range.end);
             evicted = Box::pin(self.around_known_ids(range.start..first_in_store)).await?;
             range.start = first_in_store;
@@ -188,9 +190,10 @@ impl Search<'_> {
             let has_row = results.findings.get(stored.event.original_id()).is_some_and(|known| known.row.is_some());
             if has_row || wanted.has_id_of(&stored.event) {
                 results.add_message(stored, wanted);
-            } else if wanted.takes(&stored.event, templates) && stored.event.header(headers::MARKER_REASON).is_none() {
+            } else if wanted.matches(&stored.event, templates) && stored.event.header(headers::MARKER_REASON).is_none()
+            {
                 newest.push_back(stored);
-                has_more |= newest.len() > most && newest.pop_front().is_some();
+                has_more |= newest.len() > limit && newest.pop_front().is_some();
             }
         };
         let absences = [stream.read(evicted, &mut take).await?, stream.read(range, &mut take).await?].concat();
@@ -202,7 +205,7 @@ impl Search<'_> {
         Ok(found)
     }
 
-    /// Returns the part of a range that has all its messages with the wanted id, or with that of a finding.
+    /// Narrows a range to the part that contains the messages with the wanted id, or with the id of a found event.
     async fn around_known_ids(&self, range: Range<u64>) -> Result<Range<u64>, Fault> {
         let (mut around, mut records) = (range.end..range.end, self.stream.records(range, Detail::Ids));
         while let Some(message) = records.next_message().await? {
@@ -223,21 +226,22 @@ impl Search<'_> {
         self.results.finding().is_some_and(|finding| finding.message.is_some())
     }
 
-    /// Returns whether older messages would hardly add anything to what the rows have shown.
-    fn outbox_has_answered(&self, covers_stream: bool) -> bool {
+    /// Returns whether the outbox rows are conclusive, so that older messages are unlikely to add anything.
+    fn is_outbox_conclusive(&self, covers_stream: bool) -> bool {
         match self.results.finding() {
-            Some(finding) => finding.state(false) == State::Pending,
+            Some(finding) => finding.state(false) == EventState::Pending,
             None => {
-                covers_stream && self.results.findings.all.iter().all(|found| found.state(false) != State::Committed)
+                covers_stream
+                    && self.results.findings.all.iter().all(|found| found.state(false) != EventState::Committed)
             }
         }
     }
 
-    async fn how_far(&self, mut oldest: u64, covers_stream: bool) -> Result<Searched, Fault> {
+    async fn searched_range(&self, mut oldest: u64, covers_stream: bool) -> Result<Searched, Fault> {
         let (all, findings) = (self.stream.bounds.sequences(), &self.results.findings.all);
         let has_more_rows = findings.iter().filter(|finding| finding.row.is_some()).count() >= self.request.limit;
-        let has_answered = covers_stream && self.outbox_has_answered(covers_stream);
-        if has_answered && has_more_rows {
+        let is_conclusive = covers_stream && self.is_outbox_conclusive(covers_stream);
+        if is_conclusive && has_more_rows {
             // The rows have covered the time since the first of them, so the next search begins there.
             let first =
                 findings.iter().filter_map(|finding| finding.message.as_ref()).map(|found| found.position.sequence);
@@ -248,7 +252,7 @@ impl Search<'_> {
             messages: all.end - oldest,
             of: all.end - all.start,
             before: (oldest > all.start).then_some(oldest),
-            whole_outbox: has_answered && !has_more_rows,
+            whole_outbox: is_conclusive && !has_more_rows,
         })
     }
 }

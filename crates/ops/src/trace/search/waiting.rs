@@ -1,4 +1,4 @@
-//! The events of an aggregate that wait for consumers and targets, which keep them for longer than the stream does.
+//! Finds an aggregate's events that are waiting for consumers or targets, which keep them longer than the stream does.
 
 use std::time::Duration;
 
@@ -13,23 +13,23 @@ use waljet_postgres::{ConnectOptions, RowNames, SqlSession};
 use waljet_stream::{Event, EventKey, StoredHead};
 
 use crate::consumers::Consumers;
-use crate::consumers::reading::database_name;
-use crate::problem::why_unread;
+use crate::consumers::reader::database_name;
+use crate::problem::explain_read_failure;
 use crate::trace::finding::event_of;
 
-/// How long a database may take. The stream is searched meanwhile.
-const LIMIT: Duration = Duration::from_secs(3);
+/// The timeout for one database. The stream is searched concurrently.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the databases have.
+/// The waiting events found in all databases.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct WaitingEvents {
     /// The events with their sequences, the oldest first. One that waits for several readers comes several times.
     pub(super) events: Vec<(u64, Event)>,
     pub(super) warnings: Vec<Hint>,
 }
 
-/// Reads the oldest `most` events from each table. A key says less than the headers, so the caller checks those.
-pub(super) async fn search(config: &Config, aggregate: &str, most: usize) -> Waiting {
+/// Reads the oldest `limit` events from each table. The key match is approximate, so the caller checks the headers.
+pub(super) async fn search(config: &Config, aggregate: &str, limit: usize) -> WaitingEvents {
     let (databases, has_key) = (Consumers::new(config, None).databases, has_key(aggregate));
     let stream = quote_literal(&config.relay.stream.stream);
     let of_consumers = format!("{has_key} AND consumer IN (SELECT id FROM waljet.consumer WHERE stream = {stream})");
@@ -38,26 +38,27 @@ pub(super) async fn search(config: &Config, aggregate: &str, most: usize) -> Wai
     tables.extend(databases.iter().map(|database| (database, "consumer_event", &of_consumers)));
     let mut searches = Vec::new();
     for (database, table, condition) in &tables {
-        searches.push(timeout(LIMIT, Box::pin(read(database, table, condition, most))));
+        searches.push(timeout(QUERY_TIMEOUT, Box::pin(read(database, table, condition, limit))));
     }
-    let (answers, mut waiting) = (join_all(searches).await, Waiting::default());
-    for ((database, table, _), answer) in tables.iter().zip(answers) {
-        let why = match answer {
+    let (responses, mut waiting) = (join_all(searches).await, WaitingEvents::default());
+    for ((database, table, _), response) in tables.iter().zip(responses) {
+        let why = match response {
             Ok(Ok(events)) => {
                 waiting.events.extend(events);
                 continue;
             }
-            Ok(Err(fault)) => why_unread(&fault),
-            Err(_) => format!("no answer within {} s", LIMIT.as_secs()).into(),
+            Ok(Err(fault)) => explain_read_failure(&fault),
+            Err(_) => format!("no response within {} s", QUERY_TIMEOUT.as_secs()).into(),
         };
-        let place = format!("waljet.{table} in {}", database_name(database));
-        waiting.warnings.push(hint!("{place} could not be searched for expired events: {}", why));
+        let table_name = format!("waljet.{table} in {}", database_name(database));
+        waiting.warnings.push(hint!("{table_name} could not be searched for expired events: {}", why));
     }
     waiting.events.sort_by_key(|(sequence, _)| *sequence);
     waiting
 }
 
-/// Returns the condition for the rows of a pasted aggregate. Passed and shelved rows have more after a tab in their keys.
+/// Returns the SQL condition for an aggregate as typed. Passed and shelved rows have a suffix after a tab in their
+/// keys.
 fn has_key(aggregate: &str) -> String {
     let (key, mut conditions) = ("split_part(key, chr(9), 1)", Vec::new());
     for (kind, id) in pasted::readings(aggregate) {
@@ -74,12 +75,12 @@ fn has_key(aggregate: &str) -> String {
     format!("({})", conditions.join(" OR "))
 }
 
-/// A table that does not exist counts as empty.
+/// Reads the matching events of one table. A table that does not exist counts as empty.
 async fn read(
     database: &ConnectOptions,
     table: &str,
     condition: &str,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<(u64, Event)>, Fault> {
     let (session, context) = (SqlSession::read_only(database).await?, "look for the waiting events");
     let exists = format!("SELECT 1 FROM pg_tables WHERE schemaname = 'waljet' AND tablename = '{table}'");
@@ -90,7 +91,7 @@ async fn read(
     let query = format!(
         "SELECT coalesce(sequence, 0) || ' ' || encode(head, 'base64') FROM waljet.{table} WHERE number = ANY (ARRAY(
             SELECT min(number) FROM waljet.{table} WHERE {condition}
-            GROUP BY sequence, event_id ORDER BY sequence NULLS FIRST, 1 LIMIT {most})) ORDER BY number"
+            GROUP BY sequence, event_id ORDER BY sequence NULLS FIRST, 1 LIMIT {limit})) ORDER BY number"
     );
     Ok(session.first_column(context, &query).await?.iter().filter_map(|row| parsed(row)).collect())
 }

@@ -1,4 +1,4 @@
-//! Reads the targets for the status and the overview.
+//! Tracks the state of the webhook targets for the status and the overview.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::{Fault, Hint};
 use waljet_stream::reader::Stream;
 
-use super::Target;
-use crate::cache::{Cache, Reader, Schedule};
-use crate::problem::why_unread;
+use super::TargetReport;
+use crate::cache::{Cache, RefreshSchedule, SampleReader};
+use crate::problem::explain_read_failure;
 
-/// The most targets in a status, and in the overview. `waljet targets` lists all.
+/// The maximum number of targets in the status, and in the overview. `waljet targets` lists all.
 const IN_STATUS: usize = 200;
 pub(crate) const IN_OVERVIEW: usize = 50;
-/// The pause between two readings for a relay's status, while nobody asks for it.
-const INTERVAL: Duration = Duration::from_secs(30);
-/// How long a relay's status shows a reading.
-const VALID: Duration = Duration::from_secs(60);
+/// The refresh interval for a relay's status, while nobody requests it.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum age of a sample that a relay's status still shows.
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(60);
 /// How long NATS may take to say when a message was stored.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a search may take.
@@ -44,16 +44,17 @@ pub struct WebhooksStatus {
 pub(crate) struct Webhooks {
     pub(crate) owner: Option<String>,
     pub(crate) target_count: u64,
-    pub(crate) targets: Vec<Target>,
+    pub(crate) targets: Vec<TargetReport>,
     #[serde(skip)]
     pub(crate) totals: Totals,
-    /// Up to where the deliverer has read the stream.
+    /// The sequence up to which the deliverer has read the stream.
     #[serde(skip)]
     pub(crate) head: Option<u64>,
-    /// These seem healthy, so they need not be among `targets`. One more than is listed shows that the list is cut.
+    /// Targets with an invalid pattern. They look healthy, so `targets` may omit them. An extra entry signals
+    /// truncation.
     #[serde(skip)]
     pub(crate) with_suspect_patterns: Vec<TargetRow>,
-    /// Set while nobody has accepted a loss: the targets that have lost most events.
+    /// The targets that have lost the most events. Set until an operator accepts the loss.
     #[serde(skip)]
     pub(crate) loss: Option<Vec<(String, u64)>>,
     /// The targets for which the cleanup does not wait, each with the number of its events that have no copy.
@@ -61,19 +62,19 @@ pub(crate) struct Webhooks {
     pub(crate) overflowing: Vec<(String, u64)>,
 }
 
-/// Has the last reading of the targets.
-pub(crate) struct TargetMonitor {
-    cache: Cache<Snapshot>,
+/// Caches the latest state of the targets.
+pub(crate) struct TargetStatusTracker {
+    cache: Cache<TargetSample>,
     is_in_status: bool,
 }
 
-/// One reading of the targets.
+/// One sample of the targets.
 #[derive(Clone)]
-struct Snapshot {
+struct TargetSample {
     status: WebhooksStatus,
     /// `None` if nobody uses webhooks. It needs further queries, whose failure must not empty the status.
     webhooks: Result<Option<Webhooks>, Hint>,
-    /// The reader that has made it. A search uses its connection.
+    /// The reader that took the sample. A search reuses its connection.
     reader: TargetReader,
 }
 
@@ -81,53 +82,53 @@ struct Snapshot {
 struct TargetReader {
     config: Arc<Config>,
     store: Targets,
-    /// Whether a status shows the reading. Only a status needs the list of the worst targets.
+    /// Whether the status includes the sample. Only the status needs the list of the least healthy targets.
     is_in_status: bool,
 }
 
-impl TargetMonitor {
+impl TargetStatusTracker {
     /// Reads only for the overview.
     pub(crate) fn on_demand(config: &Arc<Config>) -> Self {
-        Self { cache: start(config, Schedule::OnDemand), is_in_status: false }
+        Self { cache: start(config, RefreshSchedule::OnDemand), is_in_status: false }
     }
 
-    /// Also keeps a reading ready for the status, if the configuration has webhooks.
+    /// Creates a tracker that also keeps a sample ready for the status, if webhooks are configured.
     pub(crate) fn of_relay(config: &Arc<Config>) -> Self {
         if !config.deliver.is_used() {
             return Self::on_demand(config);
         }
-        Self { cache: start(config, Schedule::Every(INTERVAL)), is_in_status: true }
+        Self { cache: start(config, RefreshSchedule::Every(REFRESH_INTERVAL)), is_in_status: true }
     }
 
-    /// Answers from memory, unless the last reading is too old. The next caller gets a newer one.
+    /// Returns the cached status without I/O, unless it is too old. Triggers a refresh for the next caller.
     pub(crate) fn status(&self) -> Option<WebhooksStatus> {
         if !self.is_in_status {
             return None;
         }
         self.cache.refresh();
-        let last = self.cache.last().filter(|last| last.age() < VALID)?;
+        let last = self.cache.last().filter(|last| last.age() < MAX_SAMPLE_AGE)?;
         Some(last.result.as_ref().map_or_else(WebhooksStatus::unread, |snapshot| snapshot.status.clone()))
     }
 
-    /// Returns a fresh reading, or why there is none. `None` if nobody uses webhooks.
+    /// Returns the current state, or why it is unavailable. `None` if webhooks are not in use.
     pub(crate) async fn read(&self) -> Result<Option<Webhooks>, Hint> {
         self.cache.read().await?.webhooks
     }
 
     /// Lists the targets that match a text. It finds none after a fault, which [`read`](Self::read) reports.
-    pub(crate) async fn search(&self, text: &str) -> Vec<Target> {
+    pub(crate) async fn search(&self, text: &str) -> Vec<TargetReport> {
         let last = self.cache.last();
         let Some(Ok(snapshot)) = last.as_ref().map(|last| &last.result) else { return Vec::new() };
         timeout(SEARCH_TIMEOUT, snapshot.reader.list(text)).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 }
 
-fn start(config: &Arc<Config>, schedule: Schedule) -> Cache<Snapshot> {
+fn start(config: &Arc<Config>, schedule: RefreshSchedule) -> Cache<TargetSample> {
     let config = Arc::clone(config);
     Cache::start(schedule, move || TargetReader {
         config: Arc::clone(&config),
         store: Targets::new(&config.relay.source.connect),
-        is_in_status: matches!(schedule, Schedule::Every(_)),
+        is_in_status: matches!(schedule, RefreshSchedule::Every(_)),
     })
 }
 
@@ -136,7 +137,7 @@ impl Webhooks {
     pub(crate) async fn unread_since(&self, stream: &Stream, subjects: &SubjectSpace) -> Option<Timestamp> {
         let head =
             self.head.filter(|head| *head < stream.bounds.last && self.owner.is_some() && self.target_count > 0)?;
-        // The next reading of the stream reports a fault of NATS.
+        // The next read of the stream reports any NATS error.
         let (_, stored_at) = timeout(LOOKUP_TIMEOUT, stream.next(subjects, head + 1)).await.ok()?.ok()??;
         Some(stored_at)
     }
@@ -154,17 +155,17 @@ impl WebhooksStatus {
     }
 }
 
-impl Reader for TargetReader {
-    type Value = Snapshot;
+impl SampleReader for TargetReader {
+    type Value = TargetSample;
 
-    async fn read(&mut self) -> Result<Snapshot, Fault> {
+    async fn read(&mut self) -> Result<TargetSample, Fault> {
         let status = match self.status().await {
             // A database without the tables has no webhooks. That is a fault only for a status, which expects them.
             Err(fault) if fault.code == TABLES => WebhooksStatus::unread(&fault),
             status => status?,
         };
-        let webhooks = self.webhooks(status.overview.clone()).await.map_err(|fault| why_unread(&fault));
-        Ok(Snapshot { status, webhooks, reader: self.clone() })
+        let webhooks = self.webhooks(status.overview.clone()).await.map_err(|fault| explain_read_failure(&fault));
+        Ok(TargetSample { status, webhooks, reader: self.clone() })
     }
 }
 
@@ -188,8 +189,8 @@ impl TargetReader {
         Ok(Some(Webhooks { owner, target_count, targets, totals, head, with_suspect_patterns, loss, overflowing }))
     }
 
-    async fn list(&self, search: &str) -> Result<Vec<Target>, Fault> {
+    async fn list(&self, search: &str) -> Result<Vec<TargetReport>, Fault> {
         let (found, options) = (self.store.search(search, IN_OVERVIEW).await?, &self.config.deliver.options);
-        Ok(found.into_iter().map(|(row, status)| Target::new(row.with(options), status)).collect())
+        Ok(found.into_iter().map(|(row, status)| TargetReport::new(row.with(options), status)).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the parts from their servers, with one cache for each.
+//! One cache per part, each of which reads the part's state from PostgreSQL or NATS.
 
 use std::sync::Arc;
 
@@ -13,33 +13,33 @@ use waljet_relay::assemble::RelayStatus;
 use waljet_relay::dead_letters::RelayDeadLetters;
 use waljet_relay::source::is_read;
 
-use crate::cache::{Cache, Reader, Schedule};
-use crate::consumers::monitor::{ConsumerMonitor, ConsumersStatus};
+use crate::cache::{Cache, RefreshSchedule, SampleReader};
+use crate::consumers::status_tracker::{ConsumerStatusTracker, ConsumersStatus};
 use crate::running_relay;
 use crate::streams::{DurableConsumers, Streams};
-use crate::targets::monitor::{TargetMonitor, WebhooksStatus};
-use crate::timers::TimerMonitor;
+use crate::targets::status_tracker::{TargetStatusTracker, WebhooksStatus};
+use crate::timers::TimerStatusTracker;
 
-/// The last readings of all parts. The overview, the status and the metrics of a process share them.
-pub struct Readings {
-    pub(super) relay: Cache<RelayReading>,
+/// The cached state of all parts. The overview, the status and the metrics of a process share it.
+pub struct StatusCaches {
+    pub(super) relay: Cache<RelaySample>,
     pub(crate) durable: Cache<DurableConsumers>,
-    pub(crate) consumers: ConsumerMonitor,
-    pub(crate) targets: TargetMonitor,
-    pub(crate) timers: TimerMonitor,
+    pub(crate) consumers: ConsumerStatusTracker,
+    pub(crate) targets: TargetStatusTracker,
+    pub(crate) timers: TimerStatusTracker,
 }
 
-impl Readings {
-    /// Reads a part only when somebody asks for it.
+impl StatusCaches {
+    /// Creates caches that read only on request.
     pub fn on_demand(config: &Arc<Config>) -> Self {
-        Self::start(config, ConsumerMonitor::start(config, &[]), TargetMonitor::on_demand(config))
+        Self::start(config, ConsumerStatusTracker::start(config, &[]), TargetStatusTracker::on_demand(config))
     }
 
-    /// Also watches consumers and targets, so that a relay's status and metrics never wait for their databases.
+    /// Creates caches that also poll consumers and targets, so that a relay's status and metrics never wait for them.
     /// `served` are the databases of a dispatcher in the relay's process.
     pub fn of_relay(config: &Arc<Config>, served: &[ConnectOptions]) -> Self {
         let watched = [&config.consumer_databases[..], served].concat();
-        Self::start(config, ConsumerMonitor::start(config, &watched), TargetMonitor::of_relay(config))
+        Self::start(config, ConsumerStatusTracker::start(config, &watched), TargetStatusTracker::of_relay(config))
     }
 
     /// Returns the watched consumers, from memory.
@@ -52,9 +52,9 @@ impl Readings {
         self.targets.status()
     }
 
-    fn start(config: &Arc<Config>, consumers: ConsumerMonitor, targets: TargetMonitor) -> Self {
+    fn start(config: &Arc<Config>, consumers: ConsumerStatusTracker, targets: TargetStatusTracker) -> Self {
         let (relay, durable) = (OtherRelay::cache(config), DurableReader::cache(config));
-        Self { relay, durable, consumers, targets, timers: TimerMonitor::start(config) }
+        Self { relay, durable, consumers, targets, timers: TimerStatusTracker::start(config) }
     }
 }
 
@@ -63,9 +63,9 @@ pub(crate) async fn durable_consumers(config: &Config) -> Result<DurableConsumer
     DurableReader::cache(config).read().await
 }
 
-/// What the overview needs of the relay.
+/// The relay's state, as far as the overview needs it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RelayReading {
+pub(crate) struct RelaySample {
     pub(super) not_ready: Option<String>,
     pub(super) hint: Option<Hint>,
     pub(super) settled: Option<u64>,
@@ -75,8 +75,8 @@ pub(crate) struct RelayReading {
     pub(super) holes: Option<Holes>,
 }
 
-impl RelayReading {
-    /// Takes the state of this process's relay. `None` if it stands by, and so knows nothing.
+impl RelaySample {
+    /// Converts the status of this process's relay. `None` for a standby, which has no state to report.
     pub(crate) fn of(relay: RelayStatus) -> Option<Self> {
         let (is_standby, status) = (relay.is_standby(), relay.pipeline);
         (!is_standby).then_some(Self {
@@ -91,54 +91,53 @@ impl RelayReading {
     }
 }
 
-/// The relay of another process.
+/// Reads the state of a relay that runs in another process.
 struct OtherRelay {
     config: Arc<Config>,
     dead_letters: RelayDeadLetters,
 }
 
 impl OtherRelay {
-    fn cache(config: &Arc<Config>) -> Cache<RelayReading> {
+    fn cache(config: &Arc<Config>) -> Cache<RelaySample> {
         let config = Arc::clone(config);
         let new = move || Self { config: Arc::clone(&config), dead_letters: RelayDeadLetters::new(&config.relay) };
-        Cache::start(Schedule::OnDemand, new)
+        Cache::start(RefreshSchedule::OnDemand, new)
     }
 }
 
-impl Reader for OtherRelay {
-    type Value = RelayReading;
+impl SampleReader for OtherRelay {
+    type Value = RelaySample;
 
-    async fn read(&mut self) -> Result<RelayReading, Fault> {
+    async fn read(&mut self) -> Result<RelaySample, Fault> {
         let config = &*self.config;
-        // Only a relay that works knows everything. It may also be that of another service on this machine.
+        // Only an active relay has the full state. The one on this machine may also belong to another service.
         if let Ok((relay, _)) = running_relay::status(config).await
             && relay.ready
             && relay.details.nats.stream == config.relay.stream.stream
         {
-            return Ok(RelayReading {
+            return Ok(RelaySample {
                 holes: relay.details.holes,
                 settled: Some(relay.details.events.settled()),
                 lag_seconds: relay.details.lag_seconds,
                 dead_letters: relay.details.dead_letter_store.dead,
                 parked: relay.details.dead_letter_store.parked,
-                ..RelayReading::default()
+                ..RelaySample::default()
             });
         }
-        let mut reading = RelayReading::default();
+        let mut sample = RelaySample::default();
         if !is_read(&config.relay).await? {
-            (reading.not_ready, reading.hint) =
-                (Some("no relay reads the outbox".into()), Some(Hint::from(StartRelay)));
+            (sample.not_ready, sample.hint) = (Some("no relay reads the outbox".into()), Some(Hint::from(StartRelay)));
         }
         let count = |record: DeadLetterRecord| match record.letter.state {
-            DeadLetterState::Parked => reading.parked += 1,
-            _ => reading.dead_letters += 1,
+            DeadLetterState::Parked => sample.parked += 1,
+            _ => sample.dead_letters += 1,
         };
         self.dead_letters.list(&Scope::Open, count).await?;
-        Ok(reading)
+        Ok(sample)
     }
 }
 
-/// Reads the durable consumers of the relay's stream. It keeps its connection until a fault.
+/// Reads the durable consumers of the relay's stream. Keeps its connection open until an error occurs.
 struct DurableReader {
     streams: Streams,
     name: String,
@@ -147,11 +146,11 @@ struct DurableReader {
 impl DurableReader {
     fn cache(config: &Config) -> Cache<DurableConsumers> {
         let (streams, name) = (Streams::new(config), config.relay.stream.stream.clone());
-        Cache::start(Schedule::OnDemand, move || Self { streams: streams.clone(), name: name.clone() })
+        Cache::start(RefreshSchedule::OnDemand, move || Self { streams: streams.clone(), name: name.clone() })
     }
 }
 
-impl Reader for DurableReader {
+impl SampleReader for DurableReader {
     type Value = DurableConsumers;
 
     async fn read(&mut self) -> Result<DurableConsumers, Fault> {

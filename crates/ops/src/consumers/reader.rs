@@ -1,4 +1,5 @@
-//! Reads the rows of consumers in a database, and compares them with their streams.
+//! Reads the state of the consumers in a database, and compares their positions with their streams to find lag and
+//! gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +17,8 @@ use waljet_stream::StreamPosition;
 use waljet_stream::gap::Seen;
 use waljet_stream::reader::Stream;
 
-use super::causes::{self, Cause, TYPE_UNSURE};
-use super::handlers::Handler;
+use super::causes::{self, TYPE_UNSURE, WaitCause};
+use super::handlers::HandlerSummary;
 use super::silence;
 use super::unprocessed::{Counter, Unprocessed};
 use crate::streams::Streams;
@@ -27,96 +28,96 @@ const EVENTS_EXPIRED: &str = "consumer-events-expired";
 /// The state of a consumer, for `waljet consumers`, the metrics and the status page. Scripts rely on the member names.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConsumerState {
-    /// Its name.
+    /// The name of the consumer.
     pub name: String,
-    /// Where its position is.
+    /// The database that stores the consumer's position.
     pub database: String,
-    /// The stream that it reads.
+    /// The stream that the consumer reads.
     pub stream: String,
-    /// The subjects that it reads.
+    /// The subjects that the consumer reads.
     pub subjects: Vec<String>,
-    /// Host and process id of the process that works now.
+    /// The host and process id of the process that currently owns the consumer.
     pub owner: Option<String>,
     /// All messages up to this sequence are processed, or wait in the database.
     pub position: u64,
     /// Events that wait in the database.
     pub waiting: u64,
-    /// Those of them that have failed.
+    /// Waiting events that have failed.
     pub failing: u64,
-    /// The types of the failed ones.
+    /// The types of the failed events.
     #[serde(skip)]
     pub(crate) failing_types: Vec<String>,
-    /// Those of them for which a handler has chosen a later time.
+    /// Waiting events that a handler has postponed.
     pub postponed: u64,
-    /// Those of them whose aggregate has a dead letter; 0 for a role that may not read aggregates.
+    /// Waiting events whose aggregate has a dead letter; 0 if the role may not read aggregates.
     pub behind_dead_letters: u64,
-    /// Events that are not tried any more.
+    /// Failed events that are no longer retried.
     pub dead_letters: u64,
-    /// Those of them that later events pass; 0 for a role that may not read aggregates.
+    /// Dead letters that do not block later events; 0 if the role may not read aggregates.
     #[serde(skip)]
     pub(crate) passed: u64,
-    /// Those of the passed ones that are older than a day.
+    /// The dead letters in `passed` that are older than a day.
     #[serde(skip)]
     pub(crate) passed_long_ago: u64,
-    /// The messages of the stream from the consumer's next one on, including those of other subjects.
+    /// The number of messages from the consumer's next message to the end of the stream, including other subjects.
     pub lag_messages: Option<u64>,
-    /// The age of its oldest event without an effect, in the stream or in the database. Dead letters do not count.
+    /// The age of the oldest unprocessed event, in the stream or in the database. Dead letters do not count.
     pub lag_seconds: Option<f64>,
-    /// Whether events wait in the database, and the role may not read since when.
+    /// Whether events are waiting in the database, but the role may not read their age.
     #[serde(skip)]
     pub(crate) is_age_hidden: bool,
-    /// Whether its stream or its workers could not be read. A fault of its database says why.
+    /// Whether the stream or the workers could not be read. The fault reported for the database gives the reason.
     #[serde(skip)]
     pub(crate) is_partly_read: bool,
     /// Whether its dispatcher has reported a gap.
     #[serde(skip)]
     pub(crate) has_stopped_at_gap: bool,
     /// Why its events wait, as far as that is known.
-    pub causes: Vec<Cause>,
-    /// The code with which the crate reports that events may be missing.
+    pub causes: Vec<WaitCause>,
+    /// The error code with which the `waljet-consumer` crate reports that events may be missing.
     pub gap: Option<&'static str>,
     /// Set for a durable consumer of NATS, which has no database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durable: Option<DurableConsumer>,
-    /// Set if workers have declared it.
+    /// Set if workers have declared the consumer.
     #[serde(flatten)]
     pub of_workers: Option<WorkersState>,
 }
 
-/// What a consumer of workers has besides.
+/// The additional state of a consumer that uses workers.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct WorkersState {
     /// The declared types and patterns.
     pub types: Vec<String>,
-    /// How many workers ask; `None` without a dispatcher.
+    /// The number of workers that are requesting tasks; `None` without a dispatcher.
     pub workers: Option<u32>,
-    /// The declared types for which none of them has a handler.
+    /// The declared types for which no worker has a handler.
     pub unserved_types: Vec<String>,
-    /// Their handlers.
-    pub handlers: Vec<Handler>,
-    /// Its events that wait, in the stream and in the database; `None` if they were not counted.
+    /// The handlers of the running workers.
+    pub handlers: Vec<HandlerSummary>,
+    /// The waiting events, in the stream and in the database; `None` if they were not counted.
     pub unprocessed: Option<Unprocessed>,
-    /// Whether tenants take turns.
+    /// Whether tenants are scheduled fairly.
     pub fair: bool,
     /// The types and patterns that operators have paused. `*` is the whole consumer.
     pub paused_types: Vec<String>,
-    /// The stream that its workers or an operator have named.
+    /// The stream that the workers or an operator have specified.
     pub named_stream: Option<String>,
-    /// Only this role and its members may work for it.
+    /// If set, only this role and its members may run workers for the consumer.
     pub bound_role: Option<String>,
-    /// If no stream is named: the other one that a running dispatcher would have given it.
+    /// If no stream is specified: the other stream that a second running dispatcher would have assigned.
     #[serde(skip)]
     pub(crate) rival_stream: Option<String>,
     /// The types that have an unfinished backfill, or may need one.
     #[serde(skip)]
     pub(crate) late_types: Vec<LateType>,
-    /// Whether its dispatcher knows backfills.
+    /// Whether the dispatcher supports backfills.
     #[serde(skip)]
     pub(crate) runs_backfills: bool,
-    /// Whether their search makes no progress.
+    /// Whether the stream search of a backfill is making no progress.
     #[serde(skip)]
     pub(crate) is_search_stalled: bool,
-    /// Why its dispatcher gets no events to the workers.
+    /// Why the dispatcher cannot send events to the workers.
     #[serde(skip)]
     pub(crate) obstacle: Option<String>,
     /// Whether the named stream does not exist.
@@ -125,10 +126,10 @@ pub struct WorkersState {
     /// Whether `waljet copy` was run in its database.
     #[serde(skip)]
     pub(crate) is_in_copy: bool,
-    /// The pauses that the dispatcher follows.
+    /// The pauses that the dispatcher has applied.
     #[serde(skip)]
     pub(crate) confirmed_pauses: Vec<String>,
-    /// Why the workers return their tasks, while they do.
+    /// Why the workers are currently returning their tasks unprocessed.
     #[serde(skip)]
     pub(crate) returning: Option<String>,
     /// Whether the database holds `dispatch.max_moved_events`.
@@ -145,7 +146,7 @@ impl From<DeclarationRow> for WorkersState {
             types,
             workers,
             unserved_types: unserved_types.unwrap_or_default(),
-            handlers: Handler::all(&report),
+            handlers: HandlerSummary::all(&report),
             unprocessed: None,
             fair: report.fair,
             paused_types: pauses.map(|pauses| pauses.types).unwrap_or_default(),
@@ -173,7 +174,7 @@ impl WorkersState {
         self.unprocessed = Some(unprocessed);
     }
 
-    /// Returns the waiting events by the name of their handler. A type that no running worker has stands for itself.
+    /// Returns the number of waiting events by handler name. A type without a running handler is listed by itself.
     pub(super) fn waiting_by_handler(&self) -> BTreeMap<String, u64> {
         let Some(unprocessed) = &self.unprocessed else { return BTreeMap::new() };
         let mut all = unprocessed.by_type.clone();
@@ -195,12 +196,12 @@ impl ConsumerState {
         self.of_workers.as_ref()?.unprocessed.as_ref()
     }
 
-    /// Returns whether a backfill may still give it events.
+    /// Returns whether the consumer has an unfinished backfill.
     pub(crate) fn has_backfill(&self) -> bool {
         self.of_workers.iter().flat_map(|workers| &workers.late_types).any(|late| late.backfill.is_some())
     }
 
-    /// Takes what the database knows.
+    /// Creates the state from the consumer's row alone, without information from the stream.
     pub(crate) fn new(database: &ConnectOptions, row: &ConsumerRow) -> Self {
         let ConsumerRow { name, stream, subjects, owner, position, backlog, .. } = row.clone();
         Self {
@@ -227,7 +228,7 @@ impl ConsumerState {
 
     /// Adds what its workers have declared. `has_dispatcher` says whether one serves any consumer of the database.
     fn add_declaration(&mut self, declaration: DeclarationRow, has_dispatcher: bool) {
-        // A dispatcher is the owner of only a few consumers without workers. Workers whom nobody answers declare again.
+        // A dispatcher owns only a few of the consumers without workers. Workers that get no reply declare again.
         let is_idle = has_dispatcher && declaration.crew.is_none() && !declaration.is_just_declared;
         self.gap = declaration.gap.as_ref().filter(|id| id.starts_with(UNSURE_TYPE_GAP)).map(|_| TYPE_UNSURE);
         self.has_stopped_at_gap = declaration.gap.is_some();
@@ -246,10 +247,10 @@ impl ConsumerState {
     async fn compare(&mut self, row: &ConsumerRow, streams: &Streams) -> Result<(), Fault> {
         let stream = &stream_of(streams, row, row.position).await?;
         self.gap = gap(row, stream, streams).await?.or(self.gap);
-        // An owner may have read the messages after its stored position before they were removed. It stops if not,
-        // and is the owner again whenever it tries once more.
-        let is_reading = row.owner.is_some() && !self.has_stopped_at_gap;
-        let may_have_holes = self.gap.is_none() && !is_reading && row.position < stream.bounds.last;
+        // A running owner may have read the messages after its stored position before they were removed. If it has
+        // not, it stops at the gap, but still appears as the owner during each retry.
+        let is_owner_active = row.owner.is_some() && !self.has_stopped_at_gap;
+        let may_have_holes = self.gap.is_none() && !is_owner_active && row.position < stream.bounds.last;
         if may_have_holes && Box::pin(removed_after(streams, row)).await? > 0
             || self.gap.is_none() && self.has_stopped_at_gap && stream.lacks_row_after(row.position).await?
         {
@@ -270,27 +271,27 @@ impl ConsumerState {
     }
 }
 
-/// Reads the consumers of one database, again and again if necessary. It keeps its connections until a fault.
-pub(crate) struct Reader {
+/// Reads the consumers of one database, possibly many times. Keeps its connections open until an error occurs.
+pub(crate) struct ConsumerReader {
     pub(crate) database: ConnectOptions,
     streams: Streams,
     tables: Option<ConsumerTables>,
-    /// Set while the waiting events are counted, too.
+    /// Set while the reader also counts the waiting events.
     counter: Option<Counter>,
 }
 
-impl Reader {
+impl ConsumerReader {
     pub(crate) fn new(database: &ConnectOptions, streams: Streams) -> Self {
         Self { database: database.clone(), streams, tables: None, counter: None }
     }
 
-    /// Returns what can be read, and why the rest cannot. Without NATS, only the lag in the stream is missing.
+    /// Returns the consumers that can be read, and any error. If NATS is unreachable, only the stream lag is missing.
     pub(crate) async fn read(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
         self.counter = None;
         self.read_all().await
     }
 
-    /// Also counts the waiting events, for which it has to read the headers of the messages that consumers are behind.
+    /// Like [`Self::read`], but also counts the waiting events, which requires reading the headers of unread messages.
     pub(crate) async fn read_and_count(&mut self) -> (Vec<ConsumerState>, Option<Fault>) {
         self.counter.get_or_insert_default();
         self.read_all().await
@@ -344,7 +345,7 @@ impl Reader {
             report.is_partly_read = !knows_workers || compared.is_err();
             result = result.and(compared);
         }
-        // These have no position yet. This process need not be allowed to look at their streams.
+        // The remaining consumers have no position yet. This process may lack the permission to read their streams.
         for workers in reports.iter_mut().skip(rows.len()).filter_map(|report| report.of_workers.as_mut()) {
             if let (Some(stream), None) = (&workers.named_stream, workers.workers)
                 && !silent.contains(stream)
@@ -361,7 +362,7 @@ impl Reader {
     }
 }
 
-/// Returns the code of the crate if the stream does not continue at the consumer's position.
+/// Returns the `waljet-consumer` error code if the stream does not continue at the consumer's position.
 pub(crate) async fn gap(row: &ConsumerRow, stream: &Stream, streams: &Streams) -> Result<Option<&'static str>, Fault> {
     let gap = stream.gap_in_bounds(row.stream_created, row.stream_position()).await?;
     // The sequences before the first message may have had only the copies of a replay.
@@ -377,7 +378,7 @@ pub(crate) async fn gap(row: &ConsumerRow, stream: &Stream, streams: &Streams) -
     }))
 }
 
-/// Returns how many messages after the consumer's position were removed behind an older one that stays.
+/// Counts the messages after the consumer's position that were deleted from the middle of the stream.
 pub(super) async fn removed_after(streams: &Streams, row: &ConsumerRow) -> Result<u64, Fault> {
     Ok(ahead_of(streams, row).await?.removed.iter().map(|(first, last)| last - first + 1).sum())
 }
@@ -391,8 +392,8 @@ pub(super) async fn ahead_of(streams: &Streams, row: &ConsumerRow) -> Result<See
 /// Reads the state of a consumer's stream, as far as it matters after a sequence.
 pub(crate) async fn stream_of(streams: &Streams, row: &ConsumerRow, after: u64) -> Result<Stream, Fault> {
     let hint = hint!(
-        "check that nats.url names the consumer's server; if that server has lost the stream, run in the service that \
-         publishes to it: {}",
+        "check that nats.url points to the consumer's NATS server; if that server has lost the stream, run this in the \
+         service that publishes to it: {}",
         CatchUp
     );
     let stream = streams.open_after(&row.stream, after).await;
@@ -403,13 +404,13 @@ pub(crate) async fn connect(database: &ConnectOptions) -> Result<ConsumerTables,
     ConsumerTables::connect(database).await.map_err(with_login_hint)
 }
 
-/// The usual hints would name the keys of the outbox's database.
+/// Replaces the hint of a connection error, which would refer to the settings of the outbox database.
 fn with_login_hint(fault: Fault) -> Fault {
-    let hint = "name the service's database with --database or consumers.databases, and connect without a pooler";
+    let hint = "specify the service's database with --database or consumers.databases, and connect without a pooler";
     if fault.code == PRIVILEGE { fault } else { fault.hint(hint) }
 }
 
-/// Names a database without its login.
+/// Returns the address and name of a database, without credentials.
 pub fn database_name(database: &ConnectOptions) -> String {
     format!("{}/{}", database.addresses(), database.dbname())
 }

@@ -1,4 +1,4 @@
-//! Says whether consumers would get the same messages, and how far the sample proves that.
+//! Summarizes whether consumers would get the same messages from waljet, and how well the sample supports that.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -8,26 +8,26 @@ use waljet_fault::Fault;
 use waljet_jetstream::RecentMessage;
 use waljet_pipeline::Step;
 
-use super::compare::{Comparison, Difference, sent_headers};
+use super::compare::{Difference, MessageComparison, sent_headers};
 use super::mark;
 use super::messages::StreamSample;
 use super::names::{self, column_texts, named};
 use super::pairing::Pairing;
-use super::plan::Plan;
+use super::plan::ConfigPlan;
 use super::secrets::masked;
 use super::values::{instant, members};
 use crate::problem::counted;
 
-/// The most streams, event types or names in one list.
+/// The maximum number of streams, event types or names in one list.
 const MAX_LISTED: usize = 20;
 
-/// Everything that a verdict is based on.
+/// The inputs of the summary.
 pub(super) struct Evidence<'a> {
     pub(super) samples: &'a [StreamSample<'a>],
     pub(super) pairing: &'a Pairing<'a>,
     /// The plan before and after learning from the messages.
-    pub(super) guess: &'a Plan<'a>,
-    pub(super) plan: &'a Plan<'a>,
+    pub(super) guess: &'a ConfigPlan<'a>,
+    pub(super) plan: &'a ConfigPlan<'a>,
     pub(super) config: &'a Config,
     /// Why the streams could not be listed.
     pub(super) failure: Option<&'a str>,
@@ -35,18 +35,19 @@ pub(super) struct Evidence<'a> {
 
 impl Evidence<'_> {
     /// Returns the comparison, and the lines with which the report begins.
-    pub(super) fn verdict(&self) -> Result<(Comparison, Vec<String>), Fault> {
+    pub(super) fn summary(&self) -> Result<(MessageComparison, Vec<String>), Fault> {
         let read = self.samples.iter().map(|sample| sample.messages.len()).sum();
         let (comparison, mut lines) = match self.pairing.stream {
             Some(stream) => {
-                let compared = Comparison::of(&self.pairing.tables, stream, self.config)?;
+                let compared = MessageComparison::of(&self.pairing.tables, stream, self.config)?;
                 let unpaired = self.unpaired();
                 let uncovered_event_types = self.uncovered_event_types();
-                let comparison = Comparison { read, unpaired: unpaired.len(), uncovered_event_types, ..compared };
+                let comparison =
+                    MessageComparison { read, unpaired: unpaired.len(), uncovered_event_types, ..compared };
                 let lines = self.compared(&comparison, &stream.name, &unpaired);
                 (comparison, lines)
             }
-            None => (Comparison { read, ..Comparison::default() }, self.not_compared(read)?),
+            None => (MessageComparison { read, ..MessageComparison::default() }, self.not_compared(read)?),
         };
         lines.extend(self.rejected_streams());
         lines.extend(self.ignored_headers_columns());
@@ -57,8 +58,9 @@ impl Evidence<'_> {
         self.samples.iter().find(|sample| self.plan.stream.is_some_and(|stream| stream.name == sample.stream.name))
     }
 
-    fn compared(&self, comparison: &Comparison, stream: &str, unpaired: &[&RecentMessage]) -> Vec<String> {
-        let Comparison { read, compared, identical, differences, uncovered_event_types, reformatted, .. } = comparison;
+    fn compared(&self, comparison: &MessageComparison, stream: &str, unpaired: &[&RecentMessage]) -> Vec<String> {
+        let MessageComparison { read, compared, identical, differences, uncovered_event_types, reformatted, .. } =
+            comparison;
         let mut lines = vec![match compared - identical {
             0 => format!("all {compared} paired messages would be identical"),
             different => format!("warning: {different} of {compared} paired messages would differ:"),
@@ -72,8 +74,9 @@ impl Evidence<'_> {
             counted(*read as u64, "recent message")
         ));
         if *reformatted > 0 {
-            lines
-                .push(format!("note: {reformatted} of them would have other bytes, but equal JSON and equal instants"));
+            lines.push(format!(
+                "note: {reformatted} of them would have other bytes, but equivalent JSON and timestamps"
+            ));
         }
         if !uncovered_event_types.is_empty() {
             lines.push(format!("warning: no pair covers these event types: {}", uncovered_event_types.join(", ")));
@@ -112,7 +115,7 @@ impl Evidence<'_> {
         lines
     }
 
-    /// Returns a test for waljet's own messages, unless the pairs consist of them.
+    /// Returns a predicate for waljet's own messages, which are ignored unless they are the only paired ones.
     fn is_ignored(&self) -> impl Fn(&RecentMessage) -> bool {
         let is_own = |message: &RecentMessage| message.header(POSITION).is_some();
         let has_others = self.pairing.tables.iter().flat_map(|pairs| &pairs.messages).any(|(_, of)| !is_own(of));

@@ -1,43 +1,43 @@
-//! Decides whose a database is. These rules read nothing.
+//! Decides whether a database belongs to this installation, is a copy, or belongs to another one. Does no I/O.
 
 use waljet_postgres::installation::Place;
 
-/// Who wants to use a database.
+/// The kind of process that wants to use a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applicant {
-    /// `waljet serve`, which notes where it runs.
+    /// `waljet serve`, which records its name or database address in the database.
     Serve,
-    /// `waljet dev` and `waljet reset`, which need a database for themselves.
+    /// `waljet dev` and `waljet reset`, which need exclusive use of a database.
     Dev,
     /// `run`, `dispatch`, `deliver`, and the commands that prepare or inspect their database.
     Other,
 }
 
-/// What a database is to an applicant.
+/// The status of a database from the point of view of an [`Applicant`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
-    /// It is not set up.
+pub enum DatabaseStatus {
+    /// The database is not set up.
     New,
-    /// Nothing suggests that it is another installation's.
+    /// Nothing suggests that the database belongs to another installation.
     Own,
-    /// It would be a possible copy for this reason, but a relay has worked in it. A crash removes that evidence.
+    /// The database looks like a copy for the given reason, but a relay has run in it. A crash erases that evidence.
     OwnForNow(String),
-    /// `waljet copy` has prepared it. The rows from before are the original's.
+    /// `waljet copy` has prepared the database. Rows from before that command belong to the original.
     DeclaredCopy {
-        /// Whether it is not set up.
+        /// Whether the database still has to be set up.
         is_new: bool,
     },
-    /// For this reason, a person has to say whether it is the original.
+    /// The database may be a copy for the given reason. An operator must confirm whether it is the original.
     MayBeCopy(String),
-    /// A dump is being loaded, so its tables say nothing yet.
+    /// A dump is being restored, so the contents of the tables are not reliable yet.
     BeingRestored,
-    /// Another installation has left this trace in it.
+    /// Another installation has used the database. The text describes the evidence.
     OfAnother(String),
 }
 
-/// What the database and the configuration say.
+/// The inputs of the decision, read from the database and the configuration.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct AdmissionFacts {
     /// The address of the database.
     pub(super) address: String,
     /// `serve.name`.
@@ -46,25 +46,25 @@ pub(super) struct Facts {
     pub(super) is_declared_copy: bool,
     pub(super) is_being_restored: bool,
     pub(super) place: Option<Place>,
-    /// Whether no relay has worked since the server has started.
+    /// Whether no relay has run since PostgreSQL started.
     pub(super) is_unused_since_start: bool,
-    /// What an installation other than `waljet dev` has left.
+    /// Evidence that an installation other than `waljet dev` has used the database.
     pub(super) trace: Option<String>,
 }
 
-impl Standing {
-    pub(super) fn of(facts: &Facts, applicant: Applicant) -> Self {
-        // Without a note of `waljet serve`, the parts rely on their own proofs of history.
+impl DatabaseStatus {
+    pub(super) fn of(facts: &AdmissionFacts, applicant: Applicant) -> Self {
+        // Without a record from `waljet serve`, relay, dispatcher and deliverer rely on their own history checks.
         if facts.is_being_restored && (applicant != Applicant::Other || facts.place.is_some()) {
             return Self::BeingRestored;
         }
         let objection = match applicant {
             Applicant::Dev => facts.trace.clone().map(Self::OfAnother),
-            // `waljet run` has always followed its database to any address, and must not ask during an outage.
+            // `waljet run` has always accepted a new database address, and must not need confirmation during an outage.
             Applicant::Other if facts.place.as_ref().is_some_and(|place| place.is_used_by_run) => None,
             // Only `waljet serve` has ever needed `serve.name`, so its absence is no sign of a copy.
             Applicant::Other if facts.lacks_only_the_name() => None,
-            // The files of a stopped server have its statistics, so these do not outweigh a name that the user has set.
+            // A file-level copy of a stopped server includes its statistics, so they do not outweigh `serve.name`.
             Applicant::Other if facts.name.is_some() && facts.is_unused_since_start => {
                 facts.doubt().map(Self::MayBeCopy)
             }
@@ -92,7 +92,7 @@ impl Standing {
     }
 }
 
-impl Facts {
+impl AdmissionFacts {
     fn lacks_only_the_name(&self) -> bool {
         let place = self.place.as_ref().filter(|place| place.is_of_slot && !place.is_restored);
         // An address has a slash before the name of its database.
@@ -106,7 +106,7 @@ impl Facts {
         if place.is_restored {
             return Some("it was restored from a dump".to_owned());
         }
-        // An installation may get its first name without further ado.
+        // Setting `serve.name` for the first time needs no confirmation.
         (before != now && *before != self.address && !place.is_confirmed)
             .then(|| format!("waljet serve has run as {before:?}, and would now run as {now:?}"))
     }
@@ -118,15 +118,15 @@ mod tests {
 
     #[test]
     fn each_applicant_gets_the_standing_that_the_facts_allow() {
-        let new = Facts { address: "here/shop".to_owned(), ..Facts::default() };
-        let used = Facts { is_set_up: true, trace: Some("a checkpoint".to_owned()), ..new.clone() };
+        let new = AdmissionFacts { address: "here/shop".to_owned(), ..AdmissionFacts::default() };
+        let used = AdmissionFacts { is_set_up: true, trace: Some("a checkpoint".to_owned()), ..new.clone() };
         let at = |name: &str| Place { name: Some(name.to_owned()), ..Place::default() };
-        let served = |place| Facts { place: Some(place), ..used.clone() };
-        let named = |place| Facts { name: Some("production".to_owned()), ..served(place) };
+        let served = |place| AdmissionFacts { place: Some(place), ..used.clone() };
+        let named = |place| AdmissionFacts { name: Some("production".to_owned()), ..served(place) };
         let declared = Place { is_restored: true, ..Place::default() };
         let worked = |name| Place { has_had_relay: true, ..at(name) };
         let confirmed = Place { is_confirmed: true, ..at("old/shop") };
-        let restarted = |facts| Facts { is_unused_since_start: true, ..facts };
+        let restarted = |facts| AdmissionFacts { is_unused_since_start: true, ..facts };
         for (facts, expected) in [
             (new.clone(), ["New"; 3]),
             (used.clone(), ["Own", "Own", "OfAnother"]),
@@ -143,13 +143,13 @@ mod tests {
             (served(confirmed.clone()), ["Own", "Own", "OfAnother"]),
             (served(Place { is_restored: true, ..confirmed }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
             (named(Place { is_restored: true, ..at("production") }), ["MayBeCopy", "MayBeCopy", "OfAnother"]),
-            (Facts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
-            (Facts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),
-            (Facts { is_being_restored: true, ..new }, ["BeingRestored", "New", "BeingRestored"]),
+            (AdmissionFacts { is_declared_copy: true, trace: None, ..served(declared) }, ["DeclaredCopy"; 3]),
+            (AdmissionFacts { is_being_restored: true, ..served(at("here/shop")) }, ["BeingRestored"; 3]),
+            (AdmissionFacts { is_being_restored: true, ..new }, ["BeingRestored", "New", "BeingRestored"]),
         ] {
             for (applicant, expected) in [Applicant::Serve, Applicant::Other, Applicant::Dev].into_iter().zip(expected)
             {
-                let found = format!("{:?}", Standing::of(&facts, applicant));
+                let found = format!("{:?}", DatabaseStatus::of(&facts, applicant));
                 assert_eq!(found.split(['(', ' ']).next(), Some(expected), "{applicant:?} gets {found} for {facts:?}");
             }
         }

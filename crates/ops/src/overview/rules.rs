@@ -1,4 +1,4 @@
-//! When a part needs attention, and what helps. These rules read nothing.
+//! Health rules: decide when a part needs attention, and which hint to give. Does no I/O.
 
 use std::time::Duration;
 
@@ -15,27 +15,27 @@ use waljet_job::units::format_duration;
 use waljet_pipeline::journal::Holes;
 
 use super::Condition::{Attention, Stuck, Unknown};
-use super::readings::RelayReading;
-use super::{Part, Problem};
+use super::caches::RelaySample;
+use super::{Problem, SystemPart};
 use crate::PartStatus;
 use crate::consumers::ConsumerState;
 use crate::problem::{dead_letters, events, late, late_after};
-use crate::targets::monitor::{IN_OVERVIEW, Webhooks};
 use crate::targets::patterns::of_patterns;
+use crate::targets::status_tracker::{IN_OVERVIEW, Webhooks};
 
-/// A consumer stores its position only now and then, so a lag of fewer seconds says nothing.
-const NOTICEABLE: f64 = 5.0;
-/// Nobody reads a durable consumer if it has had a message for this many seconds, and no client has asked.
-const ABANDONED: f64 = 5.0;
+/// A consumer stores its position only periodically, so a smaller lag is meaningless.
+const NOTICEABLE_LAG_SECONDS: f64 = 5.0;
+/// A durable consumer counts as abandoned if a message has waited this long without any client requesting it.
+const ABANDONED_AFTER_SECONDS: f64 = 5.0;
 /// The event of a target is late after this many seconds, even if no request has failed.
-const WEBHOOK_LATE: f64 = 15.0;
+const WEBHOOK_LATE_SECONDS: f64 = 15.0;
 
-pub(super) fn unread(part: Part, name: &str, why: &Hint) -> Problem {
+pub(super) fn unread(part: SystemPart, name: &str, why: &Hint) -> Problem {
     Problem::new(part, name, Unknown, "not seen", hint!("cannot be read from here: {}", why))
 }
 
-pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
-    let problem = |condition, state, what: String| Problem::new(Part::Relay, "", condition, state, what);
+pub(super) fn of_relay(relay: &RelaySample) -> Vec<Problem> {
+    let problem = |condition, state, what: String| Problem::new(SystemPart::Relay, "", condition, state, what);
     let mut problems = Vec::new();
     if let Some(reason) = &relay.not_ready {
         problems.push(Problem { hint: relay.hint.clone(), ..problem(Stuck, "not publishing", reason.clone()) });
@@ -47,27 +47,32 @@ pub(super) fn of_relay(relay: &RelayReading) -> Vec<Problem> {
     problems
 }
 
-/// Judges the events that the stream lacks without a known reason.
+/// Returns the problem for holes: events that are missing from the stream for no known reason.
 pub(crate) fn of_holes(holes: &Holes) -> Problem {
-    Problem::new(Part::Relay, "", Stuck, "missing events", holes.describe()).hint(holes.hint.clone())
+    Problem::new(SystemPart::Relay, "", Stuck, "missing events", holes.describe()).hint(holes.hint.clone())
 }
 
-/// Judges the dead letters of the relay.
+/// Returns the problem for the relay's dead letters, if there are any.
 pub(crate) fn of_dead_letters(dead: u64, parked: u64) -> Option<Problem> {
-    (dead > 0).then(|| Problem::new(Part::Relay, "", Stuck, "dead letters", dead_letters(dead, parked)).with_events(""))
+    (dead > 0)
+        .then(|| Problem::new(SystemPart::Relay, "", Stuck, "dead letters", dead_letters(dead, parked)).with_events(""))
 }
 
-/// Judges a part that `waljet run --with` has started. One that starts or stands by has no problem.
-pub(crate) fn of_companion(status: &PartStatus) -> Option<Problem> {
+/// Returns the problem of a part started by `waljet run --with`. Starting or being a standby is not a problem.
+pub(crate) fn of_colocated_part(status: &PartStatus) -> Option<Problem> {
     let reason = status.reason.as_ref().filter(|_| !status.standby && status.code.is_some())?;
-    let (part, name) =
-        if status.name == "deliver" { (Part::Webhooks, "deliverer") } else { (Part::Consumer, "dispatcher") };
+    let (part, name) = if status.name == "deliver" {
+        (SystemPart::Webhooks, "deliverer")
+    } else {
+        (SystemPart::Consumer, "dispatcher")
+    };
     Some(Problem::new(part, "", Stuck, "stopped", hint!("the {name} beside the relay: {}", reason)))
 }
 
 pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Option<Problem> {
     let DurableConsumer { name, delivered, waiting, lag_seconds, idle_seconds, .. } = consumer;
-    let problem = |condition, state, what: String| Problem::new(Part::DurableConsumer, name, condition, state, what);
+    let problem =
+        |condition, state, what: String| Problem::new(SystemPart::DurableConsumer, name, condition, state, what);
     let seek = command(format!("seek --time TIME {} --yes", shell_option("--consumer", name)));
     if *delivered > last_sequence {
         let what =
@@ -75,36 +80,40 @@ pub(crate) fn of_durable(consumer: &DurableConsumer, last_sequence: u64) -> Opti
         return Some(problem(Stuck, "ahead of the stream", what).hint(seek));
     }
     if let Some(stuck) = consumer.stuck_on {
-        let times = stuck.deliveries.map_or_else(|| "again and again".to_owned(), |times| format!("{times} times"));
-        let what = format!("the message at sequence {} came {times}; {} in all wait", stuck.sequence, events(*waiting));
-        return Some(problem(Stuck, "stuck", what).hint("read the log of its service"));
+        let times = stuck.deliveries.map_or_else(|| "repeatedly".to_owned(), |times| format!("{times} times"));
+        let what = format!(
+            "the message at sequence {} was delivered {times}; {} in all wait",
+            stuck.sequence,
+            events(*waiting)
+        );
+        return Some(problem(Stuck, "stuck", what).hint("check the log of its service"));
     }
-    if idle_seconds.is_some_and(|idle| idle.min(*lag_seconds) >= ABANDONED) {
+    if idle_seconds.is_some_and(|idle| idle.min(*lag_seconds) >= ABANDONED_AFTER_SECONDS) {
         let what = format!("no client asks for its messages, and it is behind by {}", events(*waiting));
         return Some(problem(Stuck, "not running", what).hint("start its service"));
     }
     late(Some(*lag_seconds)).map(|what| problem(Attention, "late", what))
 }
 
-/// `unread_since` is when the first event was stored that a deliverer with the lease has not read.
+/// Returns the problems of webhooks. `unread_since` is when the active deliverer's first unread event was stored.
 pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Option<Timestamp>) -> Vec<Problem> {
     let stopped = (webhooks.owner.is_none() && webhooks.target_count > 0).then(|| no_deliverer(config, webhooks));
     let behind = unread_since.and_then(late_webhook).map(|what| {
-        Problem::new(Part::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
-            .hint("read the log of the deliverer, or ask its /readyz")
+        Problem::new(SystemPart::Webhooks, "", Attention, "late", format!("the deliverer is behind the stream: {what}"))
+            .hint("check the log of the deliverer, or its /readyz endpoint")
     });
     let of_targets = webhooks.targets.iter().filter_map(|target| of_target(&target.status));
     let of_types = webhooks.with_suspect_patterns.iter().take(IN_OVERVIEW).filter_map(of_patterns);
     let more_of_types = (webhooks.with_suspect_patterns.len() > IN_OVERVIEW).then(|| {
         let what = format!("more than these {IN_OVERVIEW} targets have a wrong type");
-        Problem::new(Part::Webhooks, "", Attention, "wrong type", what).hint(command("targets list"))
+        Problem::new(SystemPart::Webhooks, "", Attention, "wrong type", what).hint(command("targets list"))
     });
-    // Those that fail come first, so only then the others may have a problem, too.
+    // Failing targets are listed first, so unlisted targets can have problems only if the last listed one does.
     let ends_with_problem = webhooks.targets.last().is_some_and(|last| of_target(&last.status).is_some());
     let unlisted = webhooks.target_count.saturating_sub(webhooks.targets.len() as u64);
     let cut = (ends_with_problem && unlisted > 0).then(|| {
         let what = format!("{unlisted} more targets are not listed, and may have problems, too");
-        Problem::new(Part::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
+        Problem::new(SystemPart::Webhooks, "", Attention, "not listed", what).hint(command("targets list"))
     });
     let of_deliverer = stopped.into_iter().chain(behind).chain(webhooks.loss.as_deref().map(of_loss));
     let overflows = webhooks.overflowing.iter().map(|(name, count)| of_overflow(name, *count));
@@ -112,18 +121,22 @@ pub(super) fn of_webhooks(config: &Config, webhooks: &Webhooks, unread_since: Op
 }
 
 fn of_overflow(name: &str, count: u64) -> Problem {
-    let what = format!("it has {} beyond the limit for copies; these expire with the retention", events(count));
+    let what = format!(
+        "it has {} beyond the limit for copies in the database; these expire with the retention",
+        events(count)
+    );
     let [resume, remove] = ["resume", "remove"].map(|verb| command(format!("targets {verb} {}", shell_operand(name))));
     let hint = hint!("if its endpoint works again: {}; if nobody needs it: {}", resume, remove);
-    Problem::new(Part::Target, name, Attention, "events expire", what).hint(hint)
+    Problem::new(SystemPart::Target, name, Attention, "events expire", what).hint(hint)
 }
 
-/// Of a message that the deliverer has never read, nobody knows the targets.
+/// Returns the problem for lost events. The counts are partial: the targets of a message that was never read are
+/// unknown.
 fn of_loss(counts: &[(String, u64)]) -> Problem {
     let known = counts.iter().map(|(name, count)| format!("; target {name} has lost {} so far", events(*count)));
     let what = format!("events were removed before they could be delivered{}", known.collect::<String>());
     let (how, accept) = (command(format!("docs errors {EXPIRED}")), command("targets accept-gap --yes"));
-    Problem::new(Part::Webhooks, "", Attention, "lost events", what).hint(hint!(
+    Problem::new(SystemPart::Webhooks, "", Attention, "lost events", what).hint(hint!(
         "how to send them: {}; afterwards, or to do without them: {}",
         how,
         accept
@@ -131,13 +144,13 @@ fn of_loss(counts: &[(String, u64)]) -> Problem {
 }
 
 fn no_deliverer(config: &Config, webhooks: &Webhooks) -> Problem {
-    let problem = |what: &str| Problem::new(Part::Webhooks, "", Stuck, "no deliverer", what);
+    let problem = |what: &str| Problem::new(SystemPart::Webhooks, "", Stuck, "no deliverer", what);
     if config.deliver.is_used() || !matches!(config.relay.invocation.runner, Runner::Serve { .. }) {
         return problem("no deliverer runs").hint(StartDeliverer);
     }
     // A deliverer has run before, so a key exists.
     if webhooks.head.is_some() {
-        let hint = hint!("{}; if that runs already, it lacks your WALJET_DELIVER__MASTER_KEY", StartDeliverer);
+        let hint = hint!("{}; if that is already running, it lacks your WALJET_DELIVER__MASTER_KEY", StartDeliverer);
         return problem("no deliverer runs").hint(hint);
     }
     // A command does not see the secrets of the process, so it must not advise to replace the key.
@@ -149,19 +162,20 @@ fn no_deliverer(config: &Config, webhooks: &Webhooks) -> Problem {
 }
 
 fn late_webhook(stored_at: Timestamp) -> Option<String> {
-    late_after(WEBHOOK_LATE, (now().0 - stored_at.0) as f64 / 1e6)
+    late_after(WEBHOOK_LATE_SECONDS, (now().0 - stored_at.0) as f64 / 1e6)
 }
 
 pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
     let name = shell_operand(&target.name);
-    let problem = |condition, state, what: String| Problem::new(Part::Target, &target.name, condition, state, what);
+    let problem =
+        |condition, state, what: String| Problem::new(SystemPart::Target, &target.name, condition, state, what);
     let (resume, behind) =
         (command(format!("targets resume {name}")), format!("it is behind by {}", events(target.waiting)));
     let failure = target.last_reason.map(|reason| reason.explain(target.last_status)).unwrap_or_default();
     let flag = shell_option("--target", &target.name);
     Some(match (&*target.state, target.pause_cause) {
         ("paused", Some(PauseCause::Gone)) => {
-            problem(Stuck, "paused", format!("it answered with 410; {behind}")).hint(resume)
+            problem(Stuck, "paused", format!("it responded with 410; {behind}")).hint(resume)
         }
         ("paused", Some(_)) => problem(Stuck, "paused", format!("it failed for too long; {behind}")).hint(resume),
         _ if target.dead_letters > 0 => {
@@ -181,7 +195,7 @@ pub(crate) fn of_target(target: &TargetStatus) -> Option<Problem> {
     })
 }
 
-/// Writes a lag as `duration` in the page's `values.js` does.
+/// Formats a lag in the same way as `duration` in the status page's `values.js`.
 pub(super) fn lag(seconds: Option<f64>) -> Option<String> {
     let seconds = seconds?;
     let whole = format_duration(Duration::from_secs(seconds as u64));
@@ -192,7 +206,7 @@ pub(super) fn waiting(count: u64) -> Option<String> {
     Some(format!("{count} waiting"))
 }
 
-/// Says how many events of a consumer wait, and for how long if that is more than a moment.
+/// Describes a consumer's backlog: the number of waiting events, and their lag if it is noticeable.
 pub(super) fn backlog(consumer: &ConsumerState) -> Option<String> {
     // These two counts cannot be added. The messages after the position include some that are done, or in the database.
     let behind = consumer.lag_messages.filter(|messages| *messages > 0);
@@ -202,7 +216,7 @@ pub(super) fn backlog(consumer: &ConsumerState) -> Option<String> {
         (None, 0, Some(messages)) => format!("{messages} behind"),
         (None, stored, Some(messages)) => format!("{stored} waiting, {messages} behind"),
     };
-    let age = consumer.lag_seconds.filter(|seconds| *seconds >= NOTICEABLE);
+    let age = consumer.lag_seconds.filter(|seconds| *seconds >= NOTICEABLE_LAG_SECONDS);
     let age = lag(age).map(|lag| format!(", {lag}"));
     Some(count + &age.unwrap_or_default())
 }
@@ -215,7 +229,9 @@ mod tests {
 
     #[test]
     fn webhooks_are_late_after_15_seconds_whether_the_deliverer_has_read_them_or_not() {
-        for (seconds, expected) in [(5, vec![]), (16, vec![(Part::Webhooks, "late"), (Part::Target, "late")])] {
+        for (seconds, expected) in
+            [(5, vec![]), (16, vec![(SystemPart::Webhooks, "late"), (SystemPart::Target, "late")])]
+        {
             let since = Timestamp(now().0 - seconds * 1_000_000);
             let target = serde_json::json!({
                 "name": "acme", "state": "healthy", "delivered": 0, "failed_attempts": 0, "waiting": 1,
@@ -255,7 +271,7 @@ mod tests {
             stuck_on: None,
         };
         assert_eq!(state(&idle), None);
-        let behind = DurableConsumer { waiting: 1, lag_seconds: ABANDONED, ..idle.clone() };
+        let behind = DurableConsumer { waiting: 1, lag_seconds: ABANDONED_AFTER_SECONDS, ..idle.clone() };
         assert_eq!(state(&behind), Some("not running"));
         assert_eq!(state(&DurableConsumer { idle_seconds: Some(0.1), ..behind.clone() }), None);
         let stuck_on = Some(StuckMessage { sequence: 7, deliveries: Some(3) });

@@ -1,8 +1,8 @@
-//! Reads the consumers for the overview, the status and the metrics.
+//! Tracks the state of the consumers for the overview, the status and the metrics.
 //!
-//! A relay watches those of `consumers.databases` and of its own dispatcher all the time, and has metrics for them. The
-//! services do not do this themselves, because a service that has stopped cannot report its lag. Without a dispatcher,
-//! the relay's own database may have no consumers at all, so it is read only when somebody asks.
+//! A relay continuously polls ("watches") the consumers in `consumers.databases` and those of its own dispatcher, and
+//! exports metrics for them. The services do not export these themselves, because a stopped service cannot report its
+//! lag. Without a dispatcher, the relay's own database may have no consumers, so it is read only on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,24 +16,28 @@ use waljet_postgres::ConnectOptions;
 use waljet_postgres::error::PRIVILEGE;
 
 use super::Consumers;
-use super::reading::{self, ConsumerState, WorkersState, database_name};
-use crate::cache::{Cache, Reader, Schedule};
+use super::reader::{self, ConsumerState, WorkersState, database_name};
+use crate::cache::{Cache, RefreshSchedule, SampleReader};
 use crate::metrics::{Families, Metric};
-use crate::problem::why_unread;
+use crate::problem::explain_read_failure;
 use crate::streams::Streams;
 
-/// The longest pause between two readings of a watched database.
-const INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum interval between two reads of a watched database.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// For so long after somebody has asked for the overview or the metrics, the waiting events are counted.
-const INTEREST: Duration = Duration::from_secs(300);
+/// Waiting events are counted for this long after the last request for the overview or the metrics.
+const COUNTING_PERIOD: Duration = Duration::from_secs(300);
 
 const GAUGES: [Metric<ConsumerState>; 6] = [
-    ("waljet_consumer_running", "1 if a process works for the consumer.", |of| Some(of.owner.is_some().into())),
-    ("waljet_consumer_lag_seconds", "The age of the oldest event without an effect.", |of| of.lag_seconds),
-    ("waljet_consumer_lag_messages", "Messages from the consumer's next one on.", |of| Some(of.lag_messages? as f64)),
+    ("waljet_consumer_running", "1 if a process is running the consumer.", |of| Some(of.owner.is_some().into())),
+    ("waljet_consumer_lag_seconds", "The age of the oldest unprocessed event.", |of| of.lag_seconds),
+    (
+        "waljet_consumer_lag_messages",
+        "Messages from the consumer's next unread message to the end of the stream.",
+        |of| Some(of.lag_messages? as f64),
+    ),
     ("waljet_consumer_waiting_events", "Events that wait in the consumer's database.", |of| Some(of.waiting as f64)),
-    ("waljet_consumer_dead_letters", "Events that are not tried any more.", |of| Some(of.dead_letters as f64)),
+    ("waljet_consumer_dead_letters", "Failed events that are no longer retried.", |of| Some(of.dead_letters as f64)),
     ("waljet_consumer_gap", "1 if the stream may have lost events that the consumer has not read.", |of| {
         of.gap.map(|_| 1.0).or(of.lag_messages.map(|_| 0.0))
     }),
@@ -75,76 +79,77 @@ pub(crate) struct AllConsumers {
     pub(crate) unread: Vec<Hint>,
 }
 
-/// Has the last reading of each database that `waljet consumers` lists.
-pub(crate) struct ConsumerMonitor {
-    databases: Vec<Database>,
-    interest: Interest,
+/// Caches the latest state of the consumers in each database that `waljet consumers` lists.
+pub(crate) struct ConsumerStatusTracker {
+    databases: Vec<TrackedDatabase>,
+    count_demand: CountDemand,
 }
 
-/// When somebody has last wanted the numbers of waiting events. Counting reads the stream, so it is not done in vain.
+/// When the counts of waiting events were last requested. Counting reads the stream, so it happens only on demand.
 #[derive(Clone, Default)]
-struct Interest(Arc<Mutex<Option<Instant>>>);
+struct CountDemand(Arc<Mutex<Option<Instant>>>);
 
-impl Interest {
-    fn lasts(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < INTEREST)
+impl CountDemand {
+    fn is_active(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < COUNTING_PERIOD)
     }
 }
 
-struct Database {
+struct TrackedDatabase {
     name: String,
-    cache: Cache<Snapshot>,
+    cache: Cache<ConsumerSample>,
     is_watched: bool,
-    /// Whether it is that of `postgres.url`.
+    /// Whether this is the database of `postgres.url`.
     is_own: bool,
 }
 
-/// One reading of a database: what could be read, and why the rest could not.
+/// One sample of a database: the consumers that could be read, and the error that prevented reading the rest.
 #[derive(Clone)]
-struct Snapshot {
+struct ConsumerSample {
     consumers: Vec<ConsumerState>,
     fault: Option<DatabaseFault>,
 }
 
-impl ConsumerMonitor {
-    /// Reads the `watched` databases all the time, and the others only for the overview.
+impl ConsumerStatusTracker {
+    /// Polls the `watched` databases continuously, and reads the others only for the overview.
     pub(crate) fn start(config: &Config, watched: &[ConnectOptions]) -> Self {
-        let interest = Interest::default();
+        let count_demand = CountDemand::default();
         let start = |database: ConnectOptions| {
-            let interest = interest.clone();
+            let count_demand = count_demand.clone();
             let (name, streams) = (database_name(&database), Streams::new(config));
             let is_watched = watched.iter().any(|watched| database_name(watched) == name);
-            let schedule = if is_watched { Schedule::Every(INTERVAL) } else { Schedule::OnDemand };
+            let schedule =
+                if is_watched { RefreshSchedule::Every(REFRESH_INTERVAL) } else { RefreshSchedule::OnDemand };
             let is_logged = is_watched && config.consumer_databases.iter().any(|named| database_name(named) == name);
             let is_own = name == database_name(&config.relay.source.connect);
             let new_reader = move || {
-                let reader = reading::Reader::new(&database, streams.clone());
-                DatabaseReader { reader, interest: interest.clone(), is_watched, is_logged, last_code: None }
+                let reader = reader::ConsumerReader::new(&database, streams.clone());
+                DatabaseReader { reader, count_demand: count_demand.clone(), is_watched, is_logged, last_code: None }
             };
-            Database { name, cache: Cache::start(schedule, new_reader), is_watched, is_own }
+            TrackedDatabase { name, cache: Cache::start(schedule, new_reader), is_watched, is_own }
         };
         let databases = Consumers::new(config, None).databases.into_iter().map(start).collect();
-        Self { databases, interest }
+        Self { databases, count_demand }
     }
 
-    /// Lets the next readings count the waiting events.
+    /// Makes the following reads count the waiting events.
     pub(crate) fn want_counts(&self) {
-        *self.interest.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.count_demand.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Returns fresh readings of all databases.
+    /// Returns the current consumers of all databases.
     pub(crate) async fn read(&self) -> AllConsumers {
         let started: Vec<_> = self.databases.iter().map(|database| database.cache.read()).collect();
         let mut all = AllConsumers::default();
-        for (database, reading) in self.databases.iter().zip(started) {
-            let why_unread = match reading.await {
-                Ok(Snapshot { consumers, fault }) => {
+        for (database, sample) in self.databases.iter().zip(started) {
+            let explain_read_failure = match sample.await {
+                Ok(ConsumerSample { consumers, fault }) => {
                     all.consumers.extend(consumers);
                     fault.map(|fault| fault.message)
                 }
                 Err(why) => Some(why),
             };
-            all.unread.extend(why_unread.map(|why| hint!("{}: {}", database.name, why)));
+            all.unread.extend(explain_read_failure.map(|why| hint!("{}: {}", database.name, why)));
         }
         all
     }
@@ -156,9 +161,9 @@ impl ConsumerMonitor {
         }
     }
 
-    /// Answers from memory. `None` until a watched database has been read.
+    /// Returns the cached status without I/O. `None` until a watched database has been read.
     pub(crate) fn status(&self) -> Option<ConsumersStatus> {
-        let watched = self.last_readings(|database, _| database.is_watched);
+        let watched = self.last_samples(|database, _| database.is_watched);
         (!watched.is_empty()).then(|| ConsumersStatus {
             consumer_faults: watched.values().filter_map(|snapshot| snapshot.fault.clone()).collect(),
             consumers: watched.into_values().flat_map(|snapshot| snapshot.consumers).collect(),
@@ -167,14 +172,14 @@ impl ConsumerMonitor {
 
     pub(crate) fn write_metrics(&self, text: &mut String) {
         let watched =
-            self.last_readings(|database, snapshot| database.is_watched || database.is_own && snapshot.shows_use());
+            self.last_samples(|database, snapshot| database.is_watched || database.is_own && snapshot.shows_use());
         if watched.is_empty() {
             return;
         }
         let (mut gauges, mut causes, mut readable) =
             (Families::new(&GAUGES), Families::new(&CAUSES), Families::new(&READABLE));
         let mut handlers = Families::new(&OF_HANDLER);
-        for (database, Snapshot { consumers, fault }) in &watched {
+        for (database, ConsumerSample { consumers, fault }) in &watched {
             readable.add(&[("database", database)], &fault.is_none());
             for consumer in consumers {
                 let (name, database) = (("consumer", &*consumer.name), ("database", *database));
@@ -196,52 +201,56 @@ impl ConsumerMonitor {
         readable.write(text);
     }
 
-    /// Returns the last reading of each wanted database, by its name.
-    fn last_readings(&self, is_wanted: impl Fn(&Database, &Snapshot) -> bool) -> BTreeMap<&str, Snapshot> {
-        let readings = self.databases.iter().filter_map(|database| {
+    /// Returns the latest sample of each wanted database, by database name.
+    fn last_samples(
+        &self,
+        is_wanted: impl Fn(&TrackedDatabase, &ConsumerSample) -> bool,
+    ) -> BTreeMap<&str, ConsumerSample> {
+        let samples = self.databases.iter().filter_map(|database| {
             let snapshot = database.cache.last()?.result.as_ref().ok()?.clone();
             is_wanted(database, &snapshot).then_some((&*database.name, snapshot))
         });
-        readings.collect()
+        samples.collect()
     }
 }
 
-impl Snapshot {
-    /// Returns whether the database has consumers. A privilege is missed only for tables that have some.
+impl ConsumerSample {
+    /// Returns whether the database has consumers. A privilege error occurs only if the tables contain consumers.
     fn shows_use(&self) -> bool {
         !self.consumers.is_empty() || self.fault.as_ref().is_some_and(|fault| fault.code == PRIVILEGE)
     }
 }
 
 struct DatabaseReader {
-    reader: reading::Reader,
-    interest: Interest,
+    reader: reader::ConsumerReader,
+    count_demand: CountDemand,
     is_watched: bool,
     /// The faults of `consumers.databases` are logged. Relay and dispatcher log those of their own databases.
     is_logged: bool,
-    /// The code of the last reading's fault, so that a fault that lasts is logged once.
+    /// The error code of the previous read, so that a persistent error is logged only once.
     last_code: Option<Code>,
 }
 
-impl Reader for DatabaseReader {
-    type Value = Snapshot;
+impl SampleReader for DatabaseReader {
+    type Value = ConsumerSample;
 
-    /// Never fails: without NATS, the snapshot still has all that the database knows.
-    async fn read(&mut self) -> Result<Snapshot, Fault> {
+    /// Never fails: if NATS is unreachable, the sample still contains everything from the database.
+    async fn read(&mut self) -> Result<ConsumerSample, Fault> {
         let (consumers, fault) =
-            if self.interest.lasts() { self.reader.read_and_count().await } else { self.reader.read().await };
+            if self.count_demand.is_active() { self.reader.read_and_count().await } else { self.reader.read().await };
         let database = database_name(&self.reader.database);
         if let Some(fault) = fault.as_ref().filter(|fault| self.is_logged && self.last_code != Some(fault.code)) {
             let (error, hint) = (fault.summary(), fault.printed_hint().map(display));
             tracing::warn!(database, code = %fault.code, error, hint, "consumers cannot be read; retrying");
         }
         self.last_code = fault.as_ref().map(|fault| fault.code);
-        let fault = fault.map(|fault| DatabaseFault { database, code: fault.code, message: why_unread(&fault) });
-        Ok(Snapshot { consumers, fault })
+        let fault =
+            fault.map(|fault| DatabaseFault { database, code: fault.code, message: explain_read_failure(&fault) });
+        Ok(ConsumerSample { consumers, fault })
     }
 
-    /// A watched database is never left alone, so that its metrics stay fresh.
-    fn is_an_answer(&self, snapshot: &Snapshot) -> bool {
+    /// Reads of a watched database never back off, so that its metrics stay fresh.
+    fn is_response(&self, snapshot: &ConsumerSample) -> bool {
         self.is_watched || snapshot.fault.is_none()
     }
 }

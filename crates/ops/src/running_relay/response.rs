@@ -1,6 +1,6 @@
 //! The status of a running relay, as its admin endpoint sends it.
 //!
-//! That relay may be of another release. So members may be missing, and those that are not known here are passed on.
+//! The relay may be from another release. So fields may be missing, and unknown fields are passed through.
 
 #![allow(missing_docs, reason = "the members are those of the relay's own status")]
 
@@ -44,8 +44,8 @@ impl RunningRelay {
         self.with_details_parsed_again()
     }
 
-    /// Takes the counts of a newer reading. The relay's are from a cache, so they can lack a dead letter that the
-    /// problems in the same status name.
+    /// Overwrites the consumer counts with newer ones. The relay's counts are cached, so they can lack a dead letter
+    /// that the problems in the same status mention.
     pub(crate) fn with_counts_of(mut self, consumers: &[ConsumerState]) -> Self {
         for cached in self.whole.get_mut("consumers").and_then(Value::as_array_mut).into_iter().flatten() {
             let is_same = |new: &&ConsumerState| cached["name"] == new.name && cached["database"] == new.database;
