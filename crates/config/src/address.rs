@@ -1,34 +1,34 @@
-//! Where a database is, in a form that two processes can compare without connecting.
+//! The normalized address of a database, which two processes can compare without connecting to it.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use waljet_postgres::Conninfo;
 
-/// The usual ways to write the server of this machine.
-const LOCAL: [&str; 5] = ["127.0.0.1", "::1", "/var/run/postgresql", "/run/postgresql", "/tmp"];
+/// Common ways to refer to the local server. All are normalized to `localhost`.
+const LOCAL_HOSTS: [&str; 5] = ["127.0.0.1", "::1", "/var/run/postgresql", "/run/postgresql", "/tmp"];
 
-/// The address of a database, without the login. The variables of libpq may give only a part of it.
+/// The address of a database, without credentials. It may be partial if it comes from libpq's environment variables.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 pub struct Address {
-    /// `host:port` of each server, with commas between them.
+    /// The `host:port` of each server, separated by commas.
     pub servers: Option<String>,
     /// The name of the database.
     pub name: Option<String>,
 }
 
 impl Address {
-    /// Returns the address to which these options lead.
+    /// Returns the address that these options connect to. As in libpq, the database name defaults to the role name.
     pub(crate) fn of(options: &Conninfo) -> Self {
         let name = options.get("dbname").or(options.get("user")).map(str::to_owned);
         Self { name, ..Self::as_written(options) }
     }
 
-    /// The same, but the role does not stand for a database that is left out.
+    /// Returns the address as written in the options, without defaulting the database name to the role name.
     pub(crate) fn as_written(options: &Conninfo) -> Self {
         let ports = options.get("port").unwrap_or_default().split(',').cycle();
         let server = |(host, port): (&str, &str)| {
-            let host = if LOCAL.contains(&host) { "localhost" } else { host };
+            let host = if LOCAL_HOSTS.contains(&host) { "localhost" } else { host };
             let host = if host.starts_with('/') { host.to_owned() } else { host.to_ascii_lowercase() };
             format!("{host}:{}", if port.is_empty() { "5432" } else { port })
         };
@@ -46,7 +46,7 @@ impl Address {
         self.servers.as_ref().is_some_and(|servers| servers.contains(','))
     }
 
-    /// Returns whether `other` has each part that this address has.
+    /// Returns whether `other` matches every part of this address that is set.
     pub(crate) fn fits(&self, other: &Self) -> bool {
         (self.servers.is_none() || self.servers == other.servers) && (self.name.is_none() || self.name == other.name)
     }

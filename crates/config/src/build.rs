@@ -1,4 +1,4 @@
-//! Builds the options from checked values.
+//! Builds the typed options of each component from the validated configuration values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,17 +20,18 @@ use waljet_relay::{
 
 use super::opentelemetry::{self, Ignored};
 use super::origin::ValueOrigin;
-use super::resolve::{Effective, Entry};
-use super::servers::Servers;
-use super::value::Value;
+use super::resolve::{Effective, ResolvedKey};
+use super::servers::ServerSelection;
+use super::value::ConfigValue;
 use super::values::column_names;
-use super::{Config, Log, check, deliver, libpq, otlp, templates};
+use super::{Config, LogConfig, check, deliver, libpq, otlp, templates};
 
-/// Builds the result from values that have been checked.
+/// Builds the [`Config`] from values that have passed validation.
 pub(super) fn build(values: &Effective) -> Config {
     let route = check::route(values).expect("the templates were checked");
     let (mut headers, deliver) = (build_headers(values), deliver::build(values));
-    // This header decides which customer gets the event. A service may copy a row's headers from a request.
+    // This header decides which customer receives the event. It must come from the column, because a service may copy a
+    // row's headers from an untrusted request.
     if deliver.is_used() && headers.tenant_id == FromColumn::Unclaimed {
         headers.tenant_id = FromColumn::Always;
     }
@@ -58,7 +59,7 @@ pub(super) fn build(values: &Effective) -> Config {
             row_headers: outbox.message_prefix.is_some()
                 || outbox.tables.iter().any(|table| table.columns.headers.is_some()),
             atomic: values.is("publisher.mode", "atomic"),
-            // The stream of a built-in server is ours alone.
+            // Nobody else manages the stream of the built-in server, so waljet may always write its metadata.
             notes: values.bool("nats.notes") || values.has_own_nats,
             ..StreamOptions::default()
         },
@@ -137,8 +138,8 @@ pub(super) fn build(values: &Effective) -> Config {
         },
         retry: RetryOptions { min: values.duration("retry.initial"), max: values.duration("retry.max") },
         timer_mode: match values.value("outbox.timers") {
-            Some(Value::Bool(true)) => TimerMode::On,
-            Some(Value::Bool(false)) => TimerMode::Off,
+            Some(ConfigValue::Bool(true)) => TimerMode::On,
+            Some(ConfigValue::Bool(false)) => TimerMode::Off,
             _ => TimerMode::Auto,
         },
         outbox,
@@ -158,7 +159,7 @@ pub(super) fn build(values: &Effective) -> Config {
     Config {
         dispatch: crate::dispatch::build(values, &relay),
         relay,
-        servers: Servers::of(values),
+        servers: ServerSelection::of(values),
         redact: values.list("dead_letter.redact"),
         consumer_databases: libpq::databases(values, "consumers.databases"),
         standby_is_ready: false,
@@ -172,14 +173,16 @@ pub(super) fn build(values: &Effective) -> Config {
         admin_token: values.token("admin.token"),
         redacts_all: false,
         admin_is_open: false,
-        log: Log { format: values.text("log.format"), level: values.text("log.level") },
+        log: LogConfig { format: values.text("log.format"), level: values.text("log.level") },
     }
 }
 
-/// Returns the optional columns of each table that only its preset names.
+/// Returns, for each table, the optional columns that are named only by its preset and may therefore not exist.
 fn assumed(values: &Effective) -> Vec<Vec<String>> {
     let of_preset = |path: String| match values.entry(&path)? {
-        Entry { origin: ValueOrigin::Preset(_), value: Some(Value::Text(column)), .. } => Some(column.clone()),
+        ResolvedKey { origin: ValueOrigin::Preset(_), value: Some(ConfigValue::Text(column)), .. } => {
+            Some(column.clone())
+        }
         _ => None,
     };
     let names = ["headers", "tenant_id", "schema_version", "sequence", "xid", "created_at"];
@@ -220,7 +223,8 @@ fn build_source(values: &Effective, outbox: &OutboxOptions, assumed: &[Vec<Strin
         streaming: values.bool("postgres.streaming"),
         wait_until_visible: values.bool("postgres.wait_until_visible"),
         heartbeat: values.duration("postgres.heartbeat"),
-        // A standby takes over as soon as with polling. With a window, each needless reconnect would decode all of it.
+        // A short timeout lets a standby take over as quickly as with polling. It is not used with a replay window,
+        // because each unnecessary reconnect would decode the whole window again.
         default_sender_timeout: values.duration("replay.window").is_zero().then_some(LEASE),
         ..SourceOptions::new(connect, values.text("postgres.slot"), values.text("postgres.publication"), tables)
     };
@@ -255,7 +259,7 @@ fn build_headers(values: &Effective) -> HeaderOptions {
     }
 }
 
-/// The keys of the columns that events are made of.
+/// The `outbox.columns` keys of the columns that make up an event.
 const COLUMN_KEYS: [&str; 10] = [
     "id",
     "aggregate_type",
@@ -371,7 +375,7 @@ fn build_nats(values: &Effective) -> NatsOptions {
     }
 }
 
-/// Takes the one way to log in that is set.
+/// Returns the NATS authentication method that is configured. Validation has ensured that there is at most one.
 fn build_auth(values: &Effective) -> Auth {
     let secret = |path| values.secret(path);
     if let Some(file) = values.path("nats.credentials") {

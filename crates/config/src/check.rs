@@ -1,4 +1,4 @@
-//! Checks combinations of keys, and values that have a syntax of their own.
+//! Validates combinations of keys, and values that have their own syntax, such as URLs and templates.
 
 mod bounds;
 mod filter_tree;
@@ -17,12 +17,12 @@ use super::libpq;
 use super::origin::ValueOrigin;
 use super::resolve::{Effective, TABLES};
 use super::token;
-use super::value::{Value, table_text};
+use super::value::{ConfigValue, table_text};
 use super::values::column_names;
 use crate::secret::{Printable, has_ambiguous_comma, has_split_url, port_of, printable_urls};
 
-/// Ways to log in to NATS, of which one can be used.
-const LOGINS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
+/// The NATS authentication methods, which are mutually exclusive.
+const AUTH_KEYS: [&str; 4] = ["nats.credentials", "nats.nkey", "nats.token", "nats.user"];
 
 /// Adds all faults in combinations of keys. A key with an invalid value counts as set.
 pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
@@ -34,7 +34,7 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     }
     outbox(values, faults);
     subjects_and_headers(values, faults);
-    types_of_rules(values, faults);
+    rule_type_patterns(values, faults);
     cloud_events(values, faults);
     polling::check(values, faults);
     retention(values, faults);
@@ -50,7 +50,7 @@ pub(crate) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     faults.extend(log_level(values));
 }
 
-/// Reads the templates of the subjects, and the rules.
+/// Parses the subject templates and the routing rules.
 pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     let text = |path: &str| effective.plain(path);
     let refuse = text("route.unsafe_token").as_deref() == Some("refuse");
@@ -82,20 +82,20 @@ pub(crate) fn route(effective: &Effective) -> Result<Route, InvalidTemplate> {
     route.with(own, rules)
 }
 
-/// The array of rules.
+/// The path of the array of routing rules.
 const RULES: &str = "route.rules";
 
-/// Returns the outbox tables, each with the path of the section that it is in.
+/// Returns the outbox tables, each with the path of its configuration section.
 pub(crate) fn tables(effective: &Effective) -> Vec<(String, TableName)> {
     let further = (0..effective.count(TABLES)).map(|number| format!("{TABLES}.{number}"));
     let table = |section: String| match effective.value(&format!("{section}.table")) {
-        Some(Value::Table(table)) => Some((section, table.clone())),
+        Some(ConfigValue::Table(table)) => Some((section, table.clone())),
         _ => None,
     };
     std::iter::once("outbox".to_owned()).chain(further).filter_map(table).collect()
 }
 
-/// The database is given completely, either as a URL or in separate keys.
+/// Checks that the database is fully specified, either as a URL or in separate keys.
 fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
     let of_libpq = |part: &str| values.entry(part).is_some_and(|entry| matches!(entry.origin, ValueOrigin::Libpq(_)));
     let parts: Vec<&str> = libpq::parts().filter(|part| values.is_set(part)).collect();
@@ -117,10 +117,12 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
     for part in ["postgres.host", "postgres.user", "postgres.dbname"] {
         if values.plain(part).is_some_and(|text| text.contains("://") || text.contains("password=")) {
             let what = "expected a name, found a URL or a connection string";
-            faults.push(values.wrong(part, what).hint("set postgres.url to it"));
+            faults.push(
+                values.invalid_value(part, what).hint("put the URL or connection string in postgres.url instead"),
+            );
         }
     }
-    // The URL may have the other half.
+    // The URL may specify the other one of the certificate and its key.
     if !libpq::options(values).is_ok_and(|all| all.get("sslcert").and(all.get("sslkey")).is_some()) {
         faults.extend(values.needs("postgres.sslcert", "postgres.sslkey"));
         faults.extend(values.needs("postgres.sslkey", "postgres.sslcert"));
@@ -128,51 +130,55 @@ fn postgres(values: &Effective, faults: &mut Vec<Fault>) {
     let [hosts, ports] = ["postgres.host", "postgres.port"].map(|path| values.list(path).len());
     if hosts > 0 && ports > 1 && ports != hosts {
         let what = format!("expected one port or one for each of {hosts} hosts, found {ports}");
-        faults.push(values.wrong("postgres.port", &what));
+        faults.push(values.invalid_value("postgres.port", &what));
     }
-    if let Some(Value::Urls(urls)) = values.value("postgres.url") {
+    if let Some(ConfigValue::Urls(urls)) = values.value("postgres.url") {
         let url = urls.concat();
         let known = ["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme));
-        let place = url.rsplit('@').next().unwrap_or_default();
-        if known && place.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
+        let host_and_path = url.rsplit('@').next().unwrap_or_default();
+        if known && host_and_path.split_once('#').is_some_and(|(before, _)| before.ends_with(char::is_whitespace)) {
             let what = "expected a URL, found a comment after it";
-            let hint = "remove the comment: in a file of environment variables, it needs a line of its own";
-            faults.push(values.wrong("postgres.url", what).hint(hint));
+            let hint = "remove the comment, or move it to its own line in the environment file";
+            faults.push(values.invalid_value("postgres.url", what).hint(hint));
         }
         if !known && (url.contains("://") || !url.contains('=')) {
             let found = Printable::new(&url).shown;
             let what = format!("expected postgres://user@host:5432/database or key=value pairs, found {found:?}");
-            faults.push(values.wrong("postgres.url", &what));
+            faults.push(values.invalid_value("postgres.url", &what));
         }
     }
 }
 
-/// There is a source of events, and the columns exist that headers and subjects need.
+/// Checks that there is a source of events, and that the columns needed for headers and subjects exist.
 fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
     let (tables, messages) = (tables(values), values.value("outbox.message_prefix"));
     for number in 0..values.count(TABLES) {
         let path = format!("{TABLES}.{number}.table");
-        faults.extend(values.missing(&path, "which table it is"));
+        faults.extend(values.missing(&path, "the name of the outbox table"));
     }
     let mut named = HashSet::new();
     for (section, table) in &tables {
         if !named.insert(table) {
-            let what = format!("{} is named twice", table_text(table));
-            faults.push(values.conflict_text(&format!("{section}.table"), &what));
+            let what = format!("{} is listed twice as an outbox table", table_text(table));
+            faults.push(values.conflict_because(&format!("{section}.table"), &what));
         }
     }
     if tables.is_empty() && messages.is_none() && !values.faulty.iter().any(|path| path.ends_with(".table")) {
-        let what = "without a table, outbox.message_prefix has to say which messages are events";
-        faults.push(values.conflict_text("outbox.table", what));
+        let what =
+            "there is no source of events; set a table, or set outbox.message_prefix to publish logical messages";
+        faults.push(values.conflict_because("outbox.table", what));
     }
     if values.is("outbox.message_prefix", "waljet") {
-        let what = "expected another prefix than \"waljet\", which is the relay's own";
-        faults.push(values.wrong("outbox.message_prefix", what));
+        let what = "expected another prefix than \"waljet\", which is reserved for the relay's own messages";
+        faults.push(values.invalid_value("outbox.message_prefix", what));
     }
     for (section, _) in &tables {
         let path = format!("{section}.columns.renamed");
         if values.list(&path).iter().any(|item| !item.contains('|')) {
-            faults.push(values.wrong(&path, "expected the present and the earlier name, such as \"region|area\""));
+            faults.push(
+                values
+                    .invalid_value(&path, "expected the current and the previous column name, such as \"region|area\""),
+            );
         }
     }
     for (section, _) in tables.iter().filter(|(section, _)| values.is(&format!("{section}.columns.aggregate_type"), ""))
@@ -180,8 +186,11 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         let Some(path) = &bounds::template_key(values, section) else { continue };
         let template = values.plain(path).and_then(|text| text.parse::<Template>().ok());
         if template.is_some_and(|template| template.needs_aggregate_type()) {
-            let absent = format!("{section}.columns.aggregate_type is \"\": there is no such column");
-            faults.push(values.conflict_text(path, &absent).hint("use {event_type}, which is the whole type"));
+            let absent =
+                format!("it needs a column that the table does not have: {section}.columns.aggregate_type is \"\"");
+            faults.push(
+                values.conflict_because(path, &absent).hint("use only {event_type}, which holds the full event type"),
+            );
         }
     }
     if tables.len() != 1 || messages.is_some() {
@@ -193,30 +202,31 @@ fn outbox(values: &Effective, faults: &mut Vec<Fault>) {
         if !values.is(&column, "") {
             continue;
         }
-        let absent = format!("{column} is \"\": there is no such column");
+        let absent = format!("it needs a column that the table does not have: {column} is \"\"");
         if values.bool(&header) {
-            faults.push(values.conflict_text(&header, &absent));
+            faults.push(values.conflict_because(&header, &absent));
         }
         if subject.contains(&format!("{{{name}}}")) {
-            faults.push(values.conflict_text("route.subject", &absent));
+            faults.push(values.conflict_because("route.subject", &absent));
         }
     }
 }
 
-/// A rule compares single columns, whose values may have any character. So only a foreign wildcard is a sure mistake.
-fn types_of_rules(values: &Effective, faults: &mut Vec<Fault>) {
+/// Checks the type patterns of routing rules. Column values may contain any character, so the only certain mistake is a
+/// wildcard in another syntax, such as NATS's `>`.
+fn rule_type_patterns(values: &Effective, faults: &mut Vec<Fault>) {
     for number in 0..values.count(RULES) {
         for path in ["aggregate_type", "event_type"].map(|key| format!("{RULES}.{number}.{key}")) {
             for pattern in values.list(&path) {
                 if let Err(why @ InvalidPattern::Wildcard) = check_pattern(&pattern) {
-                    faults.push(values.wrong_pattern(&path, &pattern, why));
+                    faults.push(values.invalid_pattern(&path, &pattern, why));
                 }
             }
         }
     }
 }
 
-/// The templates are valid, and so are the headers that every event gets.
+/// Checks the subject templates, the routing rules, and the headers that every event gets.
 fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     let before = faults.len();
     let is_template = |path: &&String| path.ends_with(".subject") && !path.ends_with(".columns.subject");
@@ -224,7 +234,7 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
         let template = values.plain(path).unwrap_or_default();
         if let Some(error) = (!template.is_empty()).then(|| bounds::check_template(values, &template).err()).flatten() {
             let what = format!("expected a template such as outbox.{{event_type}}, found {template:?}");
-            faults.push(values.wrong(path, &what).cause(error));
+            faults.push(values.invalid_value(path, &what).cause(error));
         }
     }
     let sections: Vec<String> = tables(values).into_iter().map(|(section, _)| section).collect();
@@ -232,7 +242,8 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     if faults.len() == before
         && let Err(error) = route(values)
     {
-        let fault = values.wrong("route.subject", "expected subjects that one stream can take").cause(error);
+        let fault =
+            values.invalid_value("route.subject", "expected subjects that a single stream can capture").cause(error);
         faults.push(fault.hint("give all templates the same first token, or list their prefixes in route.subjects"));
     }
     super::templates::check(values, &sections, faults);
@@ -242,7 +253,7 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
         if drops && values.is_set(&subject) {
             faults.push(values.conflict(&subject, &drop));
         } else if !drops {
-            faults.extend(values.missing(&subject, "where these events go, unless drop = true"));
+            faults.extend(values.missing(&subject, "the subject for matching events, unless drop = true"));
         }
         let (column, wanted) = (format!("{RULES}.{number}.column"), format!("{RULES}.{number}.values"));
         if values.is_set(&column) {
@@ -253,17 +264,17 @@ fn subjects_and_headers(values: &Effective, faults: &mut Vec<Fault>) {
     }
     let content_type = values.plain("headers.content_type");
     if content_type.is_some_and(|text| !row_headers::is_value(&text)) {
-        faults.push(values.wrong("headers.content_type", "expected a string without control characters"));
+        faults.push(values.invalid_value("headers.content_type", "expected a string without control characters"));
     }
     for (column, name) in values.named_columns("headers.columns") {
         if let Err(error) = row_headers::check_name(&name) {
-            let what = format!("column {column:?} cannot be header {name:?}");
-            faults.push(values.wrong("headers.columns", &what).cause(error));
+            let what = format!("column {column:?} cannot be sent as header {name:?}");
+            faults.push(values.invalid_value("headers.columns", &what).cause(error));
         }
     }
 }
 
-/// CloudEvents need a source, and valid attribute names.
+/// Checks that CloudEvents have a source and valid attribute names.
 fn cloud_events(values: &Effective, faults: &mut Vec<Fault>) {
     if values.is("cloudevents.mode", "off") {
         return;
@@ -271,7 +282,7 @@ fn cloud_events(values: &Effective, faults: &mut Vec<Fault>) {
     faults.extend(values.missing("cloudevents.source", "where the events come from, such as /shop/orders"));
     let source = values.plain("cloudevents.source").unwrap_or_default();
     if !source.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte)) {
-        faults.push(values.wrong("cloudevents.source", &format!("expected a URI reference, found {source:?}")));
+        faults.push(values.invalid_value("cloudevents.source", &format!("expected a URI reference, found {source:?}")));
     }
     for (column, name) in values.named_columns("cloudevents.extensions") {
         if !is_extension(&name) {
@@ -279,36 +290,37 @@ fn cloud_events(values: &Effective, faults: &mut Vec<Fault>) {
                 "expected up to 20 lower-case letters and digits, and not the name of a built-in attribute, \
                  found {name:?} for column {column:?}"
             );
-            faults.push(values.wrong("cloudevents.extensions", &what));
+            faults.push(values.invalid_value("cloudevents.extensions", &what));
         }
     }
 }
 
-/// Cleanup needs a checkpoint, and a partition covers whole hours because its name contains the hour.
+/// Checks `[retention]`. Cleanup needs a checkpoint, and a partition covers whole hours because its name has the hour.
 fn retention(values: &Effective, faults: &mut Vec<Fault>) {
     if !values.is("retention.mode", "off") && values.is("checkpoint.store", "none") {
         let what = "cleanup needs the stored checkpoint to know which rows it may remove, but checkpoint.store is \
                     \"none\"";
-        faults.push(values.conflict_text("retention.mode", what));
+        faults.push(values.conflict_because("retention.mode", what));
     }
     let has_journal = values.bool("checkpoint.journal") && values.is("checkpoint.store", "postgres");
     if values.bool("retention.stream") && !has_journal {
-        let what = "it needs the journal, which checkpoint.journal or checkpoint.store turns off";
-        faults.push(values.conflict_text("retention.stream", what));
+        let what = "it needs the journal (the relay's record of published events), which requires \
+                    checkpoint.journal = true and checkpoint.store = \"postgres\"";
+        faults.push(values.conflict_because("retention.stream", what));
     }
     if values.bool("retention.detach") && !values.is("retention.mode", "partitions") {
-        faults.push(values.conflict_text("retention.detach", "it needs retention.mode = \"partitions\""));
+        faults.push(values.conflict_because("retention.detach", "it needs retention.mode = \"partitions\""));
     }
     let hours = |period: &std::time::Duration| period.as_secs().is_multiple_of(3600) && period.subsec_nanos() == 0;
     if let Some(period) = values.duration_if("retention.partition").filter(|period| !hours(period)) {
         let what = format!("expected whole hours, found {}", format_duration(period));
-        faults.push(values.wrong("retention.partition", &what));
+        faults.push(values.invalid_value("retention.partition", &what));
     }
 }
 
-/// There is at most one login method, it is complete, and URLs and names are valid for NATS.
+/// Checks that there is at most one authentication method, that it is complete, and that NATS URLs and names are valid.
 fn nats(values: &Effective, faults: &mut Vec<Fault>) {
-    let logins: Vec<&str> = LOGINS.into_iter().filter(|login| values.is_set(login)).collect();
+    let logins: Vec<&str> = AUTH_KEYS.into_iter().filter(|login| values.is_set(login)).collect();
     faults.extend(logins.windows(2).map(|pair| values.conflict(pair[0], pair[1])));
     for (key, other) in [
         ("nats.password", "nats.user"),
@@ -325,15 +337,15 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
     let urls = values.urls("nats.url");
     let encode = "in a user, password or token, write , as %2C, / as %2F, ? as %3F, # as %23 and @ as %40";
     if has_split_url(&urls) {
-        faults.push(values.wrong("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
+        faults.push(values.invalid_value("nats.url", "a URL contains a comma, but commas separate URLs").hint(encode));
     } else if has_ambiguous_comma(&urls) {
         let what = "expected nats:// or tls:// after a comma, found another scheme or the rest of a password";
-        faults.push(values.wrong("nats.url", what).hint(encode));
+        faults.push(values.invalid_value("nats.url", what).hint(encode));
     } else {
         for url in urls.iter().filter(|url| !is_nats_url(url)) {
             let found = printable_urls(std::slice::from_ref(url)).concat();
             let what = format!("expected nats://host:4222 or tls://host:4222, found {found:?}");
-            let fault = values.wrong("nats.url", &what);
+            let fault = values.invalid_value("nats.url", &what);
             faults.push(if url.contains('@') { fault.hint(encode) } else { fault });
         }
     }
@@ -342,50 +354,50 @@ fn nats(values: &Effective, faults: &mut Vec<Fault>) {
     for (path, stream) in own.into_iter().chain(others) {
         if stream.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
             let what = format!("expected a name without white space and without . * > / \\, found {stream:?}");
-            faults.push(values.wrong(path, &what));
+            faults.push(values.invalid_value(path, &what));
         }
     }
     for path in ["nats.inbox_prefix", "nats.api_prefix", "nats.domain"] {
         if let Some(subject) = values.text_if(path).filter(|subject| !is_subject_prefix(subject)) {
             let what = format!("expected tokens separated by dots, without wildcards, found {subject:?}");
-            faults.push(values.wrong(path, &what));
+            faults.push(values.invalid_value(path, &what));
         }
     }
 }
 
-/// The duration of `short` is not longer than that of `long`.
+/// Checks that the duration in the `short` key does not exceed the duration in the `long` key.
 fn order(values: &Effective, short: &str, long: &str) -> Option<Fault> {
     let (shorter, longer) = (values.duration_if(short)?, values.duration_if(long)?);
     let [a, b] = [shorter, longer].map(format_duration);
-    (shorter > longer).then(|| values.conflict_text(short, &format!("{a} is longer than {long}, which is {b}")))
+    (shorter > longer).then(|| values.conflict_because(short, &format!("{a} is longer than {long}, which is {b}")))
 }
 
-/// The token cannot be guessed, and fits into a header.
+/// Checks that a token is too long to guess, and is valid in an HTTP header.
 fn token(values: &Effective, path: &str) -> Option<Fault> {
     let expected = token::check(&values.exposed(path)?).err()?;
-    Some(values.wrong(path, &expected).hint(token::CREATE))
+    Some(values.invalid_value(path, &expected).hint(token::CREATE))
 }
 
-/// Each database of consumers has a valid URL.
+/// Checks that each consumer database has a valid URL.
 fn databases(values: &Effective, path: &'static str) -> Option<Fault> {
     let urls = values.urls(path);
-    // Not shown: what follows a comma may be the rest of a password.
+    // Do not show the value: the text after a comma may be the rest of a password.
     if !urls.iter().all(|url| url.starts_with("postgres://") || url.starts_with("postgresql://")) {
-        let fault = values.wrong(path, "expected URLs that begin with postgres://");
+        let fault = values.invalid_value(path, "expected URLs that begin with postgres://");
         return Some(fault.hint("in the name of a database, write a comma as %2C"));
     }
     let fault = urls.iter().find_map(|url| libpq::typed(url).err())?;
-    Some(values.wrong(path, &fault.summary()))
+    Some(values.invalid_value(path, &fault.summary()))
 }
 
-/// The filter of the log can be read.
+/// Checks that `log.level` is a valid log filter.
 fn log_level(values: &Effective) -> Option<Fault> {
     let level = &values.text_if("log.level")?;
     let error = tracing_subscriber::EnvFilter::try_new(level).err()?;
-    Some(values.wrong("log.level", &format!("expected a level or a filter, found {level:?}")).cause(error))
+    Some(values.invalid_value("log.level", &format!("expected a level or a filter, found {level:?}")).cause(error))
 }
 
-/// Returns whether NATS can be reached by `url`: over TCP, by scheme or without one.
+/// Returns whether `url` is a NATS address over TCP: `nats://`, `tls://`, or no scheme.
 fn is_nats_url(url: &str) -> bool {
     let rest = match url.split_once("://") {
         None => url,
@@ -430,7 +442,7 @@ mod tests {
     #[test]
     fn one_url_is_all_that_must_be_set() {
         assert_eq!(faults("[postgres]\nurl = \"postgres://a@b/c\"\n"), Vec::<String>::new());
-        assert_eq!(faults(""), ["postgres.url is not set: where the database is"]);
+        assert_eq!(faults(""), ["postgres.url is not set: it must specify where the database is"]);
     }
 
     #[test]
@@ -443,13 +455,14 @@ mod tests {
         assert_eq!(
             faults(text),
             [
-                "postgres.url (w.toml:2) and postgres.host (w.toml:3) exclude each other",
+                "postgres.url (w.toml:2) and postgres.host (w.toml:3) cannot both be set",
                 "postgres.sslcert (w.toml:4) needs postgres.sslkey, which is not set",
-                "headers.tenant_id (w.toml:16): outbox.columns.tenant_id is \"\": there is no such column",
-                "nats.credentials (w.toml:9) and nats.token (w.toml:7) exclude each other",
+                "headers.tenant_id (w.toml:16): it needs a column that the table does not have: \
+                 outbox.columns.tenant_id is \"\"",
+                "nats.credentials (w.toml:9) and nats.token (w.toml:7) cannot both be set",
                 "nats.password (w.toml:6) needs nats.user, which is not set",
                 "nats.jwt (w.toml:8) needs nats.nkey, which is not set",
-                "nats.domain (w.toml:10) and nats.api_prefix (w.toml:11) exclude each other",
+                "nats.domain (w.toml:10) and nats.api_prefix (w.toml:11) cannot both be set",
                 "retry.initial (w.toml:14): 10s is longer than retry.max, which is 5s",
                 "nats.duplicate_window (default): 2m is longer than nats.max_age, which is 1m",
                 "log.level (w.toml:20): expected a level or a filter, found \"a=b=c\"",
@@ -476,7 +489,8 @@ mod tests {
         };
         assert_eq!(
             with("events.{tenant_id}"),
-            ["route.subject (w.toml:6): outbox.columns.tenant_id is \"\": there is no such column"]
+            ["route.subject (w.toml:6): it needs a column that the table does not have: \
+                 outbox.columns.tenant_id is \"\""]
         );
         assert_eq!(with("{event_type}").len(), 1);
         assert_eq!(with("events.{event_type}"), Vec::<String>::new());
@@ -509,9 +523,9 @@ mod tests {
                  \"outbox.x\"\n[[outbox.tables]]\npreset = \"marten\"\n"
             ),
             [
-                "outbox.tables.0.table is not set: which table it is",
-                "route.rules.0.subject is not set: where these events go, unless drop = true",
-                "route.rules.1.subject (w.toml:7) and route.rules.1.drop (w.toml:6) exclude each other",
+                "outbox.tables.0.table is not set: it must specify the name of the outbox table",
+                "route.rules.0.subject is not set: it must specify the subject for matching events, unless drop = true",
+                "route.rules.1.subject (w.toml:7) and route.rules.1.drop (w.toml:6) cannot both be set",
             ]
         );
         assert_eq!(
@@ -520,16 +534,17 @@ mod tests {
                  \"x:Nats-X\"]\n"
             ),
             [
-                "outbox.table (w.toml:4): without a table, outbox.message_prefix has to say which messages are events",
-                "route.subject (default): expected subjects that one stream can take",
-                "headers.columns (w.toml:8): column \"a b\" cannot be header \"a b\"",
-                "headers.columns (w.toml:8): column \"x\" cannot be header \"Nats-X\"",
+                "outbox.table (w.toml:4): there is no source of events; set a table, or set outbox.message_prefix to \
+                 publish logical messages",
+                "route.subject (default): expected subjects that a single stream can capture",
+                "headers.columns (w.toml:8): column \"a b\" cannot be sent as header \"a b\"",
+                "headers.columns (w.toml:8): column \"x\" cannot be sent as header \"Nats-X\"",
             ]
         );
         assert_eq!(
             with("[cloudevents]\nmode = \"binary\"\nextensions = \"Region\"\n"),
             [
-                "cloudevents.source is not set: where the events come from, such as /shop/orders",
+                "cloudevents.source is not set: it must specify where the events come from, such as /shop/orders",
                 "cloudevents.extensions (w.toml:5): expected up to 20 lower-case letters and digits, and not the \
                  name of a built-in attribute, found \"Region\" for column \"Region\"",
             ]

@@ -1,4 +1,4 @@
-//! Turns the `DATABASE_URL` of a project into a URL of libpq. Each ORM and driver has its own dialect.
+//! Translates an application's `DATABASE_URL` into a libpq URL. Each ORM and driver has its own URL dialect.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,15 +10,16 @@ use waljet_postgres::{ConnectOptions, Conninfo};
 
 use crate::error::CONFIG_VALUE;
 
-/// The variable.
+/// The name of the environment variable that holds the application's database URL.
 pub const DATABASE_URL: &str = "DATABASE_URL";
 
 /// The schemes that mean PostgreSQL. JDBC puts `jdbc:` before them, and SQLAlchemy puts `+driver` after them.
 const SCHEMES: [&str; 5] = ["postgres", "postgresql", "postgis", "pgsql", "psql"];
-/// An unknown option that begins like this is refused, since we would connect with less care, or to another server.
+/// An unknown option with one of these prefixes is rejected: ignoring it could weaken security or select another
+/// server.
 const NEVER_IGNORED: [&str; 4] = ["ssl", "gss", "require", "service"];
-/// Where the usual builds of PostgreSQL have their socket.
-const SOCKET_FOLDERS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
+/// The socket directories of common PostgreSQL builds.
+const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
 /// A URL that `postgres.url` accepts.
 #[allow(missing_debug_implementations, reason = "it can have a password")]
@@ -30,11 +31,11 @@ pub struct DatabaseUrl {
 }
 
 impl DatabaseUrl {
-    /// Translates the URL of a project. `has_user` says whether waljet's own configuration names the role.
+    /// Translates an application's URL. `has_user` says whether waljet's own configuration specifies the role.
     ///
     /// # Errors
     ///
-    /// It is the URL of another kind of database.
+    /// The URL is for a database other than PostgreSQL.
     pub fn of_project(url: &str, has_user: bool) -> Result<Self, Fault> {
         // The configuration adds the variables of libpq by itself.
         let default = |option: &str, others: &Conninfo| match option {
@@ -48,11 +49,11 @@ impl DatabaseUrl {
         Self::translate(url, default)
     }
 
-    /// Translates a URL. A text that cannot be read stays as it is: the configuration reports it without its password.
+    /// Translates a URL. Unparsable text is left unchanged, so that validation can report it without its password.
     ///
     /// `default` gets the name of the option `user` or `host` if the URL lacks it, and the options that the URL has.
     fn translate(url: &str, default: impl Fn(&str, &Conninfo) -> Option<String>) -> Result<Self, Fault> {
-        // `docker run --env-file` keeps quotes, and a shell keeps the line ends of Windows.
+        // `docker run --env-file` keeps quotes, and a shell keeps Windows line endings.
         let url = url.trim();
         let url = ['"', '\''].iter().find_map(|quote| url.strip_prefix(*quote)?.strip_suffix(*quote)).unwrap_or(url);
         let Some(rest) = after_scheme(url)? else { return Ok(Self { text: url.to_owned(), ignored: Vec::new() }) };
@@ -76,7 +77,7 @@ pub fn exported(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns what follows `://`, or `None` if the text is no URL.
+/// Returns what follows `://`, or `None` if the text is not a URL.
 fn after_scheme(url: &str) -> Result<Option<&str>, Fault> {
     let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+:_-".contains(c));
     let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) else { return Ok(None) };
@@ -85,16 +86,16 @@ fn after_scheme(url: &str) -> Result<Option<&str>, Fault> {
         return Ok(Some(rest));
     }
     Err(halt(CONFIG_VALUE, format!("DATABASE_URL begins with {scheme}://, expected postgres://"))
-        .hint("name a server of PostgreSQL: export DATABASE_URL=postgres://USER:PASSWORD@localhost/DATABASE"))
+        .hint("point it at a PostgreSQL server: export DATABASE_URL=postgres://USER:PASSWORD@localhost/DATABASE"))
 }
 
-/// As in libpq, a `?` in the password does not begin the options.
+/// Splits a URL into address and query. As in libpq, a `?` in the password does not start the query.
 fn split_at_query(rest: &str) -> (&str, &str) {
     let login_end = rest.find(['@', '/']).filter(|at| rest[*at..].starts_with('@')).unwrap_or(0);
     rest[login_end..].find('?').map_or((rest, ""), |at| (&rest[..login_end + at], &rest[login_end + at + 1..]))
 }
 
-/// Returns the options as `name=value`, of which the last one with a name counts, and the names of the ignored ones.
+/// Returns the libpq options as `name=value` (the last occurrence of a name wins), and the names of ignored options.
 fn options_of_libpq(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>) {
     let (mut options, mut ignored) = (Vec::new(), Vec::new());
     let mode = |value: &str| format!("sslmode={}", ssl_mode(value));
@@ -104,9 +105,9 @@ fn options_of_libpq(query: &str, given: &Conninfo) -> (Vec<String>, Vec<String>)
             "ssl" => options.insert(0, mode(value)),
             "sslmode" => options.push(mode(value)),
             "sslaccept" if ["strict", "accept_invalid_certs"].contains(&value) => {}
-            // For Prisma, this is the certificate of the authority.
+            // In Prisma, this option is the CA certificate.
             "sslcert" if given.get("sslkey").is_none() => options.push(format!("sslrootcert={value}")),
-            // An `@` may show that the option is a part of a password, which the configuration then reports.
+            // An `@` suggests that the option is really part of a password. Keep it, so that validation reports it.
             other if is_for_another_client(other) && !value.contains('@') => ignored.push(other.to_owned()),
             _ => options.push(format!("{name}={value}")),
         }
@@ -130,18 +131,18 @@ fn is_for_another_client(option: &str) -> bool {
     !ConnectOptions::knows(option) && !NEVER_IGNORED.iter().any(|start| option.to_ascii_lowercase().starts_with(start))
 }
 
-/// Returns the name of the user who runs this process. It is the role of a URL that names none.
+/// Returns the name of the user who runs this process, which is the default role for a URL without one.
 fn local_user() -> Option<String> {
-    // A container has no variable for it, and the static program cannot ask the C library.
+    // Containers often have no `USER` variable, and the statically linked binary cannot ask the C library.
     let of_system = || String::from_utf8(Command::new("/usr/bin/id").arg("-un").output().ok()?.stdout).ok();
     let name = std::env::var("USER").ok().filter(|name| !name.is_empty()).or_else(of_system)?;
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Returns the host of a URL that names none: the folder with the server's socket, or else `localhost`.
+/// Returns the default host for a URL without one: the directory that has the server's socket, or else `localhost`.
 fn local_host(port: &str) -> &'static str {
-    let has_socket = |folder: &&str| Path::new(folder).join(format!(".s.PGSQL.{port}")).exists();
-    SOCKET_FOLDERS.into_iter().find(has_socket).unwrap_or("localhost")
+    let has_socket = |directory: &&str| Path::new(directory).join(format!(".s.PGSQL.{port}")).exists();
+    SOCKET_DIRECTORIES.into_iter().find(has_socket).unwrap_or("localhost")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `[deliver]` and `[[targets]]`: checks them, and builds the deliverer's options.
+//! Validates the webhook settings in `[deliver]` and `[[targets]]`, and builds the deliverer's options from them.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use waljet_job::halt;
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::token::Token;
-use super::value::{Value, network};
+use super::value::{ConfigValue, network};
 use super::values::Listen;
 use crate::error::CONFIG_MISSING;
 
@@ -24,13 +24,13 @@ const TARGETS: &str = "targets";
 /// The settings of `waljet deliver`.
 #[derive(Clone, Debug)]
 pub struct Deliver {
-    /// What the deliverer reads.
+    /// The options passed to the deliverer.
     pub options: Options,
-    /// `None` if it is off.
+    /// `deliver.listen`; `None` if it is off.
     pub listen: Option<Listen>,
-    /// `deliver.token`; without it, the routes of targets are off.
+    /// `deliver.token`. Without it, the `/targets` HTTP routes are disabled.
     pub token: Option<Token>,
-    /// The files that keys of targets were read from.
+    /// The files from which secret settings of targets were read.
     pub secret_files: Vec<PathBuf>,
 }
 
@@ -41,10 +41,10 @@ impl Deliver {
     }
 }
 
-/// Returns the faults in combinations of a target's keys.
+/// Returns the errors in `[deliver]` and in combinations of each target's keys.
 pub(super) fn check(values: &Effective) -> Vec<Fault> {
     let (mut faults, mut names) = (Vec::new(), HashSet::new());
-    let wrong_proxy = |path: &str| Some(values.wrong(path, check_proxy(&values.exposed(path)?).err()?));
+    let wrong_proxy = |path: &str| Some(values.invalid_value(path, check_proxy(&values.exposed(path)?).err()?));
     faults.extend(wrong_proxy("deliver.proxy"));
     if values.is_set("deliver.master_key") && values.is_set("deliver.master_key_file") {
         faults.push(values.conflict("deliver.master_key", "deliver.master_key_file"));
@@ -52,7 +52,7 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
     for number in 0..values.count(TARGETS) {
         let path = |key: &str| format!("{TARGETS}.{number}.{key}");
         let is_missing = |key: &&str| !values.is_set(&path(key)) && !values.misspelt.contains(&path(key));
-        // A URL is a secret, so the database does not have it.
+        // A target's URL is a secret, so it is missing from settings that were loaded from the database.
         let is_stored = values.entry(&path("name")).is_some_and(|name| name.origin == ValueOrigin::Database);
         for key in ["name", "url"].into_iter().filter(|key| is_missing(key) && !is_stored) {
             let fault = halt(CONFIG_MISSING, format!("{} is not set", path(key)));
@@ -62,19 +62,19 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
             && (!names.insert(name.clone()) || name.contains(char::is_control))
         {
             let what = format!("expected a printable name that no other target has, found {name:?}");
-            faults.push(values.wrong(&path("name"), &what));
+            faults.push(values.invalid_value(&path("name"), &what));
         }
         for pattern in values.list(&path("events")) {
             let refusal = check_pattern(&pattern).err().filter(|why| why.is_refused());
-            faults.extend(refusal.map(|why| values.wrong_pattern(&path("events"), &pattern, why)));
+            faults.extend(refusal.map(|why| values.invalid_pattern(&path("events"), &pattern, why)));
         }
         let access = target_access(values, &path);
         let url = values.exposed(&path("url")).and_then(|url| check_url(&url, &access).err());
-        faults.extend(url.map(|expected| values.wrong(&path("url"), expected)));
+        faults.extend(url.map(|expected| values.invalid_value(&path("url"), expected)));
         faults.extend(wrong_proxy(&path("proxy")));
         for (set, missing) in [("cert", "key"), ("key", "cert")] {
             if values.is_set(&path(set)) && is_missing(&missing) {
-                faults.push(values.conflict_text(&path(set), &format!("expected {}, too", path(missing))));
+                faults.push(values.conflict_because(&path(set), &format!("{} must also be set", path(missing))));
             }
         }
     }
@@ -82,7 +82,7 @@ pub(super) fn check(values: &Effective) -> Vec<Fault> {
 }
 
 pub(super) fn build(values: &Effective) -> Deliver {
-    // `halt` would let one customer stop the deliveries to all others.
+    // `halt` is treated as `park` here, because it would let one customer stop deliveries to all others.
     let passes = values.is("dead_letter.order", "pass");
     let options = Options {
         master_key: (values.exposed("deliver.master_key").map(KeySource::Value))
@@ -113,7 +113,7 @@ pub(super) fn build(values: &Effective) -> Deliver {
     Deliver { options, listen: values.listen("deliver.listen"), token: values.token("deliver.token"), secret_files }
 }
 
-/// An answer may quote its event, so it stays no longer than that.
+/// Returns how long delivery attempts are kept. A response may quote its event, so it must not outlive the event.
 fn keep_attempts(values: &Effective) -> Duration {
     if values.is("retention.mode", "off") { ATTEMPTS_AGE } else { values.duration("retention.keep").min(ATTEMPTS_AGE) }
 }
@@ -147,7 +147,7 @@ fn row_access(values: &Effective) -> Access {
     }
 }
 
-/// A target of the configuration may do everything that a row may.
+/// Returns the network permissions of a target in `[[targets]]`, which include those of targets in the database table.
 fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> Access {
     let of_rows = row_access(values);
     Access {
@@ -160,7 +160,7 @@ fn target_access(values: &Effective, path: &dyn Fn(&str) -> String) -> Access {
         proxy: values.exposed(&path("proxy")).or(of_rows.proxy),
         trusts_proxy: values.is_set(&path("proxy")),
         title_case_headers: values.bool(&path("title_case_headers")),
-        headers: if let Some(Value::Headers(headers)) = values.value(&path("headers")) {
+        headers: if let Some(ConfigValue::Headers(headers)) = values.value(&path("headers")) {
             headers.clone()
         } else {
             Vec::new()

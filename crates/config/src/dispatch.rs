@@ -10,11 +10,11 @@ use super::values::Listen;
 /// The settings of `waljet dispatch`.
 #[derive(Clone, Debug)]
 pub struct Dispatch {
-    /// What the dispatcher reads.
+    /// The options passed to the dispatcher.
     pub options: Options,
     /// Whether `dispatch.databases` is set.
     pub names_databases: bool,
-    /// `None` if it is off.
+    /// `dispatch.listen`; `None` if it is off.
     pub listen: Option<Listen>,
 }
 

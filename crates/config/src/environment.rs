@@ -1,15 +1,15 @@
-//! The layer of the environment: `WALJET_SECTION__KEY`.
+//! Reads configuration values from environment variables of the form `WALJET_SECTION__KEY`.
 
 use std::ffi::OsString;
 
 use waljet_fault::Fault;
 use waljet_job::halt;
 
-use super::origin::{Given, ValueOrigin};
-use super::value::Raw;
+use super::origin::{GivenValue, ValueOrigin};
+use super::value::RawValue;
 use crate::error::CONFIG_VALUE;
 
-/// What all variables of waljet start with.
+/// The prefix of all waljet variables.
 const PREFIX: &str = "WALJET_";
 
 /// Variables for the demo and the tests. They are not configuration keys.
@@ -22,15 +22,15 @@ const NOT_CONFIGURATION: [&str; 6] = [
     "WALJET_KEEP",
 ];
 
-/// Reads waljet's variables. A name without a section is passed on unchanged, so that it is refused as an unknown key.
-pub(crate) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Fault>) {
+/// Reads waljet's variables. A name without a section is passed on unchanged, so that it is rejected as an unknown key.
+pub(crate) fn read(variables: &[(OsString, OsString)]) -> (Vec<GivenValue>, Vec<Fault>) {
     let (mut given, mut faults) = (Vec::new(), Vec::new());
     for (name, value) in variables {
         let Some(name) = name.to_str().filter(|name| is_ours(name)) else { continue };
         match value.to_str() {
-            Some(value) => given.push(Given {
+            Some(value) => given.push(GivenValue {
                 path: path(name),
-                raw: Raw::Untyped(value.to_owned()),
+                raw: RawValue::Untyped(value.to_owned()),
                 origin: ValueOrigin::Environment(name.to_owned()),
             }),
             None => faults.push(halt(CONFIG_VALUE, format!("environment variable {name}: expected UTF-8"))),
@@ -45,8 +45,8 @@ fn is_ours(name: &str) -> bool {
     name.starts_with(PREFIX) && !NOT_CONFIGURATION.contains(&name) && !is_service_link(name)
 }
 
-/// Returns whether Kubernetes made the variable for a service whose name starts with `waljet`: it adds
-/// such variables to every container of the namespace (manual, "Accessing the Service").
+/// Returns whether the variable is a Kubernetes service link for a service whose name starts with `waljet`. Kubernetes
+/// adds these variables to every container in the namespace (see "Accessing the Service" in its documentation).
 fn is_service_link(name: &str) -> bool {
     let port = |tail: &str| {
         let mut parts = tail.split('_');

@@ -1,57 +1,59 @@
-//! The codes of the faults that this crate finds.
+//! The error codes that this crate raises.
 
 use waljet_fault::Code;
 
-/// A configuration file that is not there or cannot be read.
+/// The configuration file does not exist or cannot be read.
 pub const CONFIG_FILE: Code = Code::halt("config-file");
-/// A configuration file that is not TOML.
+/// The configuration file is not valid TOML.
 pub const CONFIG_SYNTAX: Code = Code::halt("config-syntax");
 /// A key that does not exist.
 pub const CONFIG_UNKNOWN_KEY: Code = Code::halt("config-unknown-key");
 /// A value that the key does not allow.
 pub const CONFIG_VALUE: Code = Code::halt("config-value");
-/// A key without which nothing can start.
+/// A required key is not set.
 pub const CONFIG_MISSING: Code = Code::halt("config-missing");
-/// Two keys that exclude each other.
+/// Two settings cannot be combined.
 pub const CONFIG_CONFLICT: Code = Code::halt("config-conflict");
-/// The file that a secret is read from.
+/// A file that holds a secret cannot be used.
 pub const SECRET_FILE: Code = Code::halt("secret-file");
 
 /// All codes of this crate, with what they mean and what to do.
 pub const CODES: &[(Code, &str)] = &[
     (
         CONFIG_FILE,
-        "The configuration file does not exist or cannot be read. Name another one with `--config`, or set everything \
-         with environment variables and use no file.",
+        "The configuration file could not be read. Usually the path is wrong, or the user that runs waljet has no \
+         permission to read it. Fix the permissions or specify another file with `--config`. You can also use no file, \
+         and set everything with environment variables.",
     ),
     (
         CONFIG_SYNTAX,
-        "The configuration file is not valid TOML. The message names line and column. Often a quote or a bracket is \
-         missing.",
+        "The configuration file is not valid TOML. Usually a quote or a bracket is missing. Fix the line and column \
+         that the message points to.",
     ),
     (
         CONFIG_UNKNOWN_KEY,
-        "waljet does not know a key in the configuration file, or an environment variable that begins with `WALJET_`. \
-         Correct the name or remove it; `waljet config reference` lists all keys. Unknown names are refused because a \
-         misspelled key would otherwise have no effect, and nobody would notice.",
+        "The configuration file contains an unknown key, or an unknown environment variable starts with `WALJET_`. \
+         Usually the name is misspelled; unknown names are rejected so that a typo cannot be silently ignored. Correct \
+         or remove the name. `waljet config reference` lists all keys.",
     ),
     (
         CONFIG_VALUE,
-        "A value does not fit its key. The message says what the key accepts, what was found, and where it came from.",
+        "A configuration value is invalid. Usually it has the wrong type or format, or is out of range. The message \
+         says what the key accepts, what was found, and where the value was set. Correct it there.",
     ),
     (
         CONFIG_MISSING,
-        "A key that has no default is not set. Set it in the file, or with the environment variable that the hint \
-         names.",
+        "A required key is not set. Either the key has no default, or another key that you set depends on it. Set it \
+         in the configuration file, or with the environment variable that the hint names.",
     ),
     (
         CONFIG_CONFLICT,
-        "Two keys of the configuration cannot be set together, or a key needs a second key that is not set. Remove or \
-         add the key that the message names.",
+        "Two settings conflict. Either both keys are set although only one may be, or one key requires a setting that \
+         is missing or has another value. Remove, add or change the key that the message names.",
     ),
     (
         SECRET_FILE,
-        "A file with a secret does not exist, cannot be read, is empty, or is not text. Check its path, and whether \
-         the user that runs waljet may read it.",
+        "A secret could not be loaded from its file. Usually the file does not exist, is not readable, is empty, or is \
+         not text. Check the path, the contents, and that the user that runs waljet has permission to read it.",
     ),
 ];

@@ -1,20 +1,22 @@
-//! The lists that are compared with the values of events. Such a value can have any character, as `{6B29FC40}` and
-//! `Shop.Paid, Shop` have. So what looks like another notation of a list gets a warning, where other keys refuse it.
+//! Lenient parsing for list keys whose items are compared with event values, such as event types and tenant ids.
+//!
+//! These values can contain any character, as in `{6B29FC40}` or `Shop.Paid, Shop`. An item that looks like an
+//! unsupported list notation therefore causes only a warning here, whereas other keys reject it.
 
 use waljet_event::check_pattern;
 
 use super::list::{NOTATIONS, is_in_other_notation, split};
-use super::value::{Raw, Value};
+use super::value::{ConfigValue, RawValue};
 
-/// Reads a text that other keys refuse, unless its brackets enclose several items.
-pub(super) fn parse(path: &str, raw: &Raw) -> Option<Value> {
-    let items = split(raw.text().filter(|_| is_compared_with_events(path) && raw.is_odd_list())?);
+/// Parses a list that other keys would reject. Returns `None` if its brackets enclose several items.
+pub(super) fn parse(path: &str, raw: &RawValue) -> Option<ConfigValue> {
+    let items = split(raw.text().filter(|_| is_compared_with_events(path) && raw.is_unsupported_list())?);
     let is_whole =
         |item: &String| !item.is_empty() && item.matches(['[', '{']).count() == item.matches([']', '}']).count();
-    items.iter().all(is_whole).then_some(Value::List(items))
+    items.iter().all(is_whole).then_some(ConfigValue::List(items))
 }
 
-/// Returns a warning for each item that looks like a mistake. `items` returns those of one of the `paths`.
+/// Returns a warning for each item that looks like a mistake. `items` returns the items of one of the `paths`.
 pub(super) fn warnings<'a>(
     paths: impl Iterator<Item = &'a String>,
     items: impl Fn(&str) -> Vec<String>,
@@ -23,8 +25,9 @@ pub(super) fn warnings<'a>(
     for path in paths.filter(|path| is_compared_with_events(path)) {
         for item in items(path) {
             if is_in_other_notation(&item) {
-                warnings
-                    .push(format!("{path}: the brackets or quotes of {item:?} are a part of the value; {NOTATIONS}"));
+                warnings.push(format!(
+                    "{path}: the brackets or quotes in {item:?} are treated as part of the value; {NOTATIONS}"
+                ));
             } else if let Some(why) = check_pattern(&item).err().filter(|_| path.starts_with("targets.")) {
                 warnings.push(format!("{path}: the type {item:?} {why}; {}", why.hint()));
             }

@@ -1,4 +1,4 @@
-//! The layer of the configuration file: TOML, flattened to dotted paths with their lines.
+//! Reads the TOML configuration file, and flattens it into dotted key paths with their line numbers.
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -6,33 +6,33 @@ use waljet_deliver::HeaderSource;
 use waljet_fault::Fault;
 use waljet_job::halt;
 
-use super::key::{Key, Kind};
+use super::key::{Key, ValueKind};
 use super::list::{integer, item};
 use super::lookup::{is_list, is_section, nearest_section};
-use super::origin::{Given, ValueOrigin};
-use super::value::Raw;
+use super::origin::{GivenValue, ValueOrigin};
+use super::value::RawValue;
 use crate::error::CONFIG_SYNTAX;
 
 /// Parses the text of the file at `path` into values, including those of nested tables.
-pub(crate) fn read(path: &str, text: &str) -> Result<Vec<Given>, Fault> {
+pub(crate) fn read(path: &str, text: &str) -> Result<Vec<GivenValue>, Fault> {
     let table = DeTable::parse(text).map_err(|error| syntax_fault(path, text, &error))?;
     let mut given = Vec::new();
     let line_ends = text.match_indices('\n').map(|(at, _)| at).collect();
-    flatten(&Layer { path, line_ends, root: table.get_ref() }, "", table.get_ref(), &mut given);
-    // By line, so that faults come in the order of the file.
+    flatten(&SourceFile { path, line_ends, root: table.get_ref() }, "", table.get_ref(), &mut given);
+    // Sort by line, so that errors are reported in file order.
     given.sort_by_cached_key(|given| (Key::find(&given.path).is_none(), line_of(&given.origin)));
     Ok(given)
 }
 
 /// The file that is being read.
-struct Layer<'a> {
+struct SourceFile<'a> {
     path: &'a str,
-    /// Where the line breaks are, in bytes.
+    /// The byte offsets of the line breaks.
     line_ends: Vec<usize>,
     root: &'a DeTable<'a>,
 }
 
-impl Layer<'_> {
+impl SourceFile<'_> {
     /// Returns whether the file has this table.
     fn has(&self, path: &str) -> bool {
         let mut tables = vec![self.root];
@@ -46,55 +46,58 @@ impl Layer<'_> {
     }
 }
 
-/// The TOML reader's own message quotes the line, which may hold a secret: only its reason is shown.
+/// Builds the error for invalid TOML. The parser's own message quotes the line, which may contain a secret, so only the
+/// reason is shown.
 fn syntax_fault(path: &str, text: &str, error: &toml::de::Error) -> Fault {
-    let place = error.span().map_or_else(String::new, |span| {
+    let location = error.span().map_or_else(String::new, |span| {
         let before = text.get(..span.start).unwrap_or(text);
         let column = before.rsplit('\n').next().map_or(0, |line| line.chars().count()) + 1;
         format!(":{}:{column}", line_at(text, span.start))
     });
-    let fault = halt(CONFIG_SYNTAX, format!("{path}{place} is not TOML: {}", error.message()));
+    let fault = halt(CONFIG_SYNTAX, format!("{path}{location} is not valid TOML: {}", error.message()));
     let line = error.span().and_then(|span| text.lines().nth(line_at(text, span.start) - 1)).unwrap_or_default();
     if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
         fault.hint(
-            "the line has a special blank, such as a non-breaking space from a web page: replace it with a \
-                    normal space",
+            "the line has a special blank character, such as a non-breaking space copied from a web page: replace it \
+             with a normal space",
         )
     } else if line.contains(|c: char| ('\u{2018}'..='\u{201f}').contains(&c)) {
-        fault.hint("the line has typographic quotes: type them as \"")
+        fault.hint("the line has typographic quotes: replace them with \"")
     } else {
         fault
     }
 }
 
-/// Adds what is in `table` to `given`.
-fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec<Given>) {
+/// Recursively adds the values in `table` to `given`.
+fn flatten(source_file: &SourceFile<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec<GivenValue>) {
     for (name, value) in table {
         let path = if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
-        let line = layer.line_ends.partition_point(|end| *end < name.span().start) + 1;
-        let at = |path, raw| Given { path, raw, origin: ValueOrigin::File { path: layer.path.to_owned(), line } };
+        let line = source_file.line_ends.partition_point(|end| *end < name.span().start) + 1;
+        let at =
+            |path, raw| GivenValue { path, raw, origin: ValueOrigin::File { path: source_file.path.to_owned(), line } };
         match value.get_ref() {
-            // An unknown section is one fault, not one for each of its keys.
-            DeValue::Table(inner) if is_section(&path) => flatten(layer, &path, inner, given),
+            // An unknown section is reported once, not once for each of its keys.
+            DeValue::Table(inner) if is_section(&path) => flatten(source_file, &path, inner, given),
             DeValue::Array(items) if is_list(&path) => {
                 for (number, item) in items.iter().enumerate() {
                     let path = format!("{path}.{number}");
                     if let DeValue::Table(inner) = item.get_ref() {
-                        flatten(layer, &path, inner, given);
+                        flatten(source_file, &path, inner, given);
                     } else {
                         given.push(at(path, raw(item.get_ref())));
                     }
                 }
             }
-            DeValue::Table(inner) if Key::find(&path).is_some_and(|key| matches!(key.kind, Kind::HeaderTable)) => {
-                given.push(at(path, headers(inner).map_or(Raw::Other("a table"), Raw::Headers)));
+            DeValue::Table(inner) if Key::find(&path).is_some_and(|key| matches!(key.kind, ValueKind::HeaderTable)) => {
+                given.push(at(path, headers(inner).map_or(RawValue::Other("a table"), RawValue::Headers)));
             }
             value => {
                 // The keys of a misspelt section are still read. Otherwise each would also be reported as missing.
                 if let DeValue::Table(inner) = value
-                    && let Some(meant) = nearest_section(&path).filter(|near| is_section(near) && !layer.has(near))
+                    && let Some(meant) =
+                        nearest_section(&path).filter(|near| is_section(near) && !source_file.has(near))
                 {
-                    flatten(layer, meant, inner, given);
+                    flatten(source_file, meant, inner, given);
                 }
                 given.push(at(path, raw(value)));
             }
@@ -102,23 +105,23 @@ fn flatten(layer: &Layer<'_>, prefix: &str, table: &DeTable<'_>, given: &mut Vec
     }
 }
 
-/// Takes a TOML value as it is.
-fn raw(value: &DeValue<'_>) -> Raw {
+/// Converts a TOML value, without validating it.
+fn raw(value: &DeValue<'_>) -> RawValue {
     match value {
-        DeValue::String(text) => Raw::Text(text.to_string()),
-        DeValue::Boolean(value) => Raw::Bool(*value),
-        DeValue::Integer(value) => integer(value).map_or(Raw::Other("a number out of range"), Raw::Integer),
+        DeValue::String(text) => RawValue::Text(text.to_string()),
+        DeValue::Boolean(value) => RawValue::Bool(*value),
+        DeValue::Integer(value) => integer(value).map_or(RawValue::Other("a number out of range"), RawValue::Integer),
         DeValue::Array(items) => {
             let texts: Option<Vec<String>> = items.iter().map(item).collect();
-            texts.map_or(Raw::Other("an array with items that are not strings or whole numbers"), Raw::List)
+            texts.map_or(RawValue::Other("an array with items that are not strings or whole numbers"), RawValue::List)
         }
-        DeValue::Float(value) => value.as_str().parse().map_or(Raw::Other("a decimal number"), Raw::Decimal),
-        DeValue::Datetime(_) => Raw::Other("a date"),
-        DeValue::Table(_) => Raw::Other("a table"),
+        DeValue::Float(value) => value.as_str().parse().map_or(RawValue::Other("a decimal number"), RawValue::Decimal),
+        DeValue::Datetime(_) => RawValue::Other("a date"),
+        DeValue::Table(_) => RawValue::Other("a table"),
     }
 }
 
-/// Takes a table whose values are texts or `{ file = "path" }`.
+/// Converts a table of headers whose values are strings or `{ file = "path" }`.
 fn headers(table: &DeTable<'_>) -> Option<Vec<(String, HeaderSource)>> {
     let source = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
         DeValue::Table(inner) if inner.len() == 1 => Some(HeaderSource::File(item(inner.get("file")?)?.into())),
@@ -127,7 +130,7 @@ fn headers(table: &DeTable<'_>) -> Option<Vec<(String, HeaderSource)>> {
     table.iter().map(|(name, value)| Some((name.get_ref().to_string(), source(value)?))).collect()
 }
 
-/// Returns the line, from 1, of a byte of the text.
+/// Returns the 1-based line number of a byte offset.
 fn line_at(text: &str, at: usize) -> usize {
     text.as_bytes().iter().take(at).filter(|byte| **byte == b'\n').count() + 1
 }

@@ -1,25 +1,25 @@
-//! What a configuration key is: a path, a kind, a default and a sentence about it.
+//! The definition of a configuration key: its path, value type, default and description.
 
 /// One key of the configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
-    /// The dotted path: `outbox.columns.id`. In one of several tables of the same kind, such as those of
-    /// `[[route.rules]]`, `*` stands for the number of the table, from 0.
+    /// The dotted path, such as `outbox.columns.id`. In an array of tables such as `[[route.rules]]`, `*` stands for
+    /// the zero-based index of the table.
     pub path: &'static str,
     /// The type of its value.
-    pub kind: Kind,
+    pub kind: ValueKind,
     /// The default, as it would be written; `None` if the key is unset by default.
     pub default: Option<&'static str>,
-    /// What it does.
+    /// The description for the reference page.
     pub doc: &'static str,
 }
 
 /// The type of a key's value.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
-    /// Any text that is not empty.
+pub enum ValueKind {
+    /// Any non-empty string.
     Text,
-    /// The name of a database object: up to 63 bytes, as it is, without quotes.
+    /// The name of a database object: up to 63 bytes, case-sensitive and unquoted.
     Name,
     /// The name of a replication slot.
     Slot,
@@ -44,11 +44,11 @@ pub enum Kind {
         /// The maximum.
         max: u64,
     },
-    /// A time such as `"5s"`, in a range written the same way.
+    /// A duration such as `"5s"`, with bounds written the same way.
     Duration {
-        /// The shortest.
+        /// The minimum.
         min: &'static str,
-        /// The longest.
+        /// The maximum.
         max: &'static str,
     },
     /// A size such as `"8MiB"`, in a range written the same way.
@@ -58,11 +58,11 @@ pub enum Kind {
         /// The maximum.
         max: &'static str,
     },
-    /// Such a size, or `"all"` for no limit.
+    /// A size between the two bounds, or `"all"` for no limit.
     BytesOrAll(&'static str, &'static str),
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// Texts: an array, or one text that has an array or commas.
+    /// A list of strings: an array, or one string that contains an array or comma-separated items.
     List,
     /// Port numbers: one, or as many as there are hosts.
     Ports,
@@ -70,7 +70,7 @@ pub enum Kind {
     Numbers(&'static [(u32, u32)]),
     /// URLs that may hold a password.
     Urls,
-    /// URLs of PostgreSQL, each of which may have several hosts.
+    /// PostgreSQL URLs, each of which may have several hosts.
     Databases,
     /// One URL or connection string that may hold a password.
     Url,
@@ -80,23 +80,23 @@ pub enum Kind {
     Listen,
     /// An HTTP URL or `"off"`.
     Endpoint,
-    /// A share from 0 to 1.
+    /// A ratio from 0 to 1.
     Share,
-    /// Texts of the form `name=value`.
+    /// Strings of the form `name=value`.
     Pairs,
     /// HTTP headers as `name=value`, separated by commas, which are never printed.
     Headers,
-    /// HTTP headers as a table, whose values are texts or name files. They are never printed.
+    /// HTTP headers as a table whose values are strings or file references. They are never printed.
     HeaderTable,
     /// Networks or single addresses; may be empty.
     Networks,
-    /// A number of requests in a time.
+    /// A number of requests per second, minute or hour.
     Rate,
-    /// A text that is never printed.
+    /// A string that is never printed.
     Secret,
 }
 
-impl Kind {
+impl ValueKind {
     /// Describes the accepted values, for messages and for the reference.
     pub fn expects(&self) -> String {
         match self {
@@ -138,7 +138,7 @@ impl Kind {
         }
     }
 
-    /// Returns whether a value of this kind has items.
+    /// Returns whether a value of this kind is a list.
     pub fn is_list(&self) -> bool {
         matches!(
             self,
@@ -160,9 +160,11 @@ impl Key {
 
     /// Returns whether the key also exists with the ending `_file`, to read its value from a file.
     pub fn has_file_twin(&self) -> bool {
-        // The file of the master key is a key of its own, since it may have any bytes.
-        matches!(self.kind, Kind::Secret | Kind::Headers | Kind::Url | Kind::Urls | Kind::Databases)
-            && self.path != "deliver.master_key"
+        // `deliver.master_key_file` is a separate key, because the file may contain arbitrary bytes.
+        matches!(
+            self.kind,
+            ValueKind::Secret | ValueKind::Headers | ValueKind::Url | ValueKind::Urls | ValueKind::Databases
+        ) && self.path != "deliver.master_key"
     }
 }
 

@@ -1,18 +1,18 @@
-//! The table of all keys. Reading, checking, `config show` and `docs/reference/config.md` all come from it.
+//! The table of all configuration keys. Parsing, validation, `config show` and `docs/reference/config.md` all use it.
 
 mod events;
 mod process;
 mod relay;
 
-use super::key::{Key, Kind};
+use super::key::{Key, ValueKind};
 
 /// Makes a key that is unset by default.
-const fn unset(path: &'static str, kind: Kind, doc: &'static str) -> Key {
+const fn unset(path: &'static str, kind: ValueKind, doc: &'static str) -> Key {
     Key { path, kind, default: None, doc }
 }
 
 /// Makes a key with a default.
-const fn key(path: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Key {
+const fn key(path: &'static str, kind: ValueKind, default: &'static str, doc: &'static str) -> Key {
     Key { path, kind, default: Some(default), doc }
 }
 

@@ -1,4 +1,4 @@
-//! Puts the variables of the project and of libpq below waljet's own settings.
+//! Merges all configuration sources. `DATABASE_URL`, `NATS_URL` and libpq's variables rank below waljet's own settings.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,29 +8,29 @@ use std::sync::{Mutex, PoisonError};
 use waljet_fault::Fault;
 use waljet_postgres::read_text;
 
-use super::origin::Given;
+use super::origin::GivenValue;
 use super::resolve::{Effective, resolve};
-use super::servers::{self, Kept};
-use super::{libpq, typed};
+use super::servers::{self, LegacyServerRules};
+use super::{libpq, sanitize};
 
-/// Returns the value of each key.
-pub(crate) fn combine(mut given: Vec<Given>, kept: Kept, faults: &mut Vec<Fault>) -> Effective {
+/// Returns the effective value of each key.
+pub(crate) fn combine(mut given: Vec<GivenValue>, kept: LegacyServerRules, faults: &mut Vec<Fault>) -> Effective {
     match servers::database(&given, kept) {
         Ok(url) => given.extend(url),
         Err(fault) => faults.push(fault),
     }
     given.extend(servers::nats(kept));
-    typed::tidy(&mut given, std::env::home_dir().as_deref());
-    let mut effective = resolve(&given, &read_again, faults);
-    libpq::outrank(&mut effective);
+    sanitize::clean_up_values(&mut given, std::env::home_dir().as_deref());
+    let mut effective = resolve(&given, &read_cached, faults);
+    libpq::apply_url_precedence(&mut effective);
     libpq::fill(&mut effective, &std::env::vars_os().collect::<Vec<_>>(), faults);
     libpq::keep_tls_of_database_url(&mut effective);
     servers::keep_tls_of_nats_url(&mut effective);
     effective
 }
 
-/// Reads a file. The content of a pipe is remembered, since choosing the servers can take several readings.
-pub(crate) fn read_again(path: &Path) -> io::Result<String> {
+/// Reads a file. A pipe's content is cached, because choosing the servers may read the configuration several times.
+pub(crate) fn read_cached(path: &Path) -> io::Result<String> {
     static PIPES: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
     if path.is_file() {
         return read_text(path);

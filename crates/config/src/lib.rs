@@ -1,12 +1,13 @@
-//! Configuration: reads the file, the environment and the flags, and builds checked options from them.
+//! Configuration: reads the file, the environment and the flags, validates them, and builds each component's options.
 //!
-//! `keys` is the one table of keys. `file` and `environment` give values, `resolve` chooses and parses one
-//! value for each key, `check` checks combinations of keys, and [`Config`] is the result. Nothing here connects to
-//! anything; the only files read are the configuration and those that hold secrets.
+//! `keys` is the single table of keys. `file` and `environment` supply raw values, `resolve` picks and parses one
+//! value for each key, `check` validates combinations of keys, and `build` produces the [`Config`]. This crate makes no
+//! network connections; it reads only the configuration and files that hold secrets.
 
 mod address;
 mod build;
 mod check;
+mod compat;
 pub mod database_url;
 mod deliver;
 pub mod detected;
@@ -29,6 +30,7 @@ mod otlp;
 mod reference;
 mod resolve;
 mod running;
+mod sanitize;
 pub mod secret;
 mod servers;
 mod show;
@@ -36,7 +38,6 @@ pub mod spelling;
 mod stored;
 mod templates;
 mod token;
-mod typed;
 mod value;
 mod values;
 
@@ -54,50 +55,52 @@ pub use self::dispatch::Dispatch;
 pub use address::Address;
 pub use deliver::Deliver;
 pub use libpq::typed as typed_database;
-use origin::{Given, ValueOrigin};
+use origin::{GivenValue, ValueOrigin};
 pub use reference::reference;
+use resolve::ConfigFileState;
 pub use resolve::Effective;
-use resolve::File;
-pub use running::{Command, Settings};
-pub use servers::{Kept, NATS_URL, Servers, has_pghost_beside_url, nats_server};
+pub use running::{ProcessCommand, Settings};
+pub use servers::{LegacyServerRules, NATS_URL, ServerSelection, has_pghost_beside_url, nats_server};
 pub use show::{show, show_json};
 pub use stored::StoredSettings;
 pub use token::Token;
-use value::Raw;
+use value::RawValue;
 pub use values::Listen;
 
+#[doc(hidden)]
+pub use crate::compat::root::*;
 use crate::error::CONFIG_FILE;
 
-/// The file that is read where no other is named.
+/// The configuration file that is read if `--config` is not specified.
 pub const DEFAULT_FILE: &str = "waljet.toml";
 
-/// What the command line says about the configuration.
+/// The configuration inputs that a command supplies, in addition to the file and the environment.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
-    /// What the commands in hints have to repeat.
+    /// The global flags that commands in hints must repeat.
     pub invocation: Invocation,
     /// The file that `--config` names.
     pub file: Option<PathBuf>,
     /// Keys that flags set: path, flag, value.
     pub flags: Vec<(&'static str, &'static str, String)>,
-    /// What the command itself adds. Without this, the settings of a process that runs in the same folder are used.
+    /// Settings that the command itself adds. If `None`, those of a process running in the same directory are used.
     pub settings: Option<Settings>,
-    /// Which servers are chosen as release 0.4.0 did.
-    pub kept: Kept,
+    /// Which servers are chosen by the rules of release 0.4.0.
+    pub kept: LegacyServerRules,
     /// Set if the database belongs to a `waljet serve` whose built-in NATS server this command cannot reach.
     pub stored: Option<StoredSettings>,
 }
 
-/// The whole configuration, checked.
+/// The complete, validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// All sections that the relay reads.
     pub relay: RelayOptions,
     /// How the servers were chosen.
-    pub servers: Servers,
-    /// `[dead_letter]`: the names whose values are never shown.
+    pub servers: ServerSelection,
+    /// `dead_letter.redact`: the names whose values are never shown.
     pub redact: Vec<String>,
-    /// Whether no value is shown, since the database may have other such names. No key sets this.
+    /// Whether all values are hidden, because the database may have a different redaction list. No key sets this.
     pub redacts_all: bool,
     /// `consumers.databases`.
     pub consumer_databases: Vec<ConnectOptions>,
@@ -111,20 +114,20 @@ pub struct Config {
     pub admin_token: Option<Token>,
     /// Whether the admin endpoint allows actions without a token. No key sets this, only `waljet dev`.
     pub admin_is_open: bool,
-    /// Whether a relay that stands by counts as ready. No key sets this, only `waljet serve`.
+    /// Whether a standby relay counts as ready. No key sets this, only `waljet serve`.
     pub standby_is_ready: bool,
-    /// What is valid, but looks like a mistake. A process logs it at its start.
+    /// Warnings about settings that are valid but look like mistakes. A process logs them at startup.
     pub warnings: Vec<String>,
     /// `serve.name`.
     pub serve_name: Option<String>,
-    /// What `waljet serve` stores of all this.
+    /// The subset of this configuration that `waljet serve` stores in its database.
     pub stored_settings: StoredSettings,
     /// `[log]`.
-    pub log: Log,
+    pub log: LogConfig,
 }
 
 impl Config {
-    /// Returns whether the admin endpoint allows actions to anybody, with or without a token.
+    /// Returns whether actions are enabled on the admin endpoint, with or without a token.
     pub fn allows_actions(&self) -> bool {
         self.admin_is_open || self.admin_token.is_some()
     }
@@ -144,21 +147,21 @@ impl Config {
 
 /// How the log is written.
 #[derive(Clone, Debug)]
-pub struct Log {
+pub struct LogConfig {
     /// `auto`, `text` or `json`.
     pub format: String,
     /// A level or a filter.
     pub level: String,
 }
 
-/// Reads file and environment and checks all of it.
+/// Reads and validates the configuration from the file, the environment and the flags.
 ///
 /// # Errors
 ///
 /// All faults that were found.
 pub fn load(inputs: &Inputs) -> Result<Config, Vec<Fault>> {
     let (effective, mut faults) = read(inputs);
-    if effective.file == File::Unread {
+    if effective.file == ConfigFileState::Unread {
         // Keys that seem to be missing may be in the unreadable file.
         return Err(faults);
     }
@@ -181,7 +184,7 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     let path = discovery::file(&running, inputs.file.as_deref());
     let (mut given, file) = read_file(path).unwrap_or_else(|fault| {
         faults.push(fault);
-        (Vec::new(), File::Unread)
+        (Vec::new(), ConfigFileState::Unread)
     });
     let variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     let (from_environment, unreadable) = environment::read(&variables);
@@ -189,9 +192,9 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
     let (common, ignored) = opentelemetry::read(&variables);
     given.extend(common);
     faults.extend(unreadable);
-    let flag = |(path, flag, value): &(&str, &'static str, String)| Given {
+    let flag = |(path, flag, value): &(&str, &'static str, String)| GivenValue {
         path: (*path).to_owned(),
-        raw: Raw::Untyped(value.clone()),
+        raw: RawValue::Untyped(value.clone()),
         origin: ValueOrigin::Flag(flag),
     };
     given.extend(inputs.flags.iter().map(flag));
@@ -213,30 +216,32 @@ pub fn read(inputs: &Inputs) -> (Effective, Vec<Fault>) {
 }
 
 /// Reads the file. The default file may be missing, because the environment can set everything.
-fn read_file(named: Option<&Path>) -> Result<(Vec<Given>, File), Fault> {
+fn read_file(named: Option<&Path>) -> Result<(Vec<GivenValue>, ConfigFileState), Fault> {
     let path = named.unwrap_or(Path::new(DEFAULT_FILE));
-    match layers::read_again(path) {
-        Ok(text) => Ok((file::read(&path.display().to_string(), &text)?, File::Read)),
+    match layers::read_cached(path) {
+        Ok(text) => Ok((file::read(&path.display().to_string(), &text)?, ConfigFileState::Read)),
         Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
             let expected = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
-            Ok((Vec::new(), File::Absent { expected }))
+            Ok((Vec::new(), ConfigFileState::Absent { expected }))
         }
         Err(error) => {
             let hint = match (error.kind(), named) {
                 (io::ErrorKind::InvalidData, _) => "save it as plain text in UTF-8",
                 (_, Some(_)) => "check the path that --config names",
-                (_, None) => "let the user of this process read it, or name another one with --config",
+                (_, None) => {
+                    "give the user of this process permission to read it, or specify another file with --config"
+                }
             };
             Err(halt(CONFIG_FILE, format!("configuration file {path:?} cannot be read")).cause(error).hint(hint))
         }
     }
 }
 
-/// Reads a configuration that has no fault.
+/// Parses a configuration from TOML text, for tests.
 ///
 /// # Panics
 ///
-/// It has one. This is for tests.
+/// The configuration is invalid.
 #[allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 pub fn parsed(text: &str) -> Config {
     let given = file::read("w.toml", text).unwrap();
@@ -330,7 +335,7 @@ mod tests {
     fn only_the_default_file_may_be_missing() {
         let (given, file) = read_file(None).unwrap();
         assert!(given.is_empty());
-        assert!(matches!(file, File::Absent { expected } if expected.ends_with("/waljet.toml")));
+        assert!(matches!(file, ConfigFileState::Absent { expected } if expected.ends_with("/waljet.toml")));
         let fault = read_file(Some(Path::new("/nowhere/w.toml"))).err().unwrap();
         assert_eq!(fault.code, CONFIG_FILE);
         assert_eq!(fault.message, "configuration file \"/nowhere/w.toml\" cannot be read");

@@ -1,4 +1,4 @@
-//! The address of the database and the login, with the option names of libpq.
+//! Builds the PostgreSQL connection options, using libpq's option names.
 //!
 //! An option that neither `postgres.url` nor its own key sets is taken from the environment variables of libpq.
 
@@ -15,27 +15,27 @@ use super::address::Address;
 use super::database_url::{DATABASE_URL, DatabaseUrl, exported, ssl_mode};
 use super::key::Key;
 use super::origin::ValueOrigin;
-use super::resolve::{Effective, Entry};
-use super::value::{Raw, Value};
+use super::resolve::{Effective, ResolvedKey};
+use super::value::{ConfigValue, RawValue};
 use crate::error::CONFIG_VALUE;
 use crate::secret::Printable;
 
 /// A key of `[postgres]` that is an option of libpq.
-pub(super) struct Known {
+pub(super) struct LibpqOption {
     /// The path of the key.
     pub(super) path: &'static str,
-    /// The option.
+    /// The name of the libpq option.
     name: &'static str,
-    /// The variable.
+    /// The libpq environment variable for the option.
     pub(super) variable: &'static str,
 }
 
-const fn known(path: &'static str, name: &'static str, variable: &'static str) -> Known {
-    Known { path, name, variable }
+const fn known(path: &'static str, name: &'static str, variable: &'static str) -> LibpqOption {
+    LibpqOption { path, name, variable }
 }
 
-/// All such keys. The first four are the alternative to `postgres.url`.
-pub(super) const OPTIONS: [Known; 15] = [
+/// All keys that are libpq options. The first four are the alternative to `postgres.url`.
+pub(super) const OPTIONS: [LibpqOption; 15] = [
     known("postgres.host", "host", "PGHOST"),
     known("postgres.port", "port", "PGPORT"),
     known("postgres.user", "user", "PGUSER"),
@@ -53,7 +53,7 @@ pub(super) const OPTIONS: [Known; 15] = [
     known("postgres.application_name", "application_name", "PGAPPNAME"),
 ];
 
-/// The keys that exclude `postgres.url`.
+/// Returns the keys that cannot be combined with `postgres.url`.
 pub(super) fn parts() -> impl Iterator<Item = &'static str> {
     OPTIONS[..4].iter().map(|option| option.path)
 }
@@ -67,17 +67,19 @@ pub(super) fn replaces_user(effective: &Effective) -> bool {
 
 /// Lets `postgres.url` override keys from a source with lower priority. For instance, a password in a URL from the
 /// environment overrides the password in the file. Keys from the same source override the URL.
-pub(super) fn outrank(effective: &mut Effective) {
+pub(super) fn apply_url_precedence(effective: &mut Effective) {
     let Ok(url) = url(effective) else { return };
     let Some(origin) = effective.entry("postgres.url").map(|entry| entry.origin.clone()) else { return };
-    for Known { path, name, .. } in &OPTIONS[4..] {
-        let counts_less = |entry: &Entry| {
+    for LibpqOption { path, name, .. } in &OPTIONS[4..] {
+        let has_lower_priority = |entry: &ResolvedKey| {
             entry.path == *path
                 && entry.origin != ValueOrigin::Default
                 && entry.origin < origin
                 && !entry.origin.same_layer(&origin)
         };
-        if let Some(entry) = effective.entries.iter_mut().find(|entry| counts_less(entry) && url.get(name).is_some()) {
+        if let Some(entry) =
+            effective.entries.iter_mut().find(|entry| has_lower_priority(entry) && url.get(name).is_some())
+        {
             (entry.value, entry.origin, entry.secret_file) = (None, ValueOrigin::Default, None);
         }
     }
@@ -85,13 +87,13 @@ pub(super) fn outrank(effective: &mut Effective) {
 
 /// Takes options that the configuration does not set from the variables of libpq.
 pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)], faults: &mut Vec<Fault>) {
-    // A URL that cannot be read is reported later.
+    // An unparsable URL is reported later, during validation.
     let Ok(url) = url(effective) else { return };
     let names_passfile = effective.is_set("postgres.passfile") || url.get("passfile").is_some();
-    for Known { path, name, variable } in &OPTIONS {
+    for LibpqOption { path, name, variable } in &OPTIONS {
         let given = variables.iter().find(|(found, value)| found == variable && !value.is_empty());
-        let is_open = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !names_passfile);
-        let (Some((_, value)), true, Some(key)) = (given, is_open, Key::find(path)) else { continue };
+        let is_unset = !effective.is_set(path) && url.get(name).is_none() && (*name != "password" || !names_passfile);
+        let (Some((_, value)), true, Some(key)) = (given, is_unset, Key::find(path)) else { continue };
         let mut text = as_option(name, &value.to_string_lossy()).to_owned();
         if *name == "connect_timeout" {
             match text.trim().parse::<i64>() {
@@ -99,14 +101,14 @@ pub(super) fn fill(effective: &mut Effective, variables: &[(OsString, OsString)]
                 Ok(..=0) => continue,
                 Ok(seconds) => {
                     let limit = Duration::from_secs(seconds.unsigned_abs());
-                    effective.set_from_variable(path, variable, Value::Duration(limit));
+                    effective.set_from_variable(path, variable, ConfigValue::Duration(limit));
                     continue;
                 }
                 Err(_) => text.push('s'),
             }
         }
-        let raw = Raw::Untyped(text);
-        let Some(value) = Value::parse(key.kind, &raw) else {
+        let raw = RawValue::Untyped(text);
+        let Some(value) = ConfigValue::parse(key.kind, &raw) else {
             let found = raw.shown(key.kind);
             let what = format!("{path} (environment {variable}): expected {}, found {found}", key.kind.expects());
             faults.push(halt(CONFIG_VALUE, what));
@@ -123,8 +125,8 @@ fn as_option<'a>(name: &str, value: &'a str) -> &'a str {
     if name == "sslmode" { ssl_mode(value) } else { value }
 }
 
-/// Applies what `DATABASE_URL` demands of TLS, if another setting has named the same server. Only a value in waljet's
-/// own settings can ask for less.
+/// Applies the TLS requirements of `DATABASE_URL` if another setting points to the same server, so that TLS is not
+/// downgraded by accident. Only an explicit value in waljet's own settings can lower the requirements.
 pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
     let (Some(mut project), Ok(own_url), Ok(used)) = (of_database_url(), url(effective), options(effective)) else {
         return;
@@ -148,7 +150,7 @@ pub(super) fn keep_tls_of_database_url(effective: &mut Effective) {
     let mut names: Vec<&str> = ["sslmode", "channel_binding"].into_iter().filter(is_stronger).collect();
     names.extend(used.get("sslrootcert").is_none().then_some("sslrootcert"));
     for (name, value) in names.into_iter().filter_map(|name| Some((name, project.get(name)?))) {
-        effective.set_from_variable(&format!("postgres.{name}"), DATABASE_URL, Value::Text(value.to_owned()));
+        effective.set_from_variable(&format!("postgres.{name}"), DATABASE_URL, ConfigValue::Text(value.to_owned()));
     }
 }
 
@@ -159,10 +161,10 @@ fn of_database_url() -> Option<Conninfo> {
     Some(project)
 }
 
-/// Returns the options of `postgres.url` together with those of the single keys.
+/// Returns the options of `postgres.url`, merged with those of the individual keys.
 pub(super) fn options(effective: &Effective) -> Result<Conninfo, Fault> {
     let mut conninfo = url(effective)?;
-    for Known { path, name, .. } in &OPTIONS {
+    for LibpqOption { path, name, .. } in &OPTIONS {
         if let Some(value) = effective.plain(path) {
             conninfo.set(name, &value);
         }
@@ -170,10 +172,10 @@ pub(super) fn options(effective: &Effective) -> Result<Conninfo, Fault> {
     Ok(conninfo)
 }
 
-/// Reads where the database is and how to log in there. Files with secrets are read again at each connection.
+/// Builds the address and credentials of the database. Files with secrets are reread for each connection.
 pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
     let conninfo = options(effective)?;
-    let mut options = ConnectOptions::new(&conninfo).map_err(|fault| discreet(effective, fault))?;
+    let mut options = ConnectOptions::new(&conninfo).map_err(|fault| redact_url_error(effective, fault))?;
     options.password_file = effective.file("postgres.password");
     let has_fixed_password = effective.is_set("postgres.password") && options.password_file.is_none();
     options.conninfo_file =
@@ -185,7 +187,9 @@ pub(crate) fn connect(effective: &Effective) -> Result<ConnectOptions, Fault> {
 /// Reads `postgres.url`, which may be unset.
 fn url(effective: &Effective) -> Result<Conninfo, Fault> {
     match effective.value("postgres.url") {
-        Some(Value::Urls(urls)) => Conninfo::parse(&urls.concat()).map_err(|fault| discreet(effective, fault)),
+        Some(ConfigValue::Urls(urls)) => {
+            Conninfo::parse(&urls.concat()).map_err(|fault| redact_url_error(effective, fault))
+        }
         _ => Ok(Conninfo::default()),
     }
 }
@@ -195,12 +199,12 @@ fn url(effective: &Effective) -> Result<Conninfo, Fault> {
 ///
 /// # Errors
 ///
-/// It cannot be read; the fault never shows a password.
+/// The string cannot be parsed. The error never reveals a password.
 pub fn typed(text: &str) -> Result<ConnectOptions, Fault> {
     with_variables(text, &|variable| std::env::var(variable).ok())
 }
 
-/// Reads a list of URLs that was checked. If it is from a file, each login is read again at each connection.
+/// Parses a validated list of database URLs. If the list is in a file, credentials are reread for each connection.
 pub(super) fn databases(effective: &Effective, path: &str) -> Vec<ConnectOptions> {
     let file = effective.renewable_file(path);
     let read = |url: &String| {
@@ -217,9 +221,9 @@ fn with_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Resu
     ConnectOptions::new(&conninfo).map_err(|fault| without_password(text, "the URL of the database", fault))
 }
 
-fn add_variables(conninfo: &mut Conninfo, options: &[Known], variable: &dyn Fn(&str) -> Option<String>) {
+fn add_variables(conninfo: &mut Conninfo, options: &[LibpqOption], variable: &dyn Fn(&str) -> Option<String>) {
     let names_passfile = conninfo.get("passfile").is_some();
-    for Known { name, variable: known, .. } in options {
+    for LibpqOption { name, variable: known, .. } in options {
         if conninfo.get(name).is_none() && (*name != "password" || !names_passfile) {
             conninfo.set(name, as_option(name, &variable(known).unwrap_or_default()));
         }
@@ -227,8 +231,8 @@ fn add_variables(conninfo: &mut Conninfo, options: &[Known], variable: &dyn Fn(&
 }
 
 /// As [`without_password`], for `postgres.url`.
-fn discreet(effective: &Effective, fault: Fault) -> Fault {
-    let Some(Value::Urls(urls)) = effective.value("postgres.url") else { return fault };
+fn redact_url_error(effective: &Effective, fault: Fault) -> Fault {
+    let Some(ConfigValue::Urls(urls)) = effective.value("postgres.url") else { return fault };
     without_password(&urls.concat(), "postgres.url", fault)
 }
 
@@ -240,10 +244,10 @@ fn without_password(url: &str, name: &str, fault: Fault) -> Fault {
     }
     halt(
         fault.code,
-        format!("{name} cannot be read: a user or password in it has special characters that must be escaped"),
+        format!("{name} cannot be read: its user name or password contains special characters that must be escaped"),
     )
     .hint(
-        "in a URL, write @ as %40, / as %2F, ? as %3F, & as %26, % as %25; in key=value pairs, put it in single \
+        "in a URL, write @ as %40, / as %2F, ? as %3F, & as %26, % as %25; in key=value pairs, put the value in single \
          quotes, with a \\ before ' and \\",
     )
 }
@@ -284,7 +288,7 @@ mod tests {
         let (effective, faults) = filled(text, variables);
         assert_eq!(faults, Vec::<String>::new());
         let password = match effective.value("postgres.password") {
-            Some(Value::Secret(secret)) => secret.expose().to_owned(),
+            Some(ConfigValue::Secret(secret)) => secret.expose().to_owned(),
             _ => "none".to_owned(),
         };
         format!("{} {password}", connect(&effective).unwrap().describe())
@@ -335,9 +339,9 @@ mod tests {
             let (mut given, mut faults) = (file::read("w.toml", text).unwrap(), Vec::new());
             let (path, origin) =
                 ("postgres.url".to_owned(), ValueOrigin::Environment("WALJET_POSTGRES__URL".to_owned()));
-            given.push(super::super::origin::Given { path, raw: Raw::Untyped(url.to_owned()), origin });
+            given.push(super::super::origin::GivenValue { path, raw: RawValue::Untyped(url.to_owned()), origin });
             let mut effective = resolve(&given, &|_| Ok("from a file\n".to_owned()), &mut faults);
-            outrank(&mut effective);
+            apply_url_precedence(&mut effective);
             fill(&mut effective, &[], &mut faults);
             assert!(faults.is_empty(), "{faults:?}");
             let options = connect(&effective).unwrap();

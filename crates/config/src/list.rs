@@ -1,19 +1,19 @@
-//! Reads a list that is written as one text, as it has to be in a variable.
+//! Parses a list that is written as a single string, as it must be in an environment variable.
 
 use std::net::Ipv6Addr;
 
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-/// What a message advises if [`is_in_other_notation`] is true.
+/// The hint to show if [`is_in_other_notation`] is true.
 pub(super) const NOTATIONS: &str = r#"write a list as a, b or as ["a", "b"]"#;
 
-/// Returns the items of `a, b` or `["a", "b"]`. `None` for any other notation, whose signs would become parts of items.
+/// Returns the items of `a, b` or `["a", "b"]`; `None` for other notations, whose punctuation would end up in items.
 pub(super) fn items(text: &str) -> Option<Vec<String>> {
     array(text).or_else(|| (!is_in_other_notation(text)).then(|| split(text)))
 }
 
-/// Returns the items of an array of TOML.
+/// Returns the items of a TOML array.
 pub(super) fn array(text: &str) -> Option<Vec<String>> {
     if !text.trim_start().starts_with('[') {
         return None;
@@ -24,7 +24,7 @@ pub(super) fn array(text: &str) -> Option<Vec<String>> {
     items.iter().map(item).collect()
 }
 
-/// Takes an item of an array as text.
+/// Converts an array item to a string.
 pub(super) fn item(value: &Spanned<DeValue<'_>>) -> Option<String> {
     match value.get_ref() {
         DeValue::String(text) => Some(text.to_string()),
@@ -38,7 +38,7 @@ pub(super) fn integer(value: &DeInteger<'_>) -> Option<i64> {
     i64::from_str_radix(value.as_str(), value.radix()).ok()
 }
 
-/// Returns whether a text is a list such as `[a, b]` of YAML, `{a,b}` of PostgreSQL, or `"a", "b"`.
+/// Returns whether a text is a list in an unsupported notation: YAML's `[a, b]`, PostgreSQL's `{a,b}`, or `"a", "b"`.
 pub(super) fn is_in_other_notation(text: &str) -> bool {
     let text = text.trim();
     let is_quoted = |item: &String| {
@@ -55,7 +55,7 @@ pub(super) fn split(text: &str) -> Vec<String> {
     text.split(',').map(|item| item.trim().to_owned()).collect()
 }
 
-/// The brackets of `[::1]:4222` belong to the first item.
+/// Returns whether a text starts with a bracketed IPv6 address, as in `[::1]:4222`. These brackets do not start a list.
 fn begins_with_address(text: &str) -> bool {
     let inner = text.strip_prefix('[').and_then(|rest| rest.split_once([']', '%']));
     inner.is_some_and(|(address, _)| address.parse::<Ipv6Addr>().is_ok())
@@ -66,19 +66,19 @@ mod tests {
     use serde_json::{Value as Json, json};
 
     use super::NOTATIONS;
-    use crate::origin::{Given, ValueOrigin};
+    use crate::origin::{GivenValue, ValueOrigin};
     use crate::resolve::resolve;
-    use crate::value::{Raw, Value};
+    use crate::value::{ConfigValue, RawValue};
 
-    /// Returns what a variable means, or the message and the hint with which it is refused.
+    /// Returns the parsed value of a variable, or the message and hint with which it is rejected.
     fn variable(path: &str, text: &str) -> Result<Json, String> {
         let origin = ValueOrigin::Environment("X".to_owned());
-        let given = Given { path: path.to_owned(), raw: Raw::Untyped(text.to_owned()), origin };
+        let given = GivenValue { path: path.to_owned(), raw: RawValue::Untyped(text.to_owned()), origin };
         let mut faults = Vec::new();
         let effective = resolve(&[given], &|_| Ok(String::new()), &mut faults);
         match faults.pop() {
             Some(fault) => Err(format!("{}; {}", fault.message, fault.hint.unwrap_or_default())),
-            None => Ok(effective.value(path).map_or(Json::Null, Value::to_json)),
+            None => Ok(effective.value(path).map_or(Json::Null, ConfigValue::to_json)),
         }
     }
 

@@ -49,35 +49,35 @@ pub(crate) fn nearest_section(path: &str) -> Option<&'static str> {
         let mut seen = HashSet::new();
         sections.flatten().filter(|section| !section.contains('*') && seen.insert(*section)).collect()
     });
-    closest(&folded(path), SECTIONS.iter().copied(), 1 + path.len() / 5)
+    closest(&normalize(path), SECTIONS.iter().copied(), 1 + path.len() / 5)
 }
 
-/// Returns the known path with the fewest differences, if these are at most `most`.
-fn closest<'a>(path: &str, known: impl Iterator<Item = &'a str>, most: usize) -> Option<&'a str> {
+/// Returns the known path with the smallest edit distance, if the distance is at most `max_distance`.
+fn closest<'a>(path: &str, known: impl Iterator<Item = &'a str>, max_distance: usize) -> Option<&'a str> {
     let length = path.chars().count();
     // The distance is expensive, and never less than the difference in length.
-    let possible = known.filter(|known| known.len().abs_diff(length) <= most);
+    let possible = known.filter(|known| known.len().abs_diff(length) <= max_distance);
     let near = possible.map(|known| (distance(path, known), known)).min_by_key(|(distance, _)| *distance);
-    near.filter(|(distance, _)| *distance <= most).map(|(_, known)| known)
+    near.filter(|(distance, _)| *distance <= max_distance).map(|(_, known)| known)
 }
 
-/// Returns a path in the spelling of all keys, whose words are lower-case and joined by underscores.
-fn folded(path: &str) -> String {
+/// Normalizes a path to the spelling of keys: lower case, with underscores between words.
+fn normalize(path: &str) -> String {
     path.to_ascii_lowercase().replace('-', "_")
 }
 
 /// Returns the known path that `path` was probably meant to be.
 pub(crate) fn nearest(path: &str) -> Option<String> {
-    let twins = KEYS.iter().filter(|key| key.has_file_twin()).map(|key| format!("{}_file", key.path));
-    let known: Vec<String> = KEYS.iter().map(|key| key.path.to_owned()).chain(twins).collect();
-    let path = &folded(path);
+    let file_variants = KEYS.iter().filter(|key| key.has_file_twin()).map(|key| format!("{}_file", key.path));
+    let known: Vec<String> = KEYS.iter().map(|key| key.path.to_owned()).chain(file_variants).collect();
+    let path = &normalize(path);
     let known = || known.iter().map(String::as_str);
     let name = path.rsplit('.').next();
     let in_other_section = || known().find(|known| known.rsplit('.').next() == name);
-    let within = |most| closest(&pattern(path), known(), most);
-    let most = 1 + path.len() / 6;
+    let within = |max_distance| closest(&pattern(path), known(), max_distance);
+    let max_distance = 1 + path.len() / 6;
     // A wrong section is more likely than three typos: `postgres.stream` is not meant as `postgres.streaming`.
-    let found = within(most.min(2)).or_else(in_other_section).or_else(|| within(most))?;
+    let found = within(max_distance.min(2)).or_else(in_other_section).or_else(|| within(max_distance))?;
     let number = path.split('.').find(|part| part.parse::<usize>().is_ok()).unwrap_or("0");
     Some(found.replace('*', number))
 }

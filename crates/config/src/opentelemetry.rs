@@ -8,73 +8,73 @@ use std::ffi::OsString;
 use percent_encoding::percent_decode_str;
 
 use super::key::Key;
-use super::origin::{Given, ValueOrigin};
+use super::origin::{GivenValue, ValueOrigin};
 use super::otlp::PATH;
-use super::value::{Raw, Value};
+use super::value::{ConfigValue, RawValue};
 
-/// The key that says whether there are traces at all.
+/// The key that enables tracing.
 pub(super) const ENDPOINT: &str = "tracing.endpoint";
 
 /// Variables with the collector's URL. The first is used unchanged. The second is a base URL, which gets the path for
 /// traces.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
-/// Reads a variable as its key would be written in the file.
-type Read = fn(&str) -> Option<Raw>;
+/// Converts a variable's value into the form that its key has in the file.
+type Read = fn(&str) -> Option<RawValue>;
 
 /// Each key with the variables that set it. The first variable that is set wins.
 const KEYS: [(&str, &[&str], Read); 5] = [
     ("tracing.headers", &["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"], |text| {
-        Some(Raw::Text(text.to_owned()))
+        Some(RawValue::Text(text.to_owned()))
     }),
     ("tracing.timeout", &["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"], |millis| {
-        Some(Raw::Text(format!("{millis}ms")))
+        Some(RawValue::Text(format!("{millis}ms")))
     }),
     ("tracing.ca", &["OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "OTEL_EXPORTER_OTLP_CERTIFICATE"], |path| {
-        Some(Raw::Text(path.to_owned()))
+        Some(RawValue::Text(path.to_owned()))
     }),
-    ("tracing.service_name", &["OTEL_SERVICE_NAME"], |text| Some(Raw::Text(text.to_owned()))),
+    ("tracing.service_name", &["OTEL_SERVICE_NAME"], |text| Some(RawValue::Text(text.to_owned()))),
     ("tracing.resource_attributes", &["OTEL_RESOURCE_ATTRIBUTES"], |text| {
         let decoded = |item: &str| Some(percent_decode_str(item.trim()).decode_utf8().ok()?.into_owned());
-        text.split(',').map(decoded).collect::<Option<_>>().map(Raw::List)
+        text.split(',').map(decoded).collect::<Option<_>>().map(RawValue::List)
     }),
 ];
 
 /// A variable that waljet cannot use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ignored {
-    /// The key that it would set.
+    /// The key that the variable would set.
     pub(super) path: &'static str,
-    /// Which one, and why.
+    /// The warning, which names the variable and the reason.
     pub(super) why: String,
 }
 
-/// Reads these variables.
-pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<Given>, Vec<Ignored>) {
+/// Returns the values that the OpenTelemetry variables set, and the variables that cannot be used.
+pub(super) fn read(variables: &[(OsString, OsString)]) -> (Vec<GivenValue>, Vec<Ignored>) {
     let all = Variables(variables);
     let (mut given, mut ignored) = (Vec::new(), Vec::new());
-    let mut take = |path: &'static str, name: &'static str, raw: Option<Raw>| {
-        let fits = |raw: &Raw| Key::find(path).is_some_and(|key| Value::parse(key.kind, raw).is_some());
+    let mut add_value = |path: &'static str, name: &'static str, raw: Option<RawValue>| {
+        let fits = |raw: &RawValue| Key::find(path).is_some_and(|key| ConfigValue::parse(key.kind, raw).is_some());
         match raw.filter(fits) {
-            Some(raw) => given.push(Given { path: path.to_owned(), raw, origin: ValueOrigin::Common(name) }),
+            Some(raw) => given.push(GivenValue { path: path.to_owned(), raw, origin: ValueOrigin::Common(name) }),
             None => {
                 ignored.push(Ignored { path, why: format!("{name} is ignored: its value is not valid for {path}") });
             }
         }
     };
     if let Some(name) = all.off() {
-        take(ENDPOINT, name, Some(Raw::Text("off".to_owned())));
+        add_value(ENDPOINT, name, Some(RawValue::Text("off".to_owned())));
     } else if let Some((name, url)) = all.first(&ENDPOINTS).filter(|_| !all.wants_grpc()) {
         let path = if name == ENDPOINTS[0] { "" } else { PATH };
-        take(ENDPOINT, name, Some(Raw::Text(format!("{}{path}", url.trim_end_matches('/')))));
+        add_value(ENDPOINT, name, Some(RawValue::Text(format!("{}{path}", url.trim_end_matches('/')))));
     }
     for (path, names, read) in KEYS {
         if let Some((name, text)) = all.first(names) {
-            take(path, name, read(text));
+            add_value(path, name, read(text));
         }
     }
-    if let Some((name, share)) = all.sampler() {
-        take("tracing.sample_ratio", name, share.map(|share| Raw::Untyped(share.to_owned())));
+    if let Some((name, ratio)) = all.sampler() {
+        add_value("tracing.sample_ratio", name, ratio.map(|ratio| RawValue::Untyped(ratio.to_owned())));
     }
     if let Some((name, _)) = all.first(&ENDPOINTS).filter(|_| all.wants_grpc() && all.off().is_none()) {
         let why = format!(
@@ -96,7 +96,7 @@ impl<'a> Variables<'a> {
         value.to_str().map(str::trim).filter(|value| !value.is_empty())
     }
 
-    /// Returns the first of some variables that is set.
+    /// Returns the first of the named variables that is set.
     fn first(&self, names: &[&'static str]) -> Option<(&'static str, &'a str)> {
         names.iter().find_map(|name| Some((*name, self.get(name)?)))
     }
@@ -109,7 +109,7 @@ impl<'a> Variables<'a> {
             .or_else(|| says("OTEL_TRACES_SAMPLER", |value| value == "always_off"))
     }
 
-    /// Returns whether the endpoint that variables name is for gRPC.
+    /// Returns whether the variables specify gRPC as the protocol.
     fn wants_grpc(&self) -> bool {
         let protocol = self.first(&["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
         protocol.is_some_and(|(_, protocol)| protocol == "grpc")
@@ -119,13 +119,13 @@ impl<'a> Variables<'a> {
     /// events.
     fn sampler(&self) -> Option<(&'static str, Option<&'a str>)> {
         let name = "OTEL_TRACES_SAMPLER";
-        let share = match self.get(name)? {
+        let ratio = match self.get(name)? {
             "parentbased_always_on" => Some("1"),
             "parentbased_always_off" | "always_off" => Some("0"),
             "parentbased_traceidratio" => Some(self.get("OTEL_TRACES_SAMPLER_ARG").unwrap_or("1")),
             _ => None,
         };
-        Some((name, share))
+        Some((name, ratio))
     }
 }
 
@@ -139,8 +139,8 @@ mod tests {
     fn taken(variables: &[(&str, &str)]) -> (Vec<String>, Vec<&'static str>) {
         let variables: Vec<_> = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
         let (given, ignored) = read(&variables);
-        let shown = |given: &Given| {
-            let value = Value::parse(Key::find(&given.path).unwrap().kind, &given.raw).unwrap();
+        let shown = |given: &GivenValue| {
+            let value = ConfigValue::parse(Key::find(&given.path).unwrap().kind, &given.raw).unwrap();
             format!("{} = {value}", given.path.strip_prefix("tracing.").unwrap())
         };
         (given.iter().map(shown).collect(), ignored.iter().map(|ignored| ignored.path).collect())

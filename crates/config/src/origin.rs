@@ -1,8 +1,8 @@
-//! Where a value comes from, and the layers in which values are given.
+//! The sources that a configuration value can come from, ordered by precedence.
 
 use std::fmt;
 
-use super::value::Raw;
+use super::value::RawValue;
 
 /// Where a value comes from. A later variant has priority over an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,22 +13,22 @@ pub enum ValueOrigin {
     Preset(String),
     /// The settings that `waljet serve` has stored in its database.
     Database,
-    /// An environment variable of libpq, `DATABASE_URL` or `NATS_URL`. It is used for what is not set otherwise.
+    /// A libpq environment variable, `DATABASE_URL` or `NATS_URL`. Used only for keys that are not set otherwise.
     Libpq(&'static str),
     /// The configuration file.
     File {
-        /// Its path.
+        /// The path of the file.
         path: String,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// The `waljet serve` that runs in this folder.
+    /// The `waljet serve` that is running in this directory.
     Serve,
-    /// The `waljet dev` that runs in this folder.
+    /// The `waljet dev` that is running in this directory.
     Dev,
-    /// An environment variable that is not waljet's own.
+    /// A standard environment variable shared with other programs, such as those of OpenTelemetry.
     Common(&'static str),
-    /// An environment variable.
+    /// A `WALJET_*` environment variable.
     Environment(String),
     /// A flag of the command line.
     Flag(&'static str),
@@ -57,13 +57,13 @@ impl fmt::Display for ValueOrigin {
     }
 }
 
-/// One value as it was given, before it is known whether the key exists.
+/// A value as the user supplied it, before its key has been looked up or its type checked.
 #[derive(Clone)]
-pub(crate) struct Given {
+pub(crate) struct GivenValue {
     /// The dotted path.
     pub path: String,
     /// The value.
-    pub raw: Raw,
-    /// Where it was given.
+    pub raw: RawValue,
+    /// The source of the value.
     pub origin: ValueOrigin,
 }

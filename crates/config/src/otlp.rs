@@ -6,7 +6,7 @@ use http::Uri;
 pub(super) const PATH: &str = "/v1/traces";
 
 /// Returns the URL that traces are sent to; `None` for `off`, or if they cannot be sent there. A URL with a password is
-/// refused: credentials belong in a header.
+/// rejected, because credentials belong in a header.
 pub(super) fn endpoint(text: &str) -> Option<Uri> {
     let uri: Uri = text.parse().ok()?;
     if !matches!(uri.scheme_str()?, "http" | "https")

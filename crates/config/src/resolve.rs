@@ -1,4 +1,4 @@
-//! Chooses one value for each key from the layers: flag, environment, file, preset, default.
+//! Picks and parses the effective value of each key. The precedence is: flag, environment, file, preset, default.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -10,24 +10,25 @@ use waljet_job::halt;
 use waljet_pipeline::Columns;
 
 use super::address::Address;
-use super::key::{Key, Kind, variable};
+use super::key::{Key, ValueKind, variable};
 use super::keys::KEYS;
 use super::list::NOTATIONS;
 use super::lookup::{nearest, nearest_section};
 use super::opentelemetry::Ignored;
-use super::origin::{Given, ValueOrigin};
+use super::origin::{GivenValue, ValueOrigin};
 use super::running::Settings;
-use super::value::{Raw, Value, refused_header};
+use super::value::{ConfigValue, RawValue, rejected_header};
 use crate::error::{CONFIG_CONFLICT, CONFIG_UNKNOWN_KEY, CONFIG_VALUE, SECRET_FILE};
 
-/// The most tables of an array. Each number up to the highest one takes memory, and a variable can name any number.
+/// The maximum length of an array of tables. Every index up to the highest takes memory, and a variable can use any
+/// index.
 const MAX_TABLES: usize = 10_000;
 
-/// The most unknown keys that are named. Finding a suggestion takes a millisecond for each.
+/// The maximum number of unknown keys reported individually. Finding a suggestion takes a millisecond for each.
 const MAX_UNKNOWN_KEYS: usize = 100;
 
 /// The given values of each path.
-type GivenByPath<'a> = HashMap<&'a str, Vec<&'a Given>>;
+type GivenByPath<'a> = HashMap<&'a str, Vec<&'a GivenValue>>;
 
 /// Reads the file of a secret.
 pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
@@ -35,30 +36,30 @@ pub(crate) type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 /// The effective value of every key.
 #[derive(Debug, Default)]
 pub struct Effective {
-    /// In the order of the table of keys.
-    pub entries: Vec<Entry>,
-    /// The place of each path in `entries`.
-    places: HashMap<String, usize>,
+    /// One entry per key, in the order of the table of keys.
+    pub entries: Vec<ResolvedKey>,
+    /// The index of each path in `entries`.
+    index_by_path: HashMap<String, usize>,
     /// Paths whose value is invalid.
     pub faulty: BTreeSet<String>,
     /// Keys that are not set, but were probably meant by an unknown key.
     pub(super) misspelt: BTreeSet<String>,
     /// The result of reading the configuration file.
-    pub(super) file: File,
+    pub(super) file: ConfigFileState,
     /// OpenTelemetry variables that waljet cannot use.
     pub(super) ignored: Vec<Ignored>,
-    /// Whether `nats.url` names the own server of `waljet serve`.
+    /// Whether `nats.url` points to the built-in server of `waljet serve`.
     pub(super) has_own_nats: bool,
-    /// What `waljet dev` or `waljet serve` has added.
+    /// The settings that `waljet dev` or `waljet serve` has added.
     pub(super) settings: Option<Settings>,
-    /// The databases of the running processes that the command could have meant.
+    /// The databases of the running processes that match this command.
     pub(super) found: Vec<Address>,
 }
 
 /// The result of reading the configuration file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) enum File {
-    /// It was read.
+pub(crate) enum ConfigFileState {
+    /// The file was read.
     #[default]
     Read,
     /// No file was named, and the default file does not exist.
@@ -66,17 +67,17 @@ pub(crate) enum File {
         /// The path of the default file.
         expected: String,
     },
-    /// It cannot be read, so that nobody knows what it sets.
+    /// The file cannot be read, so its settings are unknown.
     Unread,
 }
 
 /// One key with its effective value.
 #[derive(Debug)]
-pub struct Entry {
-    /// The path of the key, with the number of the table where there may be several.
+pub struct ResolvedKey {
+    /// The path of the key, including the index if the key is in an array of tables.
     pub path: String,
     /// The value; `None` if the key is unset.
-    pub value: Option<Value>,
+    pub value: Option<ConfigValue>,
     /// Where the value comes from.
     pub origin: ValueOrigin,
     /// The file that a secret was read from.
@@ -85,12 +86,12 @@ pub struct Entry {
 
 impl Effective {
     /// Returns the entry of a key.
-    pub fn entry(&self, path: &str) -> Option<&Entry> {
-        self.entries.get(*self.places.get(path)?)
+    pub fn entry(&self, path: &str) -> Option<&ResolvedKey> {
+        self.entries.get(*self.index_by_path.get(path)?)
     }
 
     /// Returns the value of a key.
-    pub fn value(&self, path: &str) -> Option<&Value> {
+    pub fn value(&self, path: &str) -> Option<&ConfigValue> {
         self.entry(path).and_then(|entry| entry.value.as_ref())
     }
 
@@ -98,30 +99,30 @@ impl Effective {
     pub(super) fn plain(&self, path: &str) -> Option<String> {
         let entry = self.entry(path)?;
         match entry.value.as_ref().filter(|_| entry.secret_file.is_none())? {
-            Value::Text(text) => Some(text.clone()),
-            Value::Secret(secret) => Some(secret.expose().to_owned()),
-            Value::List(items) => Some(items.join(",")),
+            ConfigValue::Text(text) => Some(text.clone()),
+            ConfigValue::Secret(secret) => Some(secret.expose().to_owned()),
+            ConfigValue::List(items) => Some(items.join(",")),
             _ => None,
         }
     }
 
-    /// Gives a key the value of a variable that is not waljet's own.
-    pub(super) fn set_from_variable(&mut self, path: &str, variable: &'static str, value: Value) {
-        if let Some(entry) = self.places.get(path).and_then(|place| self.entries.get_mut(*place)) {
+    /// Sets a key from a variable that is not waljet's own, such as `PGHOST` or `DATABASE_URL`.
+    pub(super) fn set_from_variable(&mut self, path: &str, variable: &'static str, value: ConfigValue) {
+        if let Some(entry) = self.index_by_path.get(path).and_then(|index| self.entries.get_mut(*index)) {
             (entry.value, entry.origin) = (Some(value), ValueOrigin::Libpq(variable));
         }
     }
 
     /// Returns how many tables an array has.
     pub fn count(&self, list: &str) -> usize {
-        let number = |entry: &Entry| number_in(&entry.path, list);
+        let number = |entry: &ResolvedKey| number_in(&entry.path, list);
         self.entries.iter().filter_map(number).max().map_or(0, |last| last + 1)
     }
 
     /// Returns whether the user has chosen a value for a key in waljet's own configuration, even an invalid one.
     pub fn is_given(&self, path: &str) -> bool {
         let is_chosen =
-            |entry: &Entry| matches!(entry.origin, ValueOrigin::File { .. }) || entry.origin > ValueOrigin::Dev;
+            |entry: &ResolvedKey| matches!(entry.origin, ValueOrigin::File { .. }) || entry.origin > ValueOrigin::Dev;
         self.faulty.contains(path) || self.entry(path).is_some_and(is_chosen)
     }
 
@@ -132,19 +133,19 @@ impl Effective {
 }
 
 /// Chooses and reads the value of every key, and adds all faults to `faults`.
-pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Fault>) -> Effective {
+pub(crate) fn resolve(given: &[GivenValue], read: ReadFile<'_>, faults: &mut Vec<Fault>) -> Effective {
     let mut by_path = GivenByPath::new();
     for one in given {
         by_path.entry(&one.path).or_default().push(one);
     }
-    let unknown: Vec<&Given> = given.iter().filter(|given| !is_known(&given.path)).collect();
+    let unknown: Vec<&GivenValue> = given.iter().filter(|given| !is_known(&given.path)).collect();
     let (named, further) = unknown.split_at(unknown.len().min(MAX_UNKNOWN_KEYS));
     faults.extend(named.iter().copied().map(unknown_key));
     if !further.is_empty() {
         let fault = halt(CONFIG_UNKNOWN_KEY, format!("{} more keys do not exist", further.len()));
-        faults.push(fault.hint(hint!("correct those above, then: {}", command("config validate"))));
+        faults.push(fault.hint(hint!("correct the keys above, then run: {}", command("config validate"))));
     }
-    let misspelt = named.iter().filter_map(|unknown| meant(unknown, &by_path)).collect();
+    let misspelt = named.iter().filter_map(|unknown| intended_key(unknown, &by_path)).collect();
     let mut effective = Effective { misspelt, ..Effective::default() };
     for (key, path) in paths(given, faults) {
         let entry = choose(key, &path, &by_path, read).unwrap_or_else(|fault| {
@@ -152,7 +153,7 @@ pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Faul
             effective.faulty.insert(path.clone());
             None
         });
-        effective.places.insert(path.clone(), effective.entries.len());
+        effective.index_by_path.insert(path.clone(), effective.entries.len());
         effective.entries.push(entry.unwrap_or_else(|| default(key, path)));
     }
     apply_preset(&mut effective, "outbox");
@@ -162,16 +163,16 @@ pub(crate) fn resolve(given: &[Given], read: ReadFile<'_>, faults: &mut Vec<Faul
     effective
 }
 
-/// The array of further outbox tables.
+/// The path of the array of additional outbox tables.
 pub(crate) const TABLES: &str = "outbox.tables";
 
-/// Returns the number of the table of an array that a path is in.
+/// Returns the index that `path` has in the array of tables `list`, or `None` if it is not in that array.
 fn number_in(path: &str, list: &str) -> Option<usize> {
     path.strip_prefix(list)?.strip_prefix('.')?.split('.').next()?.parse().ok()
 }
 
-/// Returns every key with its path, those of an array once for each of its tables.
-fn paths(given: &[Given], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)> {
+/// Returns every key with its path. Keys in an array of tables are returned once for each table.
+fn paths(given: &[GivenValue], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)> {
     let mut all = Vec::new();
     for keys in KEYS.chunk_by(|a, b| a.list() == b.list()) {
         let Some(list) = keys[0].list() else {
@@ -179,7 +180,9 @@ fn paths(given: &[Given], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)
             continue;
         };
         let numbered = given.iter().filter_map(|given| Some((number_in(&given.path, list)?, given)));
-        let Some((last, Given { path, origin, .. })) = numbered.max_by_key(|(number, _)| *number) else { continue };
+        let Some((last, GivenValue { path, origin, .. })) = numbered.max_by_key(|(number, _)| *number) else {
+            continue;
+        };
         if last >= MAX_TABLES {
             let what = format!("{path} ({origin}): expected at most {MAX_TABLES} of [[{list}]], numbered from 0");
             faults.push(halt(CONFIG_VALUE, what));
@@ -192,18 +195,18 @@ fn paths(given: &[Given], faults: &mut Vec<Fault>) -> Vec<(&'static Key, String)
     all
 }
 
-/// Returns whether a path is a key, or the `_file` twin of one.
+/// Returns whether a path is a key, or the `_file` variant of a key.
 fn is_known(path: &str) -> bool {
-    Key::find(path).is_some() || twin_of(path).is_some()
+    Key::find(path).is_some() || key_of_file_variant(path).is_some()
 }
 
 /// Returns the key whose value is read from the file that `path` names.
-pub(super) fn twin_of(path: &str) -> Option<&'static Key> {
+pub(super) fn key_of_file_variant(path: &str) -> Option<&'static Key> {
     path.strip_suffix("_file").and_then(Key::find).filter(|key| key.has_file_twin())
 }
 
 /// Returns the key that an unknown key was probably meant to be, unless that key is set, too.
-fn meant(unknown: &Given, given: &GivenByPath<'_>) -> Option<String> {
+fn intended_key(unknown: &GivenValue, given: &GivenByPath<'_>) -> Option<String> {
     let near = nearest(&unknown.path)?;
     let key = near.strip_suffix("_file").filter(|_| Key::find(&near).is_none()).unwrap_or(&near).to_owned();
     let is_set = given.contains_key(key.as_str()) || given.contains_key(format!("{key}_file").as_str());
@@ -211,7 +214,7 @@ fn meant(unknown: &Given, given: &GivenByPath<'_>) -> Option<String> {
 }
 
 /// Returns the error for an unknown key, with a suggestion.
-fn unknown_key(given: &Given) -> Fault {
+fn unknown_key(given: &GivenValue) -> Fault {
     let named = |path: &str| match given.origin {
         ValueOrigin::Environment(_) => variable(path),
         _ => path.to_owned(),
@@ -220,7 +223,7 @@ fn unknown_key(given: &Given) -> Fault {
         ValueOrigin::Environment(name) => format!("environment variable {name}"),
         origin => format!("{} ({origin})", given.path),
     };
-    let section = nearest_section(&given.path).filter(|_| matches!(given.raw, Raw::Other(_) | Raw::List(_)));
+    let section = nearest_section(&given.path).filter(|_| matches!(given.raw, RawValue::Other(_) | RawValue::List(_)));
     let hint = section.map(str::to_owned).or_else(|| nearest(&given.path)).map_or_else(
         || "`waljet config reference` lists all keys".to_owned(),
         |near| format!("did you mean {}?", named(&near)),
@@ -228,8 +231,8 @@ fn unknown_key(given: &Given) -> Fault {
     halt(CONFIG_UNKNOWN_KEY, format!("{shown}: no such key")).hint(hint)
 }
 
-/// Takes the value of the highest layer that has one.
-fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) -> Result<Option<Entry>, Fault> {
+/// Returns the entry for a key from the source with the highest precedence that sets it.
+fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) -> Result<Option<ResolvedKey>, Fault> {
     let mut ours = given.get(path).cloned().unwrap_or_default();
     if key.has_file_twin() {
         ours.extend(given.get(format!("{path}_file").as_str()).into_iter().flatten().copied());
@@ -244,47 +247,49 @@ fn choose(key: &Key, path: &str, given: &GivenByPath<'_>, read: ReadFile<'_>) ->
     let path = path.to_owned();
     if top.path == path {
         let value = parse(key, &path, &top.raw, &origin)?;
-        return Ok(Some(Entry { path, value: Some(value), origin, secret_file: None }));
+        return Ok(Some(ResolvedKey { path, value: Some(value), origin, secret_file: None }));
     }
-    let Some(Value::Text(file)) = Value::parse(Kind::Path, &top.raw) else {
-        let found = top.raw.shown(Kind::Path);
+    let Some(ConfigValue::Text(file)) = ConfigValue::parse(ValueKind::Path, &top.raw) else {
+        let found = top.raw.shown(ValueKind::Path);
         return Err(halt(CONFIG_VALUE, format!("{} ({origin}): expected the path of a file, found {found}", top.path)));
     };
     let secret = read_secret(&top.path, &origin, &file, read)?;
-    let value = parse(key, &path, &Raw::Untyped(secret), &origin)?;
-    Ok(Some(Entry { path, value: Some(value), origin, secret_file: Some(file) }))
+    let value = parse(key, &path, &RawValue::Untyped(secret), &origin)?;
+    Ok(Some(ResolvedKey { path, value: Some(value), origin, secret_file: Some(file) }))
 }
 
-/// Reads a value of the key's kind, or says what was expected and what was found where.
-fn parse(key: &Key, path: &str, raw: &Raw, origin: &ValueOrigin) -> Result<Value, Fault> {
-    if let Some(value) = Value::parse(key.kind, raw).or_else(|| super::event_values::parse(path, raw)) {
+/// Parses a value of the key's kind. The error says what was expected, what was found, and where it was set.
+fn parse(key: &Key, path: &str, raw: &RawValue, origin: &ValueOrigin) -> Result<ConfigValue, Fault> {
+    if let Some(value) = ConfigValue::parse(key.kind, raw).or_else(|| super::event_values::parse(path, raw)) {
         return Ok(value);
     }
     if key.kind.is_secret() && raw.is_blank() {
         let what = format!("{path} ({origin}) is empty");
         return Err(halt(CONFIG_VALUE, what).hint("set a value, or remove the key if you do not need it"));
     }
-    if key.kind.is_list() && raw.is_odd_list() {
-        // The text is not repeated: in an unknown notation, a password cannot be told from the rest.
+    if key.kind.is_list() && raw.is_unsupported_list() {
+        // Do not echo the value: in an unknown notation, a password cannot be identified and hidden.
         let what = format!("{path} ({origin}): expected {}, found a list in another notation", key.kind.expects());
         return Err(halt(CONFIG_VALUE, what).hint(NOTATIONS));
     }
     let found = raw.shown(key.kind);
     let fault = halt(CONFIG_VALUE, format!("{path} ({origin}): expected {}, found {found}", key.kind.expects()));
-    let fits = |other: Raw| Value::parse(key.kind, &other).is_some();
-    if let Some(refusal) = refused_header(raw).filter(|_| matches!(key.kind, Kind::HeaderTable)) {
+    let fits = |other: RawValue| ConfigValue::parse(key.kind, &other).is_some();
+    if let Some(refusal) = rejected_header(raw).filter(|_| matches!(key.kind, ValueKind::HeaderTable)) {
         return Err(halt(CONFIG_VALUE, format!("{path} ({origin}): {refusal}")));
     }
     Err(match raw {
-        Raw::Text(text) if fits(Raw::Untyped(text.clone())) => fault.hint("write it without quotes"),
-        Raw::Integer(_) | Raw::Decimal(_) | Raw::Bool(_) if fits(Raw::Text(raw.shown(key.kind))) => {
+        RawValue::Text(text) if fits(RawValue::Untyped(text.clone())) => fault.hint("write it without quotes"),
+        RawValue::Integer(_) | RawValue::Decimal(_) | RawValue::Bool(_)
+            if fits(RawValue::Text(raw.shown(key.kind))) =>
+        {
             fault.hint("write it in quotes")
         }
         _ => fault,
     })
 }
 
-/// Reads a secret; a line break at the end, which editors and `echo` leave, is not part of it.
+/// Reads a secret from a file, without the trailing newline that editors and `echo` add.
 fn read_secret(path: &str, origin: &ValueOrigin, file: &str, read: ReadFile<'_>) -> Result<String, Fault> {
     let what = |what: &str| halt(SECRET_FILE, format!("{path} ({origin}): file {file:?} {what}"));
     let text = read(Path::new(file)).map_err(|error| {
@@ -298,15 +303,15 @@ fn read_secret(path: &str, origin: &ValueOrigin, file: &str, read: ReadFile<'_>)
     if secret.trim().is_empty() { Err(what("is empty")) } else { Ok(secret.to_owned()) }
 }
 
-/// Makes the entry of a key that is given nowhere.
-fn default(key: &Key, path: String) -> Entry {
-    let value = key.default.and_then(|text| Value::parse(key.kind, &Raw::Untyped(text.to_owned())));
-    Entry { path, value, origin: ValueOrigin::Default, secret_file: None }
+/// Returns the entry for a key that no source sets.
+fn default(key: &Key, path: String) -> ResolvedKey {
+    let value = key.default.and_then(|text| ConfigValue::parse(key.kind, &RawValue::Untyped(text.to_owned())));
+    ResolvedKey { path, value, origin: ValueOrigin::Default, secret_file: None }
 }
 
 /// Fills in the column names that the preset of a table stands for.
 fn apply_preset(effective: &mut Effective, table: &str) {
-    let Some(Value::Text(preset)) = effective.value(&format!("{table}.preset")).cloned() else { return };
+    let Some(ConfigValue::Text(preset)) = effective.value(&format!("{table}.preset")).cloned() else { return };
     let mut columns = Columns::preset(&preset);
     let has_type = effective.is_set(&format!("{table}.columns.event_type"))
         || effective.entry(&format!("{table}.preset")).is_some_and(|entry| entry.origin != ValueOrigin::Default);
@@ -316,14 +321,14 @@ fn apply_preset(effective: &mut Effective, table: &str) {
     }
     for (name, column) in preset_columns(columns) {
         let path = format!("{table}.columns.{name}");
-        let entry = effective.places.get(&path).and_then(|place| effective.entries.get_mut(*place));
+        let entry = effective.index_by_path.get(&path).and_then(|index| effective.entries.get_mut(*index));
         if let Some(entry) = entry.filter(|entry| entry.value.is_none() && !effective.faulty.contains(&path)) {
-            (entry.value, entry.origin) = (Some(Value::Text(column)), ValueOrigin::Preset(preset.clone()));
+            (entry.value, entry.origin) = (Some(ConfigValue::Text(column)), ValueOrigin::Preset(preset.clone()));
         }
     }
 }
 
-/// Returns the names of columns by key; the empty text stands for one that the preset does not have.
+/// Returns the column names by key. An empty string means that the preset has no such column.
 fn preset_columns(columns: Columns) -> [(&'static str, String); 11] {
     [
         ("id", columns.id),
@@ -349,19 +354,19 @@ mod tests {
         Err(io::Error::from(io::ErrorKind::NotFound))
     }
 
-    fn in_file(path: &str, raw: Raw) -> Given {
-        Given { path: path.to_owned(), raw, origin: ValueOrigin::File { path: "w.toml".into(), line: 3 } }
+    fn in_file(path: &str, raw: RawValue) -> GivenValue {
+        GivenValue { path: path.to_owned(), raw, origin: ValueOrigin::File { path: "w.toml".into(), line: 3 } }
     }
 
-    fn in_env(path: &str, value: &str) -> Given {
-        Given {
+    fn in_env(path: &str, value: &str) -> GivenValue {
+        GivenValue {
             path: path.to_owned(),
-            raw: Raw::Untyped(value.into()),
+            raw: RawValue::Untyped(value.into()),
             origin: ValueOrigin::Environment(variable(path)),
         }
     }
 
-    fn resolved(given: &[Given]) -> (Effective, Vec<String>) {
+    fn resolved(given: &[GivenValue]) -> (Effective, Vec<String>) {
         let mut faults = Vec::new();
         let effective = resolve(given, &no_file, &mut faults);
         (effective, faults.iter().map(|fault| format!("{} [{}]", fault.message, fault.code)).collect())
@@ -379,14 +384,14 @@ mod tests {
 
     #[test]
     fn a_flag_overrides_the_environment_which_overrides_the_file() {
-        let file = in_file("log.format", Raw::Text("text".into()));
+        let file = in_file("log.format", RawValue::Text("text".into()));
         let env = in_env("log.format", "json");
-        let flag = Given {
+        let flag = GivenValue {
             path: "log.format".into(),
-            raw: Raw::Untyped("auto".into()),
+            raw: RawValue::Untyped("auto".into()),
             origin: ValueOrigin::Flag("--log-format"),
         };
-        let shown = |given: &[Given]| {
+        let shown = |given: &[GivenValue]| {
             let (effective, _) = resolved(given);
             let entry = effective.entry("log.format").unwrap();
             format!("{} {}", entry.value.as_ref().unwrap(), entry.origin)
@@ -400,10 +405,10 @@ mod tests {
     #[test]
     fn all_faults_are_found_at_once() {
         let (effective, faults) = resolved(&[
-            in_file("postgres.slot", Raw::Text("Bad-Slot".into())),
-            in_file("postgres.slto", Raw::Text("x".into())),
+            in_file("postgres.slot", RawValue::Text("Bad-Slot".into())),
+            in_file("postgres.slto", RawValue::Text("x".into())),
             in_env("window.max_events", "0"),
-            in_file("dead_letter.order", Raw::Text("skip".into())),
+            in_file("dead_letter.order", RawValue::Text("skip".into())),
         ]);
         assert_eq!(
             faults,
@@ -422,16 +427,16 @@ mod tests {
 
     #[test]
     fn an_empty_secret_and_a_value_of_another_type_are_called_that() {
-        let reported = |given: Given| {
+        let reported = |given: GivenValue| {
             let mut faults = Vec::new();
             resolve(&[given], &no_file, &mut faults);
             faults.into_iter().map(|fault| (fault.message, fault.hint.unwrap_or_default())).collect::<Vec<_>>()
         };
         let empty = reported(in_env("postgres.password", ""));
         assert_eq!(empty[0].0, "postgres.password (environment WALJET_POSTGRES__PASSWORD) is empty");
-        assert_eq!(reported(in_file("nats.tls.first", Raw::Text("true".into())))[0].1, "write it without quotes");
-        assert_eq!(reported(in_file("postgres.dbname", Raw::Integer(5)))[0].1, "write it in quotes");
-        assert_eq!(reported(in_file("nats.tls.first", Raw::Text("yes".into())))[0].1, "");
+        assert_eq!(reported(in_file("nats.tls.first", RawValue::Text("true".into())))[0].1, "write it without quotes");
+        assert_eq!(reported(in_file("postgres.dbname", RawValue::Integer(5)))[0].1, "write it in quotes");
+        assert_eq!(reported(in_file("nats.tls.first", RawValue::Text("yes".into())))[0].1, "");
     }
 
     #[test]
@@ -447,9 +452,9 @@ mod tests {
             |path: &Path| Ok(if path == Path::new("/run/pw") { "hunter2\r\n".to_owned() } else { "\n".to_owned() });
         let mut faults = Vec::new();
         let given =
-            [in_file("nats.password_file", Raw::Text("/run/pw".into())), in_env("nats.token_file", "/run/empty")];
+            [in_file("nats.password_file", RawValue::Text("/run/pw".into())), in_env("nats.token_file", "/run/empty")];
         let effective = resolve(&given, &read, &mut faults);
-        let Some(Value::Secret(secret)) = effective.value("nats.password") else { unreachable!("a secret") };
+        let Some(ConfigValue::Secret(secret)) = effective.value("nats.password") else { unreachable!("a secret") };
         assert_eq!(secret.expose(), "hunter2");
         assert_eq!(faults.len(), 1);
         assert_eq!(
@@ -460,24 +465,24 @@ mod tests {
 
     #[test]
     fn a_secret_and_its_file_in_one_layer_are_refused_and_in_two_the_higher_wins() {
-        let key = in_file("nats.password", Raw::Text("a".into()));
-        let (_, faults) = resolved(&[key.clone(), in_file("nats.password_file", Raw::Text("/x".into()))]);
+        let key = in_file("nats.password", RawValue::Text("a".into()));
+        let (_, faults) = resolved(&[key.clone(), in_file("nats.password_file", RawValue::Text("/x".into()))]);
         assert_eq!(
             faults,
             ["nats.password (w.toml:3) and nats.password_file (w.toml:3) are both set [config-conflict]"]
         );
         let (effective, faults) =
-            resolved(&[in_env("nats.password", "b"), in_file("nats.password_file", Raw::Text("/x".into()))]);
+            resolved(&[in_env("nats.password", "b"), in_file("nats.password_file", RawValue::Text("/x".into()))]);
         assert_eq!(faults, Vec::<String>::new());
-        assert_eq!(effective.value("nats.password"), Some(&Value::Secret(crate::secret::Secret::new("b"))));
-        assert!(matches!(resolved(&[key]).0.value("nats.password"), Some(Value::Secret(_))));
+        assert_eq!(effective.value("nats.password"), Some(&ConfigValue::Secret(crate::secret::Secret::new("b"))));
+        assert!(matches!(resolved(&[key]).0.value("nats.password"), Some(ConfigValue::Secret(_))));
     }
 
     #[test]
     fn a_preset_names_the_columns_that_are_not_set() {
         let (effective, _) = resolved(&[
-            in_file("outbox.preset", Raw::Text("debezium".into())),
-            in_file("outbox.columns.payload", Raw::Text("body".into())),
+            in_file("outbox.preset", RawValue::Text("debezium".into())),
+            in_file("outbox.columns.payload", RawValue::Text("body".into())),
         ]);
         let shown =
             |path: &str| format!("{} {}", effective.value(path).unwrap(), effective.entry(path).unwrap().origin);

@@ -1,7 +1,7 @@
-//! The settings of a running `waljet dev` or `waljet serve`. Other commands in its folder use them, too, so they find
-//! the same servers.
+//! The settings file of a running `waljet dev` or `waljet serve`. Other commands in the same directory read it, so that
+//! they use the same servers.
 //!
-//! They count only while that process holds the lock of their file. So a file that a crash has left changes nothing.
+//! The settings apply only while the process holds a lock on the file, so a file left behind by a crash has no effect.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use super::address::Address;
 use super::environment;
 use super::key::Key;
-use super::origin::{Given, ValueOrigin};
-use super::value::Raw;
+use super::origin::{GivenValue, ValueOrigin};
+use super::value::RawValue;
 
 /// The command that adds settings to a configuration.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Command {
+pub enum ProcessCommand {
     /// `waljet dev`.
     #[default]
     Dev,
@@ -33,27 +33,27 @@ pub enum Command {
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Settings {
-    /// Which of the two it is.
-    pub command: Command,
-    /// The file that its `--config` names.
+    /// The command that wrote the settings.
+    pub command: ProcessCommand,
+    /// The configuration file that the process was given with `--config`.
     pub file: Option<PathBuf>,
     /// The values by their keys, written as in environment variables.
     pub values: BTreeMap<String, String>,
-    /// The NATS servers, with commas between them. The libraries for workers read this member, so its name must stay.
+    /// The NATS servers, separated by commas. The worker libraries read this field, so do not rename it.
     pub nats_url: String,
-    /// The path of the program. The libraries' helpers for tests run it, so the name of this member must stay.
+    /// The path of the binary. The libraries' test helpers read this field to run it, so do not rename it.
     pub program: Option<PathBuf>,
-    /// The keys of `values` that even the variables `WALJET_*` do not change.
+    /// The keys in `values` that not even `WALJET_*` variables can override.
     pub fixed: Vec<String>,
-    /// Its database. Release 0.4.0 does not write this.
+    /// The database of the process. Release 0.4.0 does not write this field.
     pub database: Option<Address>,
-    /// The setting that has named that database, for people.
+    /// A human-readable description of the setting that selected the database.
     pub database_origin: Option<String>,
-    /// The `DATABASE_URL` with which it was started.
+    /// The `DATABASE_URL` with which the process was started.
     pub database_url: Option<String>,
-    /// What the variables of libpq said when `waljet dev` took its database from the file `.env`.
+    /// The database in libpq's variables that `waljet dev` ignored, because it took its database from the `.env` file.
     pub passed_over: Option<Address>,
-    /// Whether the NATS server is that of `waljet serve` itself.
+    /// Whether the NATS server is the built-in server of `waljet serve`.
     pub has_own_nats: bool,
 }
 
@@ -65,14 +65,14 @@ impl std::fmt::Debug for Settings {
 }
 
 impl Settings {
-    /// The folder of their file, relative to the one in which the command runs.
+    /// The directory of the settings file, relative to the working directory.
     pub const FOLDER: &str = ".waljet";
-    /// The name of that file.
+    /// The name of the settings file.
     pub const FILE: &str = "settings.json";
-    /// The folder in which each `waljet dev` has a folder for its database, also with that file.
+    /// The directory in which each `waljet dev` has a subdirectory for its database, with its own settings file.
     pub const DATABASES: &str = ".waljet/databases";
 
-    /// Returns the folder that `waljet serve` uses if it may not write into its own, as in many containers.
+    /// Returns the fallback directory for `waljet serve` if the working directory is read-only, as in many containers.
     #[must_use]
     pub fn spare_folder() -> PathBuf {
         std::env::temp_dir().join(format!("waljet-of-user-{}", geteuid().as_raw()))
@@ -83,11 +83,11 @@ impl Settings {
         self.values.insert(key.to_owned(), value.to_owned());
     }
 
-    /// Adds the values of the variables `WALJET_*` of this process, except for secrets.
+    /// Adds the values of this process's `WALJET_*` variables, except for secrets.
     pub fn add_variables(&mut self) {
         let variables: Vec<_> = std::env::vars_os().collect();
-        for Given { path, raw, .. } in environment::read(&variables).0 {
-            if let (Raw::Untyped(value), Some(key)) = (raw, Key::find(&path))
+        for GivenValue { path, raw, .. } in environment::read(&variables).0 {
+            if let (RawValue::Untyped(value), Some(key)) = (raw, Key::find(&path))
                 && !key.kind.is_secret()
             {
                 self.values.insert(path, value);
@@ -95,39 +95,40 @@ impl Settings {
         }
     }
 
-    /// Returns those of all processes that run in this folder. The one that workers find comes first.
+    /// Returns the settings of all processes running in this directory. The process that workers find comes first.
     #[must_use]
     pub fn running() -> Vec<Self> {
-        let open = |folder: PathBuf| File::open(folder.join(Self::FILE)).ok();
-        // Every user can create a file in the temporary folder.
+        let open = |directory: PathBuf| File::open(directory.join(Self::FILE)).ok();
+        // Any user can create a file in the temporary directory, so only trust a file that this user owns.
         let is_own = |file: &File| file.metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
-        let of_databases = fs::read_dir(Self::DATABASES).into_iter().flatten().flatten().map(|folder| folder.path());
+        let of_databases =
+            fs::read_dir(Self::DATABASES).into_iter().flatten().flatten().map(|directory| directory.path());
         let files = [PathBuf::from(Self::FOLDER)].into_iter().chain(of_databases).filter_map(open);
         let mut all: Vec<Self> = Vec::new();
-        for settings in files.filter_map(if_locked) {
+        for settings in files.filter_map(read_if_locked) {
             if all.iter().all(|other| other.database != settings.database) {
                 all.push(settings);
             }
         }
         if all.is_empty() {
-            all.extend(open(Self::spare_folder()).filter(is_own).and_then(if_locked));
+            all.extend(open(Self::spare_folder()).filter(is_own).and_then(read_if_locked));
         }
         all
     }
 
     /// Adds the values as a layer.
-    pub(crate) fn add_to(&self, given: &mut Vec<Given>) {
-        let origin = if self.command == Command::Dev { ValueOrigin::Dev } else { ValueOrigin::Serve };
+    pub(crate) fn add_to(&self, given: &mut Vec<GivenValue>) {
+        let origin = if self.command == ProcessCommand::Dev { ValueOrigin::Dev } else { ValueOrigin::Serve };
         given.retain(|other| self.fixed.iter().all(|key| key != other.path.trim_end_matches("_file")));
-        given.extend(self.values.iter().map(|(path, value)| Given {
+        given.extend(self.values.iter().map(|(path, value)| GivenValue {
             path: path.clone(),
-            raw: Raw::Untyped(value.clone()),
+            raw: RawValue::Untyped(value.clone()),
             origin: origin.clone(),
         }));
     }
 }
 
-fn if_locked(file: File) -> Option<Settings> {
+fn read_if_locked(file: File) -> Option<Settings> {
     let is_locked = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
     is_locked.then(|| serde_json::from_reader(io::BufReader::new(file)).ok())?
 }

@@ -1,4 +1,4 @@
-//! Values that are never printed.
+//! Redaction of secrets: a string type that never prints its value, and URLs with their passwords hidden.
 
 #[cfg(test)]
 mod properties;

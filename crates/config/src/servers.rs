@@ -1,31 +1,32 @@
-//! The rule that chooses the servers: waljet's own settings, then `DATABASE_URL` and `NATS_URL`, then `PG*`.
+//! Chooses the PostgreSQL and NATS servers. The precedence is: waljet's own settings, then `DATABASE_URL` and
+//! `NATS_URL`, then libpq's `PG*` variables.
 
 use waljet_fault::Fault;
 
 use super::address::Address;
 use super::database_url::{DATABASE_URL, DatabaseUrl, exported};
 use super::libpq;
-use super::origin::{Given, ValueOrigin};
+use super::origin::{GivenValue, ValueOrigin};
 use super::resolve::Effective;
-use super::running::Command;
+use super::running::ProcessCommand;
 use super::secret::port_of;
-use super::value::{Raw, Value};
+use super::value::{ConfigValue, RawValue};
 
-/// The variable with which a project names its NATS servers.
+/// The name of the environment variable that holds the application's NATS servers.
 pub const NATS_URL: &str = "NATS_URL";
 
-/// Each of these keys says where the database is.
+/// The keys that each specify the database server.
 pub(crate) const SERVER_KEYS: [&str; 3] = ["postgres.url", "postgres.url_file", "postgres.host"];
-/// These keys complete a host, and exclude a URL.
+/// The keys that supplement `postgres.host`, and cannot be combined with a URL.
 pub(crate) const PART_KEYS: [&str; 2] = ["postgres.port", "postgres.dbname"];
 
-/// The server that is used if nothing names one.
+/// The NATS server that is used if none is specified.
 const DEFAULT_NATS: &str = "127.0.0.1:4222";
 
-/// The choices of release 0.4.0 that an installation keeps.
+/// Which of release 0.4.0's rules for choosing servers an upgraded installation still follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Kept {
-    /// `PGHOST` hides `DATABASE_URL`.
+pub struct LegacyServerRules {
+    /// `PGHOST` takes precedence over `DATABASE_URL`.
     pub database: bool,
     /// `NATS_URL` is not read.
     pub nats: bool,
@@ -33,22 +34,22 @@ pub struct Kept {
 
 /// How the servers of a configuration were chosen.
 #[derive(Clone, Debug)]
-pub struct Servers {
+pub struct ServerSelection {
     /// The database.
     pub database: Address,
-    /// The setting that names it, for people.
+    /// A human-readable description of the setting that selected the database.
     pub database_origin: String,
-    /// Whether `NATS_URL` leads away from the default server.
+    /// Whether `NATS_URL` is in use and points to a server other than the default.
     pub follows_nats_url: bool,
-    /// Which of them are chosen as release 0.4.0 did.
-    pub kept: Kept,
+    /// Which servers are chosen by the rules of release 0.4.0.
+    pub kept: LegacyServerRules,
     /// The process whose settings are a part of the configuration.
-    pub process: Option<Command>,
-    /// If that is another process: the databases of all that the command could have meant.
+    pub process: Option<ProcessCommand>,
+    /// If the settings come from another process: the databases of all running processes that match this command.
     pub found: Vec<Address>,
-    /// Whether the NATS server is the built-in one of a process that runs elsewhere, or not at all.
+    /// Whether the NATS server is the built-in server of a `waljet serve` that runs elsewhere or is stopped.
     pub is_store_elsewhere: bool,
-    /// The key with which that process names further databases of consumers, if the command lacks it.
+    /// The key in which that `waljet serve` lists additional consumer databases, if this command does not set it.
     pub withheld: Option<&'static str>,
     /// Whether the user has set `postgres.slot`.
     pub names_slot: bool,
@@ -56,7 +57,7 @@ pub struct Servers {
     pub names_table: bool,
 }
 
-impl Servers {
+impl ServerSelection {
     pub(crate) fn of(values: &Effective) -> Self {
         let is_variable = values.entry("nats.url").is_some_and(|url| url.origin == ValueOrigin::Libpq(NATS_URL));
         let settings = &values.settings;
@@ -65,7 +66,7 @@ impl Servers {
             database: libpq::options(values).map(|options| Address::of(&options)).unwrap_or_default(),
             database_origin: of_process.unwrap_or_else(|| values.database_origin()),
             follows_nats_url: is_variable && values.urls("nats.url").iter().all(|url| nats_server(url) != DEFAULT_NATS),
-            kept: Kept::default(),
+            kept: LegacyServerRules::default(),
             process: settings.as_ref().map(|settings| settings.command),
             found: values.found.clone(),
             is_store_elsewhere: false,
@@ -77,14 +78,14 @@ impl Servers {
 }
 
 impl Effective {
-    /// Returns the setting that names the database, for people.
+    /// Returns a human-readable description of the setting that selects the database.
     pub fn database_origin(&self) -> String {
         let key = if self.is_set("postgres.url") { "postgres.url" } else { "postgres.host" };
         self.entry(key).map(|entry| entry.origin.to_string()).unwrap_or_default()
     }
 
-    /// Returns what the settings say about the database; `None` if they cannot be read. A `PGUSER` that a shell has for
-    /// psql names no database.
+    /// Returns the database that the settings specify, or `None` if they cannot be parsed. A `PGUSER` that is exported
+    /// for psql does not count as specifying a database.
     pub fn named_database(&self) -> Option<Address> {
         let options = libpq::options(self).ok()?;
         let is_whole = self.is_set("postgres.url") || self.is_given("postgres.host");
@@ -93,7 +94,7 @@ impl Effective {
 }
 
 /// Returns `DATABASE_URL` as the value of `postgres.url`, unless waljet's own settings say where the database is.
-pub(crate) fn database(others: &[Given], kept: Kept) -> Result<Option<Given>, Fault> {
+pub(crate) fn database(others: &[GivenValue], kept: LegacyServerRules) -> Result<Option<GivenValue>, Fault> {
     let is_given = |path: &str| others.iter().any(|given| given.path == path);
     let has_pghost = exported("PGHOST").is_some();
     let is_hidden = has_pghost && (kept.database || PART_KEYS.into_iter().any(is_given));
@@ -102,26 +103,26 @@ pub(crate) fn database(others: &[Given], kept: Kept) -> Result<Option<Given>, Fa
     };
     match DatabaseUrl::of_project(&url, is_given("postgres.user")) {
         Ok(url) => Ok(Some(of_variable("postgres.url", DATABASE_URL, url.text))),
-        // The project also has another kind of database.
+        // `DATABASE_URL` is for another kind of database that the application also uses.
         Err(_) if has_pghost => Ok(None),
         Err(fault) => Err(fault),
     }
 }
 
-/// Returns whether the variables name a database twice. Release 0.4.0 then took the other one.
+/// Returns whether both `PGHOST` and `DATABASE_URL` are set. Release 0.4.0 preferred `PGHOST` in that case.
 #[must_use]
 pub fn has_pghost_beside_url() -> bool {
     exported("PGHOST").is_some() && exported(DATABASE_URL).is_some()
 }
 
 /// Returns `NATS_URL` as the value of `nats.url`, in the layer below all of waljet's own settings.
-pub(crate) fn nats(kept: Kept) -> Option<Given> {
+pub(crate) fn nats(kept: LegacyServerRules) -> Option<GivenValue> {
     let urls = exported(NATS_URL).filter(|_| !kept.nats)?;
     // `docker run --env-file` keeps quotes.
     Some(of_variable("nats.url", NATS_URL, urls.trim().trim_matches(['"', '\'']).to_owned()))
 }
 
-/// Requires TLS if `NATS_URL` does so for a server that another setting has named.
+/// Requires TLS if `NATS_URL` uses `tls://` for a server that another setting specifies without TLS.
 pub(crate) fn keep_tls_of_nats_url(values: &mut Effective) {
     let (named, used) = (exported(NATS_URL).unwrap_or_default(), values.urls("nats.url"));
     let is_secure = |url: &str| url.starts_with("tls://");
@@ -129,11 +130,11 @@ pub(crate) fn keep_tls_of_nats_url(values: &mut Effective) {
     if named.split(',').map(str::trim).any(|url| is_secure(url) && is_weakened(url))
         && !values.is_given("nats.tls.required")
     {
-        values.set_from_variable("nats.tls.required", NATS_URL, Value::Bool(true));
+        values.set_from_variable("nats.tls.required", NATS_URL, ConfigValue::Bool(true));
     }
 }
 
-/// Returns `host:port` of a URL of NATS, in one spelling.
+/// Returns the normalized `host:port` of a NATS URL.
 #[must_use]
 pub fn nats_server(url: &str) -> String {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
@@ -142,6 +143,6 @@ pub fn nats_server(url: &str) -> String {
     server.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}")).unwrap_or(server)
 }
 
-fn of_variable(path: &str, variable: &'static str, value: String) -> Given {
-    Given { path: path.to_owned(), raw: Raw::Untyped(value), origin: ValueOrigin::Libpq(variable) }
+fn of_variable(path: &str, variable: &'static str, value: String) -> GivenValue {
+    GivenValue { path: path.to_owned(), raw: RawValue::Untyped(value), origin: ValueOrigin::Libpq(variable) }
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::lookup::header;
-use super::resolve::{Effective, Entry};
+use super::resolve::{Effective, ResolvedKey};
 use super::templates::without_secrets;
 
 /// Writes the configuration as TOML, each line with its origin as a comment; unset keys as comments.
@@ -39,7 +39,7 @@ pub fn show_json(effective: &Effective) -> String {
 }
 
 /// Returns where the value of an entry comes from, with the file that a secret was read from.
-fn origin(entry: &Entry) -> String {
+fn origin(entry: &ResolvedKey) -> String {
     match &entry.secret_file {
         Some(file) => format!("{}, from file {file}", entry.origin),
         None => entry.origin.to_string(),

@@ -1,6 +1,7 @@
 //! The edit distance between two texts, to find mistyped names.
 
-/// Counts the insertions, deletions, replacements and swaps of neighbours between two texts.
+/// Returns the Damerau-Levenshtein distance (optimal string alignment) between two texts: the number of insertions,
+/// deletions, substitutions and transpositions of adjacent characters.
 pub fn distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut rows: Vec<Vec<usize>> = vec![(0..=b.len()).collect()];

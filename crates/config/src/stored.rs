@@ -1,18 +1,18 @@
-//! The settings that `waljet serve` keeps in its database, so that commands on other machines need only that.
+//! The settings that `waljet serve` stores in its database, so that commands on other machines need only its URL.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
-use super::key::{Key, Kind};
-use super::origin::{Given, ValueOrigin};
-use super::resolve::{Effective, Entry, File};
+use super::key::{Key, ValueKind};
+use super::origin::{GivenValue, ValueOrigin};
+use super::resolve::{ConfigFileState, Effective, ResolvedKey};
 use super::templates;
-use super::value::{Raw, Value};
+use super::value::{ConfigValue, RawValue};
 
-/// The sections and keys that say what the events are, and who gets them. None of them names a server, a file or an
-/// allowed network, so whoever can write to the database cannot direct a command anywhere.
+/// The sections and keys that are stored. They define the events and who receives them. None of them specifies a
+/// server, a file or an allowed network, so write access to the database is not enough to redirect a command.
 const STORED: [&str; 24] = [
     "postgres.source",
     "postgres.slot",
@@ -40,7 +40,7 @@ const STORED: [&str; 24] = [
     "targets.*.signature",
 ];
 
-/// The keys without which a command would miss consumers. Their values have passwords.
+/// The keys that list consumer databases. Their values contain passwords, so only the fact that they are set is stored.
 const WITHHELD: [&str; 2] = ["dispatch.databases", "consumers.databases"];
 
 /// **Stored data**: the settings of a process with the built-in NATS server, without its secrets.
@@ -49,7 +49,7 @@ const WITHHELD: [&str; 2] = ["dispatch.databases", "consumers.databases"];
 pub struct StoredSettings {
     /// The values that are not defaults, by their keys, as in `waljet config show --json`.
     values: BTreeMap<String, Json>,
-    /// The keys of further databases that the process has.
+    /// The keys in [`WITHHELD`] that the process has set.
     ///
     /// If templates are set, the list also has an object. Releases without templates ignore unknown keys, and would
     /// replay events with other bodies. They expect only strings here, so they stop with an error instead.
@@ -57,16 +57,16 @@ pub struct StoredSettings {
 }
 
 impl StoredSettings {
-    /// Takes them from the configuration of the process.
+    /// Extracts the settings to store from the process's configuration.
     #[must_use]
     pub fn of(effective: &Effective) -> Self {
-        let value = |Entry { path, value, origin, .. }: &Entry| {
+        let value = |ResolvedKey { path, value, origin, .. }: &ResolvedKey| {
             let is_default = matches!(origin, ValueOrigin::Default | ValueOrigin::Preset(_));
             stored_key(path).filter(|_| !is_default)?;
             // `to_json` hides parts of a text that looks like a URL with a password, which would change a template.
             let json = match value.as_ref()? {
-                Value::Text(text) if templates::is_key(path) => json!(text),
-                Value::List(items) if templates::is_key(path) => json!(items),
+                ConfigValue::Text(text) if templates::is_key(path) => json!(text),
+                ConfigValue::List(items) if templates::is_key(path) => json!(items),
                 value => value.to_json(),
             };
             Some((path.clone(), json))
@@ -77,26 +77,27 @@ impl StoredSettings {
         Self { withheld: withheld.chain(marker).collect(), values }
     }
 
-    /// Returns the key of further databases that the process has, and a command has not.
+    /// Returns a key for consumer databases that the process has set but this command has not.
     pub(crate) fn missing_in(&self, effective: &Effective) -> Option<&'static str> {
         WITHHELD.into_iter().find(|key| self.withheld.iter().any(|own| own == *key) && !effective.is_set(key))
     }
 
-    /// Adds the values as a layer below the command's own. Those that only a later release knows are left out.
-    pub(crate) fn add_to(&self, given: &mut Vec<Given>, file: &File) {
-        // Two arrays cannot be merged by their numbers. And a target that a file no longer has is about to be removed.
-        let is_replaced =
-            |list: &str| given.iter().any(|own| own.path.starts_with(list)) || list == "targets" && *file == File::Read;
+    /// Adds the values with lower precedence than the command's own. Keys that only a later release knows are skipped.
+    pub(crate) fn add_to(&self, given: &mut Vec<GivenValue>, file: &ConfigFileState) {
+        // Two arrays cannot be merged by index. Also, a target that the file no longer lists is about to be removed.
+        let is_replaced = |list: &str| {
+            given.iter().any(|own| own.path.starts_with(list)) || list == "targets" && *file == ConfigFileState::Read
+        };
         let layer = |(path, value): (&String, &Json)| {
             stored_key(path).filter(|key| !key.list().is_some_and(is_replaced))?;
             let raw = match value {
-                Json::Array(_) => Raw::List(Vec::deserialize(value).ok()?),
-                Json::String(text) => Raw::Untyped(text.clone()),
-                other => Raw::Untyped(other.to_string()),
+                Json::Array(_) => RawValue::List(Vec::deserialize(value).ok()?),
+                Json::String(text) => RawValue::Untyped(text.clone()),
+                other => RawValue::Untyped(other.to_string()),
             };
-            Some(Given { path: path.clone(), raw, origin: ValueOrigin::Database })
+            Some(GivenValue { path: path.clone(), raw, origin: ValueOrigin::Database })
         };
-        let stored: Vec<Given> = self.values.iter().filter_map(layer).collect();
+        let stored: Vec<GivenValue> = self.values.iter().filter_map(layer).collect();
         given.extend(stored);
     }
 }
@@ -104,8 +105,8 @@ impl StoredSettings {
 fn stored_key(path: &str) -> Option<&'static Key> {
     let key = Key::find(path)?;
     let is_listed = STORED.contains(&key.path) || STORED.contains(&key.path.split('.').next()?);
-    // A section may get such a key later.
-    let is_private = key.kind.is_secret() || key.has_file_twin() || matches!(key.kind, Kind::Path);
+    // Guard against a secret or path key being added to a stored section in the future.
+    let is_private = key.kind.is_secret() || key.has_file_twin() || matches!(key.kind, ValueKind::Path);
     (is_listed && !is_private).then_some(key)
 }
 
@@ -131,7 +132,7 @@ mod tests {
 
     fn read(text: &str, stored: &StoredSettings) -> Effective {
         let (mut given, mut faults) = (file::read("w.toml", text).unwrap(), Vec::new());
-        stored.add_to(&mut given, &File::Absent { expected: String::new() });
+        stored.add_to(&mut given, &ConfigFileState::Absent { expected: String::new() });
         let effective = resolve::resolve(&given, &|_| Ok(String::new()), &mut faults);
         check::check(&effective, &mut faults);
         assert!(faults.is_empty(), "{faults:?}");
@@ -145,7 +146,7 @@ mod tests {
         assert!(!json.contains("s3cret"), "{json}");
         let stored: StoredSettings = serde_json::from_str(&json).unwrap();
         let command = read("postgres.url = 'postgres://u@h/d'\ndead_letter.max_events = 8", &stored);
-        let differs = |entry: &&Entry| entry.value.as_ref() != command.value(&entry.path);
+        let differs = |entry: &&ResolvedKey| entry.value.as_ref() != command.value(&entry.path);
         let others: Vec<&str> = process.entries.iter().filter(differs).map(|entry| &*entry.path).collect();
         let expected = "postgres.url dead_letter.max_events dispatch.databases deliver.master_key deliver.allow_http \
                         targets.0.url targets.0.headers";

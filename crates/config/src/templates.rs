@@ -4,9 +4,9 @@ use waljet_event::headers::{AGGREGATE_ID, AGGREGATE_TYPE, CONTENT_TYPE, EVENT_TY
 use waljet_fault::Fault;
 use waljet_pipeline::{ColumnTemplate, ColumnTemplateError, HeaderTemplate};
 
-use super::resolve::{Effective, Entry};
+use super::resolve::{Effective, ResolvedKey};
 use super::secret::HIDDEN;
-use super::value::Value;
+use super::value::ConfigValue;
 
 type ParseHeader = fn(&str) -> Result<HeaderTemplate, ColumnTemplateError>;
 
@@ -31,8 +31,8 @@ pub(super) fn headers(values: &Effective) -> Vec<HeaderTemplate> {
 
 /// Returns the value of an entry for display. A header template can hold a constant secret, so it is hidden if the
 /// header's name matches `dead_letter.redact`.
-pub(super) fn without_secrets(values: &Effective, entry: &Entry) -> Option<Value> {
-    let Some(Value::List(lines)) = entry.value.as_ref().filter(|_| is_key(&entry.path)) else {
+pub(super) fn without_secrets(values: &Effective, entry: &ResolvedKey) -> Option<ConfigValue> {
+    let Some(ConfigValue::List(lines)) = entry.value.as_ref().filter(|_| is_key(&entry.path)) else {
         return entry.value.clone();
     };
     let folded = |name: &str| name.to_lowercase().replace(['-', '_'], "");
@@ -41,26 +41,28 @@ pub(super) fn without_secrets(values: &Effective, entry: &Entry) -> Option<Value
         Some((name, _)) if secrets.iter().any(|secret| folded(name).contains(secret)) => format!("{name}: {HIDDEN}"),
         _ => line.clone(),
     };
-    Some(Value::List(lines.iter().map(shown).collect()))
+    Some(ConfigValue::List(lines.iter().map(shown).collect()))
 }
 
 /// Adds the faults of all body and header templates. `sections` are the paths of the outbox tables.
 pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fault>) {
     if values.is("outbox.table", "") && values.is_set("outbox.body") {
-        let fault = values.conflict_text("outbox.body", "it applies to the rows of outbox.table, which is \"\"");
+        let fault = values.conflict_because("outbox.body", "it applies to the rows of outbox.table, which is \"\"");
         faults.push(fault.hint("set body in [[outbox.tables]]; a logical message has no body template"));
     }
     for section in sections {
         let (key, payload) = (format!("{section}.body"), format!("{section}.columns.payload"));
         if let Some(Err(error)) = values.text_if(&key).map(|source| ColumnTemplate::json(&source)) {
-            faults.push(values.wrong(&key, "expected a JSON template").cause(error));
+            faults.push(values.invalid_value(&key, "expected a JSON template").cause(error));
         }
         if values.is_set(&key) && values.is("cloudevents.mode", "structured") {
-            let fault = values.conflict_text(&key, "cloudevents.mode is \"structured\", which also builds the body");
+            let fault = values.conflict_because(&key, "cloudevents.mode is \"structured\", which also builds the body");
             faults.push(fault.hint("set cloudevents.mode = \"binary\", or put the attributes into the template"));
         }
         if !values.is_set(&key) && values.is(&payload, "") {
-            faults.push(values.wrong(&payload, &format!("expected the name of a column, because {key} is not set")));
+            faults.push(
+                values.invalid_value(&payload, &format!("expected the name of a column, because {key} is not set")),
+            );
         }
     }
     let mut names = Vec::new();
@@ -70,12 +72,12 @@ pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fa
                 Ok(HeaderTemplate { name, .. }) => {
                     let source = other_source(values, &name).or(names.contains(&name).then_some("another template"));
                     if let Some(source) = source {
-                        faults.push(values.conflict_text(key, &format!("header {name:?} is also set by {source}")));
+                        faults.push(values.conflict_because(key, &format!("header {name:?} is also set by {source}")));
                     }
                     names.push(name);
                 }
                 Err(error) => {
-                    let fault = values.wrong(key, &format!("expected \"Name: template\" in item {number}"));
+                    let fault = values.invalid_value(key, &format!("expected \"Name: template\" in item {number}"));
                     faults.push(fault.cause(error).hint("write the list as an array, with one string per header"));
                 }
             }

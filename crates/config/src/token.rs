@@ -1,4 +1,4 @@
-//! The tokens with which callers of the admin endpoint prove that they may act.
+//! The bearer tokens that authorize actions on the admin endpoint.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ const MIN_LENGTH: usize = 16;
 /// The hint for a token that cannot be used.
 pub(crate) const CREATE: &str = "create a token with: openssl rand -hex 16";
 
-/// Where a token is.
+/// The source of a token.
 #[derive(Clone, Debug)]
 pub enum Token {
     /// In the configuration.
@@ -29,7 +29,7 @@ impl Token {
     ///
     /// # Errors
     ///
-    /// The file cannot be read, or has no usable token. Then none is valid, because the earlier one may be revoked.
+    /// The file cannot be read, or has no usable token. No token is valid then, since the previous one may be revoked.
     pub fn current(&self) -> Result<Secret, Fault> {
         let path = match self {
             Self::Fixed(token) => return Ok(token.clone()),
@@ -46,7 +46,7 @@ impl Token {
     }
 }
 
-/// Says what is expected, if a text cannot be a token.
+/// Validates a token. The error describes what is expected.
 pub(crate) fn check(token: &str) -> Result<(), String> {
     if token.len() >= MIN_LENGTH && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());

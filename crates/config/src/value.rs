@@ -1,4 +1,4 @@
-//! Values before and after parsing.
+//! Configuration values, both raw and parsed, and the parser for each kind of value.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,14 +11,14 @@ use waljet_job::units::{format_bytes, format_duration, parse_bytes, parse_durati
 use waljet_postgres::{TableName, split_urls};
 use waljet_relay::spans::parse_headers;
 
-use super::key::Kind;
+use super::key::ValueKind;
 use super::list::{self, split};
 use super::otlp::{endpoint, pair};
 use crate::secret::{HIDDEN, Printable, Secret, printable_urls};
 
 /// A value as it is written.
 #[derive(Clone)]
-pub enum Raw {
+pub enum RawValue {
     /// Text without a type, from a flag, the environment, a file that holds a secret, or a default.
     Untyped(String),
     /// A TOML string.
@@ -37,13 +37,13 @@ pub enum Raw {
     Other(&'static str),
 }
 
-impl Raw {
+impl RawValue {
     /// Returns how the value is shown in a message about `kind`.
-    pub fn shown(&self, kind: Kind) -> String {
+    pub fn shown(&self, kind: ValueKind) -> String {
         let quoted = |text: &str| match kind {
-            Kind::Urls | Kind::Databases => format!("{:?}", printable_urls(&split(text)).join(",")),
-            Kind::Url | Kind::Endpoint => format!("{:?}", Printable::new(text).shown),
-            _ => format!("{:?}", plain(text)),
+            ValueKind::Urls | ValueKind::Databases => format!("{:?}", printable_urls(&split(text)).join(",")),
+            ValueKind::Url | ValueKind::Endpoint => format!("{:?}", Printable::new(text).shown),
+            _ => format!("{:?}", redact_if_url(text)),
         };
         match self {
             _ if kind.is_secret() => "a value that is not shown".to_owned(),
@@ -57,13 +57,13 @@ impl Raw {
         }
     }
 
-    /// Returns whether it is a text that is empty or only white space.
+    /// Returns whether the value is a string that is empty or only whitespace.
     pub fn is_blank(&self) -> bool {
         self.text().is_some_and(|text| text.trim().is_empty())
     }
 
-    /// Returns whether it is a text with a list in a notation that is not read.
-    pub fn is_odd_list(&self) -> bool {
+    /// Returns whether the value is a string that contains a list in an unsupported notation.
+    pub fn is_unsupported_list(&self) -> bool {
         self.text().is_some_and(list::is_in_other_notation)
     }
 
@@ -95,34 +95,34 @@ impl Raw {
 
 /// A parsed value.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Value {
-    /// A text, name, word, path or column.
+pub enum ConfigValue {
+    /// A string, name, keyword, path or column.
     Text(String),
     /// A boolean.
     Bool(bool),
     /// A whole number.
     Integer(u64),
-    /// A time.
+    /// A duration.
     Duration(Duration),
     /// A size in bytes.
     Bytes(u64),
-    /// A share, in millionths.
+    /// A ratio, in millionths.
     Share(u32),
-    /// Several texts.
+    /// A list of strings.
     List(Vec<String>),
     /// URLs, whose passwords are not printed.
     Urls(Vec<String>),
     /// A table.
     Table(TableName),
-    /// A text that is not printed.
+    /// A string that is never printed.
     Secret(Secret),
     /// Headers, which are not printed.
     Headers(Vec<(HeaderName, HeaderSource)>),
 }
 
-impl Value {
+impl ConfigValue {
     /// Parses a value of this kind; `None` if it is invalid.
-    pub fn parse(kind: Kind, raw: &Raw) -> Option<Self> {
+    pub fn parse(kind: ValueKind, raw: &RawValue) -> Option<Self> {
         let text = || raw.text().filter(|text| !text.trim().is_empty() && !text.contains('\0'));
         let text_if =
             |fits: &dyn Fn(&str) -> bool| text().filter(|text| fits(text)).map(|text| Self::Text(text.to_owned()));
@@ -130,85 +130,91 @@ impl Value {
             raw.items().filter(|items| items.iter().all(|item| fits(item))).map(Self::List)
         };
         match kind {
-            Kind::Prefix | Kind::OptionalColumn | Kind::OptionalTable if raw.text() == Some("") => {
+            ValueKind::Prefix | ValueKind::OptionalColumn | ValueKind::OptionalTable if raw.text() == Some("") => {
                 Some(Self::Text(String::new()))
             }
-            Kind::Text | Kind::Path => text_if(&|_| true),
-            Kind::Name => text_if(&|text| text.len() <= 63),
+            ValueKind::Text | ValueKind::Path => text_if(&|_| true),
+            ValueKind::Name => text_if(&|text| text.len() <= 63),
             // The current name of a column may be followed by its earlier name.
-            Kind::Column | Kind::OptionalColumn => text_if(&|text| text.split('|').all(|name| name.len() <= 63)),
-            Kind::Prefix => text_if(&|text| text.len() <= 63 && text.bytes().all(|byte| byte.is_ascii_graphic())),
-            Kind::Slot => text_if(&|text| text.len() <= 63 && text.bytes().all(is_slot_byte)),
-            Kind::Table | Kind::OptionalTable => text().and_then(parse_table).map(Self::Table),
-            Kind::Bool => match raw {
-                Raw::Bool(value) => Some(Self::Bool(*value)),
-                Raw::Untyped(text) => text.trim().to_ascii_lowercase().parse().ok().map(Self::Bool),
+            ValueKind::Column | ValueKind::OptionalColumn => {
+                text_if(&|text| text.split('|').all(|name| name.len() <= 63))
+            }
+            ValueKind::Prefix => text_if(&|text| text.len() <= 63 && text.bytes().all(|byte| byte.is_ascii_graphic())),
+            ValueKind::Slot => text_if(&|text| text.len() <= 63 && text.bytes().all(is_slot_byte)),
+            ValueKind::Table | ValueKind::OptionalTable => text().and_then(parse_table).map(Self::Table),
+            ValueKind::Bool => match raw {
+                RawValue::Bool(value) => Some(Self::Bool(*value)),
+                RawValue::Untyped(text) => text.trim().to_ascii_lowercase().parse().ok().map(Self::Bool),
                 _ => None,
             },
-            Kind::BoolOrAuto => match raw.text() {
+            ValueKind::BoolOrAuto => match raw.text() {
                 Some("auto") => Some(Self::Text("auto".to_owned())),
-                _ => Self::parse(Kind::Bool, raw),
+                _ => Self::parse(ValueKind::Bool, raw),
             },
-            Kind::Integer { min, max } => {
+            ValueKind::Integer { min, max } => {
                 let value: u64 = match raw {
-                    Raw::Integer(value) => u64::try_from(*value).ok()?,
-                    Raw::Untyped(text) => text.trim().parse().ok()?,
+                    RawValue::Integer(value) => u64::try_from(*value).ok()?,
+                    RawValue::Untyped(text) => text.trim().parse().ok()?,
                     _ => return None,
                 };
                 (min..=max).contains(&value).then_some(Self::Integer(value))
             }
-            Kind::Duration { min, max } => {
+            ValueKind::Duration { min, max } => {
                 let value = parse_duration(text()?)?;
                 (parse_duration(min)? <= value && value <= parse_duration(max)?).then_some(Self::Duration(value))
             }
-            Kind::Bytes { min, max } => {
+            ValueKind::Bytes { min, max } => {
                 let value = match raw {
-                    Raw::Integer(value) => u64::try_from(*value).ok()?,
+                    RawValue::Integer(value) => u64::try_from(*value).ok()?,
                     _ => parse_bytes(text()?)?,
                 };
                 (parse_bytes(min)? <= value && value <= parse_bytes(max)?).then_some(Self::Bytes(value))
             }
-            Kind::BytesOrAll(min, max) => text_if(&|text| text == "all").or(Self::parse(Kind::Bytes { min, max }, raw)),
-            Kind::Choice(values) => text_if(&|text| values.contains(&text)),
-            Kind::List => raw.items().map(Self::List),
-            Kind::Ports => list_if(&|item| item.parse::<u16>().is_ok_and(|port| port > 0)),
-            Kind::Numbers(allowed) => {
+            ValueKind::BytesOrAll(min, max) => {
+                text_if(&|text| text == "all").or(Self::parse(ValueKind::Bytes { min, max }, raw))
+            }
+            ValueKind::Choice(values) => text_if(&|text| values.contains(&text)),
+            ValueKind::List => raw.items().map(Self::List),
+            ValueKind::Ports => list_if(&|item| item.parse::<u16>().is_ok_and(|port| port > 0)),
+            ValueKind::Numbers(allowed) => {
                 let is_allowed = |number| allowed.iter().any(|(min, max)| (*min..=*max).contains(&number));
                 list_if(&|item| item.parse().is_ok_and(is_allowed))
             }
-            Kind::Urls => raw.items().map(Self::Urls),
+            ValueKind::Urls => raw.items().map(Self::Urls),
             // A comma may also separate the hosts of one URL.
-            Kind::Databases if raw.text().is_some_and(|text| list::array(text).is_none()) && !raw.is_odd_list() => {
+            ValueKind::Databases
+                if raw.text().is_some_and(|text| list::array(text).is_none()) && !raw.is_unsupported_list() =>
+            {
                 Some(split_urls(text()?)).filter(|urls| !urls.is_empty()).map(Self::Urls)
             }
-            Kind::Databases => raw.items().map(Self::Urls),
-            Kind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
-            Kind::Listen => text_if(&|text| text == "off" || is_address(text)),
-            Kind::Endpoint => text_if(&|text| text == "off" || endpoint(text).is_some()),
-            Kind::Share => {
+            ValueKind::Databases => raw.items().map(Self::Urls),
+            ValueKind::Url => text().map(|text| Self::Urls(vec![text.trim().to_owned()])),
+            ValueKind::Listen => text_if(&|text| text == "off" || is_address(text)),
+            ValueKind::Endpoint => text_if(&|text| text == "off" || endpoint(text).is_some()),
+            ValueKind::Share => {
                 let share = match raw {
-                    Raw::Decimal(value) => *value,
-                    Raw::Integer(value) => *value as f64,
-                    Raw::Untyped(text) => text.trim().parse().ok()?,
+                    RawValue::Decimal(value) => *value,
+                    RawValue::Integer(value) => *value as f64,
+                    RawValue::Untyped(text) => text.trim().parse().ok()?,
                     _ => return None,
                 };
                 (0.0..=1.0).contains(&share).then_some(Self::Share((share * 1e6).round() as u32))
             }
-            Kind::Pairs => list_if(&|item| pair(item).is_some()),
-            Kind::Headers => {
+            ValueKind::Pairs => list_if(&|item| pair(item).is_some()),
+            ValueKind::Headers => {
                 text().filter(|text| parse_headers(text).is_some()).map(|text| Self::Secret(Secret::new(text)))
             }
-            Kind::HeaderTable => header_table(raw).map(Self::Headers),
-            Kind::Networks if raw.is_blank() || raw.is_empty_array() => Some(Self::List(Vec::new())),
-            Kind::Networks => list_if(&|item| network(item).is_some()),
-            Kind::Rate => raw
+            ValueKind::HeaderTable => header_table(raw).map(Self::Headers),
+            ValueKind::Networks if raw.is_blank() || raw.is_empty_array() => Some(Self::List(Vec::new())),
+            ValueKind::Networks => list_if(&|item| network(item).is_some()),
+            ValueKind::Rate => raw
                 .items()?
                 .join(",")
                 .parse::<Rate>()
                 .ok()
                 .filter(|rate| !rate.is_daily())
                 .map(|rate| Self::Text(rate.into())),
-            Kind::Secret => text().map(|text| Self::Secret(Secret::new(text))),
+            ValueKind::Secret => text().map(|text| Self::Secret(Secret::new(text))),
         }
     }
 
@@ -217,10 +223,10 @@ impl Value {
         match self {
             Self::Bool(value) => json!(value),
             Self::Integer(value) => json!(value),
-            Self::List(items) => json!(items.iter().map(|item| plain(item)).collect::<Vec<_>>()),
+            Self::List(items) => json!(items.iter().map(|item| redact_if_url(item)).collect::<Vec<_>>()),
             Self::Urls(urls) => json!(shown(urls)),
             Self::Secret(_) | Self::Headers(_) => json!(HIDDEN),
-            Self::Text(text) => json!(plain(text)),
+            Self::Text(text) => json!(redact_if_url(text)),
             Self::Duration(duration) => json!(format_duration(*duration)),
             Self::Bytes(bytes) => json!(format_bytes(*bytes)),
             Self::Share(millionths) => json!(f64::from(*millionths) / 1e6),
@@ -229,7 +235,7 @@ impl Value {
     }
 }
 
-impl fmt::Display for Value {
+impl fmt::Display for ConfigValue {
     /// Prints the value as TOML, without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self, self.to_json()) {
@@ -241,7 +247,7 @@ impl fmt::Display for Value {
     }
 }
 
-impl fmt::Debug for Value {
+impl fmt::Debug for ConfigValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -265,19 +271,19 @@ pub(super) fn table_text(table: &TableName) -> String {
 }
 
 /// Reads a table of headers whose names are allowed.
-fn header_table(raw: &Raw) -> Option<Vec<(HeaderName, HeaderSource)>> {
+fn header_table(raw: &RawValue) -> Option<Vec<(HeaderName, HeaderSource)>> {
     headers(raw)?.into_iter().map(|(name, source)| Some((check_header(&name).ok()?, source))).collect()
 }
 
-/// Names the first header of a table that is not allowed, and says why.
-pub(super) fn refused_header(raw: &Raw) -> Option<String> {
+/// Describes the first header in a table that is not allowed, and why.
+pub(super) fn rejected_header(raw: &RawValue) -> Option<String> {
     let refusal = |name: &str| Some(format!("{}: {}", header_in_message(name), check_header(name).err()?));
     headers(raw)?.iter().find_map(|(name, _)| refusal(name))
 }
 
-/// In the environment, a table of headers is written `name=value,other=value`.
-fn headers(raw: &Raw) -> Option<Vec<(String, HeaderSource)>> {
-    if let Raw::Headers(all) = raw {
+/// Parses a table of headers. In the environment, it is written as `name=value,other=value`.
+fn headers(raw: &RawValue) -> Option<Vec<(String, HeaderSource)>> {
+    if let RawValue::Headers(all) = raw {
         return Some(all.clone());
     }
     let all = parse_headers(raw.text()?)?;
@@ -289,16 +295,16 @@ pub(super) fn network(text: &str) -> Option<IpNet> {
     text.trim().parse().ok().or_else(|| text.trim().parse::<IpAddr>().ok().map(IpNet::from))
 }
 
-/// Returns URLs without their secrets. A single one is the database's, in which a comma separates hosts.
+/// Returns URLs with their secrets hidden. A single item is treated as one URL, in which commas separate hosts.
 fn shown(urls: &[String]) -> Vec<String> {
     if let [url] = urls { vec![Printable::new(url).shown] } else { printable_urls(urls) }
 }
 
 /// Returns a text unchanged, but hides secrets if it is a URL or a connection string in the wrong key.
-fn plain(text: &str) -> String {
-    let may_hold_secret =
+fn redact_if_url(text: &str) -> String {
+    let may_contain_secret =
         text.contains("://") && text.contains(['@', '?']) || text.contains('=') && text.contains("password");
-    if may_hold_secret { Printable::new(text).shown } else { text.to_owned() }
+    if may_contain_secret { Printable::new(text).shown } else { text.to_owned() }
 }
 
 /// Returns whether PostgreSQL allows the byte in the name of a slot.
@@ -330,7 +336,7 @@ fn parse_table(text: &str) -> Option<TableName> {
     (fits(&table.schema) && fits(&table.name)).then_some(table)
 }
 
-/// Splits off one identifier, quoted or up to the next dot, case as it is.
+/// Splits off one identifier, either quoted or up to the next dot, preserving its case.
 fn parse_identifier(text: &str) -> Option<(String, &str)> {
     let Some(body) = text.strip_prefix('"') else {
         let end = text.find('.').unwrap_or(text.len());
@@ -353,18 +359,18 @@ fn parse_identifier(text: &str) -> Option<(String, &str)> {
 mod tests {
     use super::*;
 
-    fn untyped(kind: Kind, text: &str) -> Option<String> {
-        Value::parse(kind, &Raw::Untyped(text.to_owned())).map(|value| value.to_string())
+    fn untyped(kind: ValueKind, text: &str) -> Option<String> {
+        ConfigValue::parse(kind, &RawValue::Untyped(text.to_owned())).map(|value| value.to_string())
     }
 
     #[test]
     fn tables_are_read_by_schema_and_name_with_their_case() {
-        let read = |text: &str| untyped(Kind::Table, text);
+        let read = |text: &str| untyped(ValueKind::Table, text);
         assert_eq!(read("outbox").as_deref(), Some("\"public.outbox\""));
         assert_eq!(read("app.OutBox").as_deref(), Some("\"app.OutBox\""));
         assert_eq!(
-            Value::parse(Kind::Table, &Raw::Text("\"a.b\".\"c\"\"d\"".into())),
-            Some(Value::Table(TableName { schema: "a.b".into(), name: "c\"d".into() }))
+            ConfigValue::parse(ValueKind::Table, &RawValue::Text("\"a.b\".\"c\"\"d\"".into())),
+            Some(ConfigValue::Table(TableName { schema: "a.b".into(), name: "c\"d".into() }))
         );
         for text in ["", ".", "a.", ".b", "a.b.c", "\"a", "a b.c", "\"a\"x.b"] {
             assert_eq!(read(text), None, "{text}");
@@ -374,49 +380,58 @@ mod tests {
 
     #[test]
     fn slots_take_only_what_postgresql_takes() {
-        assert!(untyped(Kind::Slot, "relay_1").is_some());
+        assert!(untyped(ValueKind::Slot, "relay_1").is_some());
         for text in ["Relay", "relay-1", "", &"x".repeat(64)] {
-            assert_eq!(untyped(Kind::Slot, text), None, "{text}");
+            assert_eq!(untyped(ValueKind::Slot, text), None, "{text}");
         }
     }
 
     #[test]
     fn numbers_stay_in_their_range_and_keep_their_type() {
-        let kind = Kind::Integer { min: 1, max: 10 };
+        let kind = ValueKind::Integer { min: 1, max: 10 };
         assert_eq!(untyped(kind, "10").as_deref(), Some("10"));
-        for raw in [Raw::Integer(0), Raw::Integer(11), Raw::Integer(-1), Raw::Text("5".into()), Raw::Bool(true)] {
-            assert_eq!(Value::parse(kind, &raw), None, "{}", raw.shown(kind));
+        for raw in [
+            RawValue::Integer(0),
+            RawValue::Integer(11),
+            RawValue::Integer(-1),
+            RawValue::Text("5".into()),
+            RawValue::Bool(true),
+        ] {
+            assert_eq!(ConfigValue::parse(kind, &raw), None, "{}", raw.shown(kind));
         }
-        assert_eq!(Value::parse(Kind::Bytes { min: "1", max: "8MiB" }, &Raw::Integer(5)), Some(Value::Bytes(5)));
-        assert_eq!(untyped(Kind::Duration { min: "1s", max: "1m" }, "999ms"), None);
-        assert_eq!(Value::parse(Kind::Bool, &Raw::Text("true".into())), None);
-        assert_eq!(untyped(Kind::Bool, "True").as_deref(), Some("true"));
-        assert_eq!(untyped(Kind::Ports, "5432,65536"), None);
+        assert_eq!(
+            ConfigValue::parse(ValueKind::Bytes { min: "1", max: "8MiB" }, &RawValue::Integer(5)),
+            Some(ConfigValue::Bytes(5))
+        );
+        assert_eq!(untyped(ValueKind::Duration { min: "1s", max: "1m" }, "999ms"), None);
+        assert_eq!(ConfigValue::parse(ValueKind::Bool, &RawValue::Text("true".into())), None);
+        assert_eq!(untyped(ValueKind::Bool, "True").as_deref(), Some("true"));
+        assert_eq!(untyped(ValueKind::Ports, "5432,65536"), None);
     }
 
     #[test]
     fn addresses_have_a_host_and_a_port() {
         for text in ["127.0.0.1:9464", "[::1]:0", "localhost:80", "off"] {
-            assert!(untyped(Kind::Listen, text).is_some(), "{text}");
+            assert!(untyped(ValueKind::Listen, text).is_some(), "{text}");
         }
         for text in ["9464", ":9464", "127.0.0.1", "::1:80", "a b:1", "host:99999", "on"] {
-            assert_eq!(untyped(Kind::Listen, text), None, "{text}");
+            assert_eq!(untyped(ValueKind::Listen, text), None, "{text}");
         }
     }
 
     #[test]
     fn no_form_of_printing_shows_a_secret() {
-        let secret = Value::Secret(Secret::new("hunter2"));
-        let url = Value::Urls(vec!["nats://u:hunter2@h:1".into(), "nats://hunter2@h:2".into()]);
-        let host = Value::List(vec!["postgres://u:hunter2@h:1/d".into()]);
-        let name = Value::Text("host=h password=hunter2".into());
-        let raw = Raw::Untyped("nats://a:hunter2@h,nats://b:hunter2@h".into());
+        let secret = ConfigValue::Secret(Secret::new("hunter2"));
+        let url = ConfigValue::Urls(vec!["nats://u:hunter2@h:1".into(), "nats://hunter2@h:2".into()]);
+        let host = ConfigValue::List(vec!["postgres://u:hunter2@h:1/d".into()]);
+        let name = ConfigValue::Text("host=h password=hunter2".into());
+        let raw = RawValue::Untyped("nats://a:hunter2@h,nats://b:hunter2@h".into());
         let text = format!(
             "{secret} {secret:?} {} {url} {url:?} {} {} {} {host} {} {name} {}",
             secret.to_json(),
             url.to_json(),
-            raw.shown(Kind::Urls),
-            raw.shown(Kind::Secret),
+            raw.shown(ValueKind::Urls),
+            raw.shown(ValueKind::Secret),
             host.to_json(),
             name.to_json()
         );

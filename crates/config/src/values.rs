@@ -1,4 +1,4 @@
-//! Reads checked values by their types.
+//! Typed accessors for validated configuration values.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,24 +9,24 @@ use waljet_pipeline::{FromColumn, constant};
 use super::origin::ValueOrigin;
 use super::resolve::Effective;
 use super::token::Token;
-use super::value::Value;
+use super::value::ConfigValue;
 
 /// The address of the deliverer's or the dispatcher's admin endpoint.
 #[derive(Clone, Debug)]
 pub struct Listen {
     /// Host and port.
     pub address: String,
-    /// Whether nobody has chosen it.
+    /// Whether the address is the default, and was not set by the user.
     pub is_default: bool,
 }
 
-/// Checked values by path. Asking for the wrong type is a bug. The test that builds a configuration from the defaults
-/// finds it.
+/// Typed access to validated values by path. Asking for the wrong type is a bug, which the test that builds a
+/// configuration from the defaults catches.
 impl Effective {
     /// Returns the text of a key, unless it is unset or empty.
     pub fn text_if(&self, path: &str) -> Option<String> {
         match self.value(path)? {
-            Value::Text(text) if !text.is_empty() => Some(text.clone()),
+            ConfigValue::Text(text) if !text.is_empty() => Some(text.clone()),
             _ => None,
         }
     }
@@ -37,7 +37,7 @@ impl Effective {
 
     /// Returns whether a key has exactly this text.
     pub(super) fn is(&self, path: &str, word: &str) -> bool {
-        matches!(self.value(path), Some(Value::Text(text)) if text == word)
+        matches!(self.value(path), Some(ConfigValue::Text(text)) if text == word)
     }
 
     pub(super) fn path(&self, path: &str) -> Option<PathBuf> {
@@ -45,20 +45,20 @@ impl Effective {
     }
 
     pub(super) fn secret(&self, path: &str) -> Option<Secret> {
-        self.file(path).map(Secret::in_file).or_else(|| Some(self.hidden(path)?.expose().into()))
+        self.file(path).map(Secret::in_file).or_else(|| Some(self.loaded_secret(path)?.expose().into()))
     }
 
-    /// A secret, as it was when the configuration was read.
-    pub(super) fn hidden(&self, path: &str) -> Option<crate::secret::Secret> {
-        if let Some(Value::Secret(secret)) = self.value(path) { Some(secret.clone()) } else { None }
+    /// Returns a secret as it was when the configuration was read.
+    pub(super) fn loaded_secret(&self, path: &str) -> Option<crate::secret::Secret> {
+        if let Some(ConfigValue::Secret(secret)) = self.value(path) { Some(secret.clone()) } else { None }
     }
 
-    /// The text of that.
+    /// Returns the plain text of a secret, as it was when the configuration was read.
     pub(super) fn exposed(&self, path: &str) -> Option<String> {
-        Some(self.hidden(path)?.expose().to_owned())
+        Some(self.loaded_secret(path)?.expose().to_owned())
     }
 
-    /// The address of an admin endpoint. Its default is off if the relay's endpoint is.
+    /// Returns the address of an admin endpoint. It defaults to off if `admin.listen` is off.
     pub(super) fn listen(&self, path: &str) -> Option<Listen> {
         let address = self.text(path);
         let is_default = self.entry(path).is_none_or(|entry| entry.origin == ValueOrigin::Default);
@@ -66,34 +66,34 @@ impl Effective {
         (!is_off).then_some(Listen { address, is_default })
     }
 
-    /// The file that a secret comes from, which is read again at each connection.
+    /// Returns the file that a secret comes from, which is reread for each connection.
     pub(super) fn file(&self, path: &str) -> Option<PathBuf> {
         self.entry(path)?.secret_file.as_ref().map(PathBuf::from)
     }
 
-    /// The same, unless it is a pipe: that has its content only once.
+    /// Returns the file that a secret comes from, unless it is a pipe, which can be read only once.
     pub(super) fn renewable_file(&self, path: &str) -> Option<PathBuf> {
         self.file(path).filter(|file| file.is_file())
     }
 
     pub(super) fn token(&self, path: &str) -> Option<Token> {
-        self.renewable_file(path).map(Token::InFile).or_else(|| self.hidden(path).map(Token::Fixed))
+        self.renewable_file(path).map(Token::InFile).or_else(|| self.loaded_secret(path).map(Token::Fixed))
     }
 
     pub(super) fn header(&self, path: &str) -> FromColumn {
         match self.value(path) {
-            Some(Value::Bool(true)) => FromColumn::Always,
-            Some(Value::Text(_)) => FromColumn::Unclaimed,
+            Some(ConfigValue::Bool(true)) => FromColumn::Always,
+            Some(ConfigValue::Text(_)) => FromColumn::Unclaimed,
             _ => FromColumn::Never,
         }
     }
 
     pub(super) fn bool(&self, path: &str) -> bool {
-        matches!(self.value(path), Some(Value::Bool(true)))
+        matches!(self.value(path), Some(ConfigValue::Bool(true)))
     }
 
     pub(super) fn number(&self, path: &str) -> u64 {
-        let (Some(Value::Integer(number)) | Some(Value::Bytes(number))) = self.value(path) else {
+        let (Some(ConfigValue::Integer(number)) | Some(ConfigValue::Bytes(number))) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
         };
         *number
@@ -104,7 +104,7 @@ impl Effective {
     }
 
     pub(super) fn duration(&self, path: &str) -> Duration {
-        let Some(Value::Duration(duration)) = self.value(path) else {
+        let Some(ConfigValue::Duration(duration)) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
         };
         *duration
@@ -112,19 +112,19 @@ impl Effective {
 
     /// A duration, unless the key is unset or its value is invalid.
     pub(super) fn duration_if(&self, path: &str) -> Option<Duration> {
-        let Value::Duration(duration) = self.value(path)? else { return None };
+        let ConfigValue::Duration(duration) = self.value(path)? else { return None };
         (!self.faulty.contains(path)).then_some(*duration)
     }
 
     pub(super) fn share(&self, path: &str) -> f64 {
-        let Some(Value::Share(millionths)) = self.value(path) else {
+        let Some(ConfigValue::Share(millionths)) = self.value(path) else {
             unreachable!("{path} has a default of this kind")
         };
         f64::from(*millionths) / 1e6
     }
 
     pub(super) fn list(&self, path: &str) -> Vec<String> {
-        if let Some(Value::List(items)) = self.value(path) { items.clone() } else { Vec::new() }
+        if let Some(ConfigValue::List(items)) = self.value(path) { items.clone() } else { Vec::new() }
     }
 
     /// The items `column` or `column:name` of a list, each with the name under which it is sent.
@@ -138,7 +138,7 @@ impl Effective {
 
     /// Returns the URLs of a key, with their logins.
     pub fn urls(&self, path: &str) -> Vec<String> {
-        if let Some(Value::Urls(urls)) = self.value(path) { urls.clone() } else { Vec::new() }
+        if let Some(ConfigValue::Urls(urls)) = self.value(path) { urls.clone() } else { Vec::new() }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks `route.subjects`, and the columns and templates whose subjects it limits.
+//! Validates `route.subjects`, the allowlist of subjects, and the subject columns and templates that it restricts.
 
 use waljet_event::SubjectSpace;
 use waljet_event::filter::overlap;
@@ -10,7 +10,7 @@ use crate::resolve::Effective;
 
 pub(super) const KEY: &str = "route.subjects";
 
-/// Adds the faults. `sections` are the paths of the outbox tables.
+/// Adds all errors about `route.subjects` to `faults`. `sections` are the configuration paths of the outbox tables.
 pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fault>) {
     let bounds = SubjectSpace::from(values.list(KEY));
     for section in sections.iter().filter(|section| template_key(values, section).is_none()) {
@@ -19,7 +19,7 @@ pub(super) fn check(values: &Effective, sections: &[String], faults: &mut Vec<Fa
             faults.push(values.conflict(&column, &template));
         }
         if bounds.filters().is_empty() {
-            let fault = values.conflict_text(&column, "it needs route.subjects, or a row could choose any subject");
+            let fault = values.conflict_because(&column, "it needs route.subjects, or a row could choose any subject");
             faults.push(fault.hint(r#"list the subjects in [route], such as subjects = ["orders.>", "payments.>"]"#));
         }
     }
@@ -35,7 +35,7 @@ pub(super) fn check_template(values: &Effective, text: &str) -> Result<(), Inval
     if values.is_set(KEY) { Ok(()) } else { template.check_prefix() }
 }
 
-/// Returns the key with the template of a table's subjects; `None` if a column has them.
+/// Returns the key that holds a table's subject template, or `None` if the table takes its subjects from a column.
 pub(super) fn template_key(values: &Effective, section: &str) -> Option<String> {
     if values.text_if(&format!("{section}.columns.subject")).is_some() {
         return None;
@@ -44,25 +44,27 @@ pub(super) fn template_key(values: &Effective, section: &str) -> Option<String> 
     Some(if values.plain(&own).is_some() { own } else { "route.subject".to_owned() })
 }
 
-/// The filters can be the subjects of a stream.
+/// Checks that the filters are valid as a stream's subjects: well-formed, not overlapping, and excluding reply inboxes.
 fn filters(values: &Effective, filters: &[String], faults: &mut Vec<Fault>) {
     let inboxes = values.text_if("nats.inbox_prefix").map(|prefix| format!("{prefix}.>"));
     let mut earlier = FilterTree::default();
     for filter in filters {
         if let Err(why) = check_subject_filter(filter) {
-            faults.push(values.wrong(KEY, &format!("expected a filter such as orders.>, found {filter:?}")).cause(why));
+            faults.push(
+                values.invalid_value(KEY, &format!("expected a filter such as orders.>, found {filter:?}")).cause(why),
+            );
         } else if inboxes.as_ref().is_some_and(|inboxes| overlap(inboxes, filter)) {
-            faults.push(values.conflict_text(KEY, &format!("{filter:?} includes the replies to nats.inbox_prefix")));
+            faults.push(values.conflict_because(KEY, &format!("{filter:?} includes the replies to nats.inbox_prefix")));
         } else if let Some(other) = earlier.find_overlap(filter) {
             let what = format!("expected filters that do not overlap, found {other:?} and {filter:?}");
-            faults.push(values.wrong(KEY, &what));
+            faults.push(values.invalid_value(KEY, &what));
         } else {
             earlier.insert(filter);
         }
     }
 }
 
-/// No template in use would make a dead letter of each event.
+/// Checks that each template in use can produce an allowed subject. Otherwise every event would become a dead letter.
 fn templates(values: &Effective, sections: &[String], bounds: &SubjectSpace, faults: &mut Vec<Fault>) {
     let mut keys: Vec<String> = sections.iter().filter_map(|section| template_key(values, section)).collect();
     keys.extend(values.is_set("outbox.message_prefix").then(|| "route.subject".to_owned()));
@@ -74,7 +76,7 @@ fn templates(values: &Effective, sections: &[String], bounds: &SubjectSpace, fau
         let needed = template.subject_space();
         if !bounds.overlaps(&needed) {
             let what = format!("the subjects of {template} are outside route.subjects, which has {bounds:?}");
-            faults.push(values.conflict_text(&key, &what).hint(format!("add {needed:?} to route.subjects")));
+            faults.push(values.conflict_because(&key, &what).hint(format!("add {needed:?} to route.subjects")));
         }
     }
 }

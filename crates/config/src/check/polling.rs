@@ -11,30 +11,35 @@ const COLUMNS: [(&str, &str, &str); 2] = [
     ("sequence", "seq", "bigint GENERATED ALWAYS AS IDENTITY"),
 ];
 
-/// A polling relay reads nothing but rows, and keeps its state beside them.
+/// Rejects settings that polling cannot support. A polling relay reads only table rows, and stores its state in the
+/// same database.
 pub(super) fn check(values: &Effective, faults: &mut Vec<Fault>) {
     if !values.is("postgres.source", "poll") {
         return;
     }
-    let mut refuse = |path: &str, why: &str, hint: &str| {
-        faults.push(values.conflict_text(path, &format!("postgres.source is \"poll\", {why}")).hint(hint));
+    let mut reject = |path: &str, why: &str, hint: &str| {
+        faults.push(values.conflict_because(path, &format!("postgres.source is \"poll\", {why}")).hint(hint));
     };
     if values.text_if("outbox.message_prefix").is_some() {
         let hint = "write the events to an outbox table, and remove this key";
-        refuse("outbox.message_prefix", "and logical messages are only in the WAL", hint);
+        reject("outbox.message_prefix", "and logical messages are only in the WAL", hint);
     }
     if values.text_if("checkpoint.store").is_some_and(|store| store != "postgres") {
-        refuse("checkpoint.store", "which needs its checkpoint in the database", "remove this key");
+        reject("checkpoint.store", "which needs its checkpoint in the database", "remove this key");
     }
     if values.duration_if("replay.window").is_some_and(|window| !window.is_zero()) {
-        refuse("replay.window", "so no slot keeps WAL", "remove this key; retention.keep keeps rows for replays");
+        reject(
+            "replay.window",
+            "so there is no slot to retain WAL",
+            "remove this key, and use retention.keep to keep rows for replays",
+        );
     }
     for (section, table) in tables(values) {
         for (key, column, definition) in COLUMNS {
             let path = format!("{section}.columns.{key}");
             if values.text_if(&path).is_none_or(|name| constant(&name).is_some()) {
                 let statement = format!("ALTER TABLE {} ADD COLUMN {column} {definition}", table.quoted());
-                refuse(&path, "which needs this column", &format!("{statement}; then set {path} = {column:?}"));
+                reject(&path, "which needs this column", &format!("{statement}; then set {path} = {column:?}"));
             }
         }
     }

@@ -1,364 +1,389 @@
-//! The keys that say where events come from, and how they become messages.
+//! The keys that define where events come from, and how they become NATS messages.
 
 use waljet_pipeline::Columns;
 
 use super::{key, unset};
-use crate::key::{Key, Kind};
+use crate::key::{Key, ValueKind};
 
 pub(super) const KEYS: &[Key] = &[
     unset(
         "postgres.url",
-        Kind::Url,
-        "The database: a `postgres://` URL, or a connection string of `key=value` pairs. Separate several hosts by \
-         commas.",
+        ValueKind::Url,
+        "The database, as a `postgres://` URL or a connection string of `key=value` pairs. Separate multiple hosts \
+         with commas.",
     ),
-    unset("postgres.host", Kind::List, "The host, or several that are tried in this order, instead of `postgres.url`."),
-    unset("postgres.port", Kind::Ports, "The port: one for all hosts, or one for each. 5432 if it is not set."),
+    unset(
+        "postgres.host",
+        ValueKind::List,
+        "The host, or a list of hosts to try in order. An alternative to `postgres.url`.",
+    ),
+    unset("postgres.port", ValueKind::Ports, "One port for all hosts, or one port per host. Defaults to 5432."),
     unset(
         "postgres.user",
-        Kind::Text,
+        ValueKind::Text,
         "The role to log in as. A relay that reads a slot needs a role with `REPLICATION`. If you set this key in the \
-         environment, it replaces the role in a `postgres.url` of the configuration file.",
+         environment, it overrides the role in the configuration file's `postgres.url`.",
     ),
-    unset("postgres.password", Kind::Secret, "The role's password."),
+    unset("postgres.password", ValueKind::Secret, "The role's password."),
     unset(
         "postgres.passfile",
-        Kind::Path,
-        "A password file of libpq with lines `host:port:database:user:password`, used if no password is set; \
-         `~/.pgpass` by default. Other users must not be able to read it.",
+        ValueKind::Path,
+        "A libpq password file with lines of the form `host:port:database:user:password`, used if no password is set. \
+         Defaults to `~/.pgpass`. The file must not be readable by other users.",
     ),
-    unset("postgres.dbname", Kind::Text, "The database with the outbox table. The name of the role if it is not set."),
+    unset(
+        "postgres.dbname",
+        ValueKind::Text,
+        "The database that contains the outbox table. Defaults to the role name.",
+    ),
     unset(
         "postgres.sslmode",
-        Kind::Choice(&["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),
-        "Whether the connection is encrypted, and how the server's certificate is verified. `prefer` if it is not set.",
+        ValueKind::Choice(&["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]),
+        "Whether the connection is encrypted, and how the server's certificate is verified. Defaults to `prefer`.",
     ),
     unset(
         "postgres.sslnegotiation",
-        Kind::Choice(&["postgres", "direct"]),
-        "`postgres` asks the server for TLS first; `direct` begins with TLS at once, which needs PostgreSQL 17.",
+        ValueKind::Choice(&["postgres", "direct"]),
+        "`postgres` asks the server whether it supports TLS. `direct` starts the TLS handshake immediately, and \
+         requires PostgreSQL 17.",
     ),
     unset(
         "postgres.sslrootcert",
-        Kind::Path,
-        "The CA certificates that are used to verify the server's certificate. If the value is `system` or is not set, \
-         waljet uses the CAs that the machine trusts.",
+        ValueKind::Path,
+        "The CA certificates for verifying the server's certificate. If this is `system` or is not set, waljet uses \
+         the system's trust store.",
     ),
-    unset("postgres.sslcert", Kind::Path, "The client's certificate."),
-    unset("postgres.sslkey", Kind::Path, "The client's key."),
+    unset("postgres.sslcert", ValueKind::Path, "The client certificate."),
+    unset("postgres.sslkey", ValueKind::Path, "The private key of the client certificate."),
     unset(
         "postgres.channel_binding",
-        Kind::Choice(&["disable", "prefer", "require"]),
-        "Whether the login is bound to this TLS session, so that nobody between waljet and the server can use it.",
+        ValueKind::Choice(&["disable", "prefer", "require"]),
+        "Whether authentication is bound to the TLS session, which protects against man-in-the-middle attacks.",
     ),
     unset(
         "postgres.target_session_attrs",
-        Kind::Choice(&["any", "primary", "standby", "read-write", "read-only"]),
-        "Which one of several servers waljet uses. The primary if it is not set.",
+        ValueKind::Choice(&["any", "primary", "standby", "read-write", "read-only"]),
+        "Which server to use if several hosts are listed. Defaults to the primary.",
     ),
     unset(
         "postgres.connect_timeout",
-        Kind::Duration { min: "1s", max: "10m" },
-        "How long waljet waits for the answer of one address. 5s if it is not set.",
+        ValueKind::Duration { min: "1s", max: "10m" },
+        "The connection timeout for each address. Defaults to 5s.",
     ),
     unset(
         "postgres.application_name",
-        Kind::Text,
-        "The name of the relay's sessions in `pg_stat_activity`. `waljet` if it is not set.",
+        ValueKind::Text,
+        "The name of the relay's sessions in `pg_stat_activity`. Defaults to `waljet`.",
     ),
     key(
         "postgres.source",
-        Kind::Choice(&["wal", "poll"]),
+        ValueKind::Choice(&["wal", "poll"]),
         "wal",
-        "How events are read. `wal`: through a logical replication slot. `poll`: [from the \
-         table](../advanced/polling.md), for a database on which you cannot have a slot.",
+        "How events are read. `wal`: through a logical replication slot. `poll`: by [polling the \
+         table](../advanced/polling.md), for databases where you cannot create a slot.",
     ),
     key(
         "postgres.slot",
-        Kind::Slot,
+        ValueKind::Slot,
         "waljet",
         "The name of the logical replication slot. Only one relay can read a slot at a time. A polling relay has no \
          slot, and uses this name for its checkpoint.",
     ),
-    key("postgres.publication", Kind::Name, "waljet", "The publication that contains the outbox table."),
+    key("postgres.publication", ValueKind::Name, "waljet", "The publication that contains the outbox table."),
     key(
         "postgres.streaming",
-        Kind::Bool,
+        ValueKind::Bool,
         "true",
-        "Lets PostgreSQL decode a large transaction before its commit, so that a migration of other tables does not \
-         stall events. Events, their order and their positions are the same either way. Polling ignores this key.",
+        "Lets PostgreSQL stream a large transaction before it commits, so that a migration of other tables does not \
+         stall events. Events, their order and their positions are the same either way. Ignored when polling.",
     ),
     key(
         "postgres.wait_until_visible",
-        Kind::Bool,
+        ValueKind::Bool,
         "true",
-        "Publishes an event only after other sessions can see its transaction, so that a consumer which queries the \
-         primary finds the rows that the event describes. Polling ignores this key, because it only reads visible rows.",
+        "Publishes an event only after its transaction is visible to other sessions, so that a consumer that queries \
+         the primary finds the rows that the event describes. Ignored when polling, which reads only visible rows.",
     ),
     key(
         "postgres.heartbeat",
-        Kind::Duration { min: "0s", max: "1h" },
+        ValueKind::Duration { min: "0s", max: "1h" },
         "30s",
-        "Only for a slot that standbys copy. If the slot has not moved for this long, the relay commits an empty \
-         transaction, because a standby keeps its copy only if the slot moves. 0s turns this off.",
+        "Applies only to failover slots. If the slot has not advanced for this long, the relay commits an empty \
+         transaction, because a standby server keeps its copy of the slot only if the slot advances. 0s disables this.",
     ),
     key(
         "postgres.on_gap",
-        Kind::Choice(&["halt", "catch-up"]),
+        ValueKind::Choice(&["halt", "catch-up"]),
         "halt",
-        "What the relay does if events may be missing in the stream. `halt`: it exits with 4. `catch-up`: it \
-         publishes them from the outbox table and continues, as `waljet run --catch-up` does. The key also affects [a \
+        "What the relay does if events may be missing from the stream (a gap). `halt`: exit with code 4. `catch-up`: \
+         publish the missing events from the outbox table and continue, like `waljet run --catch-up`. Also affects [a \
          dispatcher and a deliverer that run with `--with`](../run/recovery.md#dispatcher-and-deliverer).",
     ),
     key(
         "postgres.in_doubt",
-        Kind::Choice(&["halt", "publish", "skip"]),
+        ValueKind::Choice(&["halt", "publish", "skip"]),
         "halt",
-        "What a catch-up does with old rows of which it cannot tell whether they were published. `halt`: it counts \
-         them, and publishes nothing. `publish`: their events may take effect twice. `skip`: they may be lost.",
+        "What a catch-up does with old rows if it cannot tell whether they were already published. `halt`: count them \
+         and publish nothing. `publish`: publish them, at the risk of duplicates. `skip`: skip them, at the risk of \
+         losing events.",
     ),
     key(
         "poll.interval",
-        Kind::Duration { min: "1ms", max: "5s" },
+        ValueKind::Duration { min: "1ms", max: "5s" },
         "25ms",
-        "With `postgres.source = \"poll\"`: the time between two looks for new rows while events arrive. On average, \
-         an event waits for half of this time.",
+        "With `postgres.source = \"poll\"`: the polling interval while events are arriving. On average, an event waits \
+         for half of this time.",
     ),
     key(
         "poll.idle_interval",
-        Kind::Duration { min: "1ms", max: "5s" },
+        ValueKind::Duration { min: "1ms", max: "5s" },
         "500ms",
-        "While no events arrive, the time between two looks grows up to this value.",
+        "While no events arrive, the polling interval grows up to this value.",
     ),
     key(
         "outbox.table",
-        Kind::OptionalTable,
+        ValueKind::OptionalTable,
         "public.outbox",
-        "The outbox table as `schema.name`, with upper and lower case as in PostgreSQL's catalog. Put double quotes \
-         around a part that contains a dot. Set \"\" if all events are logical messages.",
+        "The outbox table as `schema.name`, case-sensitive as in PostgreSQL's catalog. Double-quote a part that \
+         contains a dot. Set this to \"\" if all events are logical messages.",
     ),
     key(
         "outbox.preset",
-        Kind::Choice(&Columns::PRESETS),
+        ValueKind::Choice(&Columns::PRESETS),
         "waljet",
-        "The layout of the table. The preset gives the names of all columns that `outbox.columns` does not set.",
+        "The layout of the table. The preset supplies every column name that `outbox.columns` does not set.",
     ),
     key(
         "outbox.payload_format",
-        Kind::Choice(&["any", "json"]),
+        ValueKind::Choice(&["any", "json"]),
         "any",
-        "`json`: an event whose payload is not JSON becomes a dead letter.",
+        "With `json`, an event whose payload is not valid JSON becomes a dead letter.",
     ),
     unset(
         "outbox.body",
-        Kind::Text,
+        ValueKind::Text,
         "A [template](messages.md#templates) for the message body: a JSON document whose strings can contain \
-         `{column.NAME}`. If it is not set, the body is the payload.",
+         `{column.NAME}`. By default, the body is the payload.",
     ),
     key(
         "outbox.null_key",
-        Kind::Choice(&["refuse", "own"]),
+        ValueKind::Choice(&["refuse", "own"]),
         "refuse",
-        "What happens to a row whose `aggregate_id` is NULL or empty. `refuse`: it becomes a dead letter. `own`: its \
-         event gets a key of its own, so it waits for no other event.",
+        "What happens to a row whose `aggregate_id` is NULL or empty. `refuse`: the row becomes a dead letter. `own`: \
+         the event gets its own ordering key, so it never waits for another event.",
     ),
     unset(
         "outbox.id_prefix",
-        Kind::Prefix,
-        "A string that is put before each event id in `Nats-Msg-Id`. Set it if other events in the stream can have the \
-         same ids as this table's rows.",
+        ValueKind::Prefix,
+        "A prefix for each event id in `Nats-Msg-Id`. Set it if other events in the stream can have the same ids as \
+         this table's rows.",
     ),
     unset(
         "outbox.message_prefix",
-        Kind::Name,
-        "If this is set, the relay also publishes logical messages (`pg_logical_emit_message`) with this prefix. \
-         `waljet init` then creates the SQL function `waljet.emit`, which writes such messages.",
+        ValueKind::Name,
+        "If set, the relay also publishes logical messages (`pg_logical_emit_message`) that have this prefix. \
+         `waljet init` then creates the `waljet.emit` SQL function for writing them.",
     ),
     key(
         "outbox.timers",
-        Kind::BoolOrAuto,
+        ValueKind::BoolOrAuto,
         "auto",
         "Whether this relay moves due [timers](../build/timers.md) into the outbox. Timers go into `public.outbox` if \
          the relay reads that table, and otherwise into `outbox.table`. With `auto`, a relay that reads \
          `public.outbox` always moves timers, and any other relay moves them only if no relay reads `public.outbox`. \
-         Only one relay of a database and its standbys should move timers. If `auto` would choose several relays, set \
-         `false` for all but one.",
+         Only one relay per database, including its standby servers, should move timers. If `auto` would enable \
+         several relays, set `false` on all but one.",
     ),
-    unset("outbox.columns.id", Kind::Column, "The event id, sent as `Nats-Msg-Id`."),
+    unset("outbox.columns.id", ValueKind::Column, "The event id, sent as `Nats-Msg-Id`."),
     unset(
         "outbox.columns.aggregate_type",
-        Kind::OptionalColumn,
-        "The type of the aggregate, which is the thing that the event is about, such as `order`. Events with the same \
-         aggregate type and id stay in order. With `\"\"`, `event_type` is the whole type, such as `order.created`.",
+        ValueKind::OptionalColumn,
+        "The type of the aggregate (the entity that the event is about), such as `order`. Events with the same \
+         aggregate type and id stay in order. If this is `\"\"`, `event_type` holds the full type, such as \
+         `order.created`.",
     ),
-    unset("outbox.columns.aggregate_id", Kind::Column, "The id of the aggregate, such as `42`."),
-    unset("outbox.columns.event_type", Kind::Column, "What happened, such as `created`."),
+    unset("outbox.columns.aggregate_id", ValueKind::Column, "The id of the aggregate, such as `42`."),
+    unset("outbox.columns.event_type", ValueKind::Column, "What happened, such as `created`."),
     unset(
         "outbox.columns.subject",
-        Kind::OptionalColumn,
-        "A column with the whole subject, such as `orders.created`. It replaces `route.subject`, and needs \
-         `route.subjects`. If you set neither `event_type` nor a preset, the subject is also the type.",
+        ValueKind::OptionalColumn,
+        "A column that holds the full subject, such as `orders.created`. It replaces `route.subject`, and requires \
+         `route.subjects`. If you set neither `event_type` nor a preset, the subject is also used as the event type.",
     ),
     unset(
         "outbox.columns.payload",
-        Kind::OptionalColumn,
-        "The body of the message; the column can have any type. Set `\"\"` if the table has none, and `outbox.body` \
-         builds the body from other columns. After you \
-         [rename](../advanced/outbox.md#rename-the-table-or-a-column) any column of this section, give both names, as \
-         in `body\\|payload`.",
+        ValueKind::OptionalColumn,
+        "The message body; the column can have any type. Set this to `\"\"` if the table has no payload column and \
+         `outbox.body` builds the body from other columns. After you \
+         [rename](../advanced/outbox.md#rename-the-table-or-a-column) any column in this section, specify both names, \
+         as in `body\\|payload`.",
     ),
     unset(
         "outbox.columns.headers",
-        Kind::OptionalColumn,
+        ValueKind::OptionalColumn,
         "A JSON object whose strings, numbers and booleans become headers. The column can also be text or `bytea`.",
     ),
-    unset("outbox.columns.tenant_id", Kind::OptionalColumn, "The tenant."),
-    unset("outbox.columns.schema_version", Kind::OptionalColumn, "The version of the payload's schema."),
+    unset("outbox.columns.tenant_id", ValueKind::OptionalColumn, "The id of the tenant that the event belongs to."),
+    unset("outbox.columns.schema_version", ValueKind::OptionalColumn, "The version of the payload's schema."),
     unset(
         "outbox.columns.sequence",
-        Kind::OptionalColumn,
-        "A column whose value grows with each insert. The relay orders events by it when it reads them from the table: \
-         with polling, and in a catch-up, a backfill or a replay.",
+        ValueKind::OptionalColumn,
+        "A column whose value increases with each insert. The relay orders events by this column when it reads them \
+         from the table: when polling, and in a catch-up, a backfill or a replay.",
     ),
     unset(
         "outbox.columns.xid",
-        Kind::OptionalColumn,
+        ValueKind::OptionalColumn,
         "An `xid8` column with the id of the transaction that inserted the row. With this column, a catch-up skips \
-         rows that are known to be stored. Without it, a catch-up compares all ids of the table and the stream.",
+         rows that are known to be published. Without it, a catch-up compares all ids in the table and the stream.",
     ),
     unset(
         "outbox.columns.created_at",
-        Kind::OptionalColumn,
+        ValueKind::OptionalColumn,
         "A `timestamptz` column with the time of the insert. `waljet replay --since` and `--until` select rows by it.",
     ),
     unset(
         "outbox.columns.renamed",
-        Kind::List,
-        "Earlier names of other columns that a template, a rule or a header uses. `region\\|area` reads `region`, and `area` \
-         in rows from before the renaming. `region\\|` says that older rows had no such column.",
+        ValueKind::List,
+        "Previous names of other columns that a template, a rule or a header uses. `region\\|area` reads `region`, or \
+         `area` in rows written before the rename. `region\\|` means that older rows did not have the column.",
     ),
     unset(
         "outbox.tables.*.table",
-        Kind::Table,
-        "One more outbox table. The events of all tables are published in one order.",
+        ValueKind::Table,
+        "An additional outbox table. Events from all tables are published in a single order.",
     ),
-    key("outbox.tables.*.preset", Kind::Choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
-    key("outbox.tables.*.payload_format", Kind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
-    unset("outbox.tables.*.body", Kind::Text, "As `outbox.body`, which does not apply to this table."),
-    key("outbox.tables.*.null_key", Kind::Choice(&["refuse", "own"]), "refuse", "As `outbox.null_key`."),
+    key("outbox.tables.*.preset", ValueKind::Choice(&Columns::PRESETS), "waljet", "As `outbox.preset`."),
+    key("outbox.tables.*.payload_format", ValueKind::Choice(&["any", "json"]), "any", "As `outbox.payload_format`."),
+    unset("outbox.tables.*.body", ValueKind::Text, "As `outbox.body`, whose value this table does not inherit."),
+    key("outbox.tables.*.null_key", ValueKind::Choice(&["refuse", "own"]), "refuse", "As `outbox.null_key`."),
     unset(
         "outbox.tables.*.id_prefix",
-        Kind::Prefix,
-        "As `outbox.id_prefix`. If it is not set, ids that are numbers get the table's name and a colon: \
+        ValueKind::Prefix,
+        "As `outbox.id_prefix`. By default, numeric ids are prefixed with the table's name and a colon, as in \
          `billing.outbox:17`.",
     ),
     unset(
         "outbox.tables.*.subject",
-        Kind::Text,
-        "The template for the subjects of its events. `route.subject` if it is not set.",
+        ValueKind::Text,
+        "The subject template for this table's events. Defaults to `route.subject`.",
     ),
-    unset("outbox.tables.*.columns.id", Kind::Column, "As `outbox.columns.id`."),
-    unset("outbox.tables.*.columns.aggregate_type", Kind::OptionalColumn, "As `outbox.columns.aggregate_type`."),
-    unset("outbox.tables.*.columns.aggregate_id", Kind::Column, "As `outbox.columns.aggregate_id`."),
-    unset("outbox.tables.*.columns.event_type", Kind::Column, "As `outbox.columns.event_type`."),
-    unset("outbox.tables.*.columns.subject", Kind::OptionalColumn, "As `outbox.columns.subject`."),
-    unset("outbox.tables.*.columns.payload", Kind::OptionalColumn, "As `outbox.columns.payload`."),
-    unset("outbox.tables.*.columns.headers", Kind::OptionalColumn, "As `outbox.columns.headers`."),
-    unset("outbox.tables.*.columns.tenant_id", Kind::OptionalColumn, "As `outbox.columns.tenant_id`."),
-    unset("outbox.tables.*.columns.schema_version", Kind::OptionalColumn, "As `outbox.columns.schema_version`."),
-    unset("outbox.tables.*.columns.sequence", Kind::OptionalColumn, "As `outbox.columns.sequence`."),
-    unset("outbox.tables.*.columns.xid", Kind::OptionalColumn, "As `outbox.columns.xid`."),
-    unset("outbox.tables.*.columns.created_at", Kind::OptionalColumn, "As `outbox.columns.created_at`."),
-    unset("outbox.tables.*.columns.renamed", Kind::List, "As `outbox.columns.renamed`."),
+    unset("outbox.tables.*.columns.id", ValueKind::Column, "As `outbox.columns.id`."),
+    unset("outbox.tables.*.columns.aggregate_type", ValueKind::OptionalColumn, "As `outbox.columns.aggregate_type`."),
+    unset("outbox.tables.*.columns.aggregate_id", ValueKind::Column, "As `outbox.columns.aggregate_id`."),
+    unset("outbox.tables.*.columns.event_type", ValueKind::Column, "As `outbox.columns.event_type`."),
+    unset("outbox.tables.*.columns.subject", ValueKind::OptionalColumn, "As `outbox.columns.subject`."),
+    unset("outbox.tables.*.columns.payload", ValueKind::OptionalColumn, "As `outbox.columns.payload`."),
+    unset("outbox.tables.*.columns.headers", ValueKind::OptionalColumn, "As `outbox.columns.headers`."),
+    unset("outbox.tables.*.columns.tenant_id", ValueKind::OptionalColumn, "As `outbox.columns.tenant_id`."),
+    unset("outbox.tables.*.columns.schema_version", ValueKind::OptionalColumn, "As `outbox.columns.schema_version`."),
+    unset("outbox.tables.*.columns.sequence", ValueKind::OptionalColumn, "As `outbox.columns.sequence`."),
+    unset("outbox.tables.*.columns.xid", ValueKind::OptionalColumn, "As `outbox.columns.xid`."),
+    unset("outbox.tables.*.columns.created_at", ValueKind::OptionalColumn, "As `outbox.columns.created_at`."),
+    unset("outbox.tables.*.columns.renamed", ValueKind::List, "As `outbox.columns.renamed`."),
     key(
         "route.subject",
-        Kind::Text,
+        ValueKind::Text,
         "outbox.{aggregate_type}.{event_type}",
-        "The template for subjects. These names in braces are replaced: `id`, `aggregate_type`, `aggregate_id`, \
-         `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and `header.NAME` for a \
-         header of the row. `{partition:N}` divides the aggregates into N groups, and gives the group's number. The \
-         first token must be literal, unless `route.subjects` is set.",
+        "The subject template. The available placeholders, written in braces, are `id`, `aggregate_type`, \
+         `aggregate_id`, `event_type`, `tenant_id`, `schema_version`, `column.NAME` for any other column, and \
+         `header.NAME` for a header of the row. `{partition:N}` divides the aggregates into N partitions, and expands \
+         to the partition number. The first token must be literal, unless `route.subjects` is set.",
     ),
     unset(
         "route.subjects",
-        Kind::List,
-        "Filters for all subjects of this relay, such as `orders.>`. An event with another subject becomes a dead \
-         letter. Workers and webhooks read these subjects, so leave out those of other publishers. If it is not set, \
-         the common prefix of the templates applies.",
+        ValueKind::List,
+        "Filters that cover all subjects of this relay, such as `orders.>`. An event with any other subject becomes a \
+         dead letter. Workers and webhooks read these subjects, so do not include the subjects of other publishers. \
+         Defaults to the common prefix of the templates.",
     ),
     key(
         "route.unsafe_token",
-        Kind::Choice(&["escape", "refuse"]),
+        ValueKind::Choice(&["escape", "refuse"]),
         "escape",
-        "What happens to a value that cannot be part of a subject. `escape`: it is percent-encoded. `refuse`: the \
+        "What happens to a value that is not valid in a subject. `escape`: the value is percent-encoded. `refuse`: the \
          event becomes a dead letter.",
     ),
     unset(
         "route.rules.*.table",
-        Kind::List,
-        "The rule applies to events of these tables, such as `billing.*`; `*` matches any characters. A rule matches \
-         an event if all conditions of the rule match. The first rule that matches is used.",
+        ValueKind::List,
+        "The rule applies to events from these tables, such as `billing.*`; `*` matches any characters. A rule matches \
+         an event only if all of its conditions match. The first matching rule is used.",
     ),
-    unset("route.rules.*.aggregate_type", Kind::List, "The rule applies to these aggregate types."),
-    unset("route.rules.*.event_type", Kind::List, "The rule applies to these event types, such as `created`."),
-    unset("route.rules.*.tenant_id", Kind::List, "The rule applies to these tenants."),
-    unset("route.rules.*.column", Kind::Text, "The rule applies to rows that have one of `values` in this column."),
+    unset("route.rules.*.aggregate_type", ValueKind::List, "The rule applies to these aggregate types."),
+    unset("route.rules.*.event_type", ValueKind::List, "The rule applies to these event types, such as `created`."),
+    unset("route.rules.*.tenant_id", ValueKind::List, "The rule applies to these tenants."),
+    unset(
+        "route.rules.*.column",
+        ValueKind::Text,
+        "The rule applies to rows that have one of `values` in this column.",
+    ),
     unset(
         "route.rules.*.values",
-        Kind::List,
-        "The values of `column`, as PostgreSQL writes them: a boolean is `t` or `f`. NULL matches no value.",
+        ValueKind::List,
+        "The values to match in `column`, in PostgreSQL's text format: a boolean is `t` or `f`. NULL never matches.",
     ),
-    unset("route.rules.*.subject", Kind::Text, "The template for the subjects of these events."),
+    unset("route.rules.*.subject", ValueKind::Text, "The subject template for matching events."),
     key(
         "route.rules.*.drop",
-        Kind::Bool,
+        ValueKind::Bool,
         "false",
         "If true, the relay only counts the matching events, and does not publish them.",
     ),
     key(
         "headers.aggregate_type",
-        Kind::BoolOrAuto,
+        ValueKind::BoolOrAuto,
         "auto",
-        "Whether messages get the header `Aggregate-Type`. `auto`: yes, unless the row's headers, `headers.columns` \
-         or a header template already have this name. `true`: always, replacing a header of the row.",
+        "Whether messages get the `Aggregate-Type` header. `auto`: yes, unless the row's headers, `headers.columns` \
+         or a header template already set it. `true`: always, overriding the row's header.",
     ),
-    key("headers.event_type", Kind::BoolOrAuto, "auto", "The same choice for `Event-Type`."),
-    key("headers.schema_version", Kind::BoolOrAuto, "auto", "The same choice for `Schema-Version`."),
+    key(
+        "headers.event_type",
+        ValueKind::BoolOrAuto,
+        "auto",
+        "As `headers.aggregate_type`, for the `Event-Type` header.",
+    ),
+    key(
+        "headers.schema_version",
+        ValueKind::BoolOrAuto,
+        "auto",
+        "As `headers.aggregate_type`, for the `Schema-Version` header.",
+    ),
     key(
         "headers.tenant_id",
-        Kind::BoolOrAuto,
+        ValueKind::BoolOrAuto,
         "auto",
-        "The same choice for `Tenant-Id`, which is sent only if the event has a tenant.",
+        "As `headers.aggregate_type`, for the `Tenant-Id` header, which is sent only if the event has a tenant.",
     ),
-    unset("headers.content_type", Kind::Text, "Sends `Content-Type` with this value if the row's headers have none."),
+    unset("headers.content_type", ValueKind::Text, "The `Content-Type` header to send if the row's headers have none."),
     unset(
         "headers.columns",
-        Kind::List,
-        "More columns to send as headers. `region:X-Region` sends the column `region` under another name.",
+        ValueKind::List,
+        "Additional columns to send as headers. `region:X-Region` sends the `region` column as the `X-Region` header.",
     ),
     unset(
         "headers.text",
-        Kind::List,
+        ValueKind::List,
         "Headers with a text [template](messages.md#header-templates), such as `[\"X-Key: order-{column.aggregate_id}\"]`. \
          A header is omitted if one of its columns is NULL.",
     ),
-    unset("headers.json", Kind::List, "Headers with a JSON template, such as `['id: \"{column.id}\"']`."),
+    unset("headers.json", ValueKind::List, "Headers with a JSON template, such as `['id: \"{column.id}\"']`."),
     key(
         "cloudevents.mode",
-        Kind::Choice(&["off", "binary", "structured"]),
+        ValueKind::Choice(&["off", "binary", "structured"]),
         "off",
-        "Publishes CloudEvents 1.0. `binary`: the attributes are headers (`ce-id`, …), and the payload stays as it is. \
-         `structured`: one JSON object has both.",
+        "Publishes events as CloudEvents 1.0. `binary`: the attributes are headers (`ce-id`, …), and the payload is \
+         unchanged. `structured`: one JSON object contains both the attributes and the payload.",
     ),
-    unset("cloudevents.source", Kind::Text, "The attribute `source`, a URI reference such as `/shop/orders`."),
+    unset("cloudevents.source", ValueKind::Text, "The `source` attribute, a URI reference such as `/shop/orders`."),
     unset(
         "cloudevents.type_prefix",
-        Kind::Text,
-        "A string before the event type in the attribute `type`, such as `com.example.`.",
+        ValueKind::Text,
+        "A prefix for the event type in the `type` attribute, such as `com.example.`.",
     ),
     unset(
         "cloudevents.extensions",
-        Kind::List,
-        "More columns to send as extension attributes: `COLUMN`, or `COLUMN:ATTRIBUTE` for another name.",
+        ValueKind::List,
+        "Additional columns to send as extension attributes: `COLUMN`, or `COLUMN:ATTRIBUTE` to use another name.",
     ),
 ];

@@ -1,6 +1,6 @@
-//! Protections that the environment demands of other clients of PostgreSQL, and that waljet does not apply.
+//! Warns about security settings in the environment that other PostgreSQL clients enforce but waljet does not.
 //!
-//! They cause only warnings, since the variables may be meant for another program, or another role.
+//! They cause only warnings, because the variables may be intended for another program or another role.
 
 use waljet_postgres::SslMode;
 
@@ -10,9 +10,9 @@ use crate::{Address, Config};
 
 const REQUIRE_BINDING: &str = "set postgres.channel_binding = \"require\", which allows only SCRAM over TLS";
 const REQUIRE_TLS: &str = "set postgres.sslmode = \"verify-full\"";
-const REPLACE_AUTHORITY: &str = "if a certificate was revoked, name a new authority in postgres.sslrootcert";
+const REPLACE_AUTHORITY: &str = "if a certificate was revoked, switch to a new CA in postgres.sslrootcert";
 
-/// Each variable of libpq, the value with which it demands something (`None` for all), and the nearest replacement.
+/// Each libpq variable, the value that makes it a requirement (`None` for any value), and the closest alternative.
 const VARIABLES: [(&str, Option<&str>, &str); 8] = [
     ("PGREQUIREAUTH", None, REQUIRE_BINDING),
     ("PGREQUIRESSL", Some("1"), REQUIRE_TLS),
@@ -21,11 +21,11 @@ const VARIABLES: [(&str, Option<&str>, &str); 8] = [
     ("PGSSLCRL", None, REPLACE_AUTHORITY),
     ("PGSSLCRLDIR", None, REPLACE_AUTHORITY),
     ("PGSSLMINPROTOCOLVERSION", Some("TLSv1.3"), "set ssl_min_protocol_version on the server"),
-    ("PGREQUIREPEER", None, "use a socket in a folder to which only the server can write"),
+    ("PGREQUIREPEER", None, "use a socket in a directory that only the server can write to"),
 ];
 
 impl Config {
-    /// Returns a message and a hint for each protection of the login that the environment demands in vain.
+    /// Returns a message and a hint for each connection security setting in the environment that waljet ignores.
     pub fn ignored_protections(&self) -> Vec<(String, String)> {
         let mut ignored = Vec::new();
         for (name, demand, instead) in VARIABLES {

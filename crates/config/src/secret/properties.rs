@@ -1,11 +1,11 @@
-//! What holds for every URL that is printed. The fuzz target `urls` calls [`check`], too.
+//! Property test: a printed URL never reveals its password. The `urls` fuzz target also calls [`check`].
 
 use super::url::{Printable, has_split_url, printable_urls};
 
 /// Stands for the part of a password that must not be seen.
 const SECRET: &str = "Zq9Xw7";
 
-/// Any text can be printed. As a part of a password that is written correctly, it does not reveal the rest.
+/// Checks that any text can be printed without a panic, and that a password containing the text stays fully hidden.
 pub(super) fn check(text: &str) {
     let list = |text: &str| text.split(',').map(str::to_owned).collect::<Vec<_>>();
     let printable = Printable::new(text);
@@ -19,7 +19,7 @@ pub(super) fn check(text: &str) {
         format!("postgres://app:{SECRET}{encoded}{SECRET}@db.example/shop"),
         format!("postgres://db.example/shop?password={SECRET}{encoded}{SECRET}&sslmode=require"),
         format!("host=db.example password='{SECRET}{quoted}{SECRET}' user=app"),
-        // As people paste it.
+        // Unescaped, as users often paste it.
         format!("nats://app:{SECRET}{text}{SECRET}@broker.example:4222"),
     ] {
         let printable = Printable::new(&url);

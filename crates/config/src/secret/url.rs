@@ -1,4 +1,4 @@
-//! URLs and connection strings as they may be printed.
+//! Redacts passwords and tokens in URLs and connection strings, so that they can be printed.
 //!
 //! A password that was not percent-encoded or quoted may contain any character, so its end is not certain. Text after
 //! the start of a secret is shown only if it cannot be part of the secret: after the last `@`, or as an option that
@@ -8,7 +8,7 @@ use super::HIDDEN;
 use crate::spelling::distance;
 
 /// Options of libpq that hold no secret. The value of any other is hidden: it may be a misspelt `password`.
-const PUBLIC: [&str; 33] = [
+const PUBLIC_OPTIONS: [&str; 33] = [
     "application_name",
     "channel_binding",
     "client_encoding",
@@ -50,18 +50,18 @@ pub struct Printable {
     /// The text with [`HIDDEN`] instead of all that may be a secret.
     pub shown: String,
     hidden: Vec<String>,
-    /// Whether a secret began among the options; nothing marks its end.
+    /// Whether a secret has started among the options. Nothing marks where it ends.
     in_secret: bool,
 }
 
 /// What the scheme of a URL says about the text before its `@`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scheme {
-    /// It is `user:password`, or only a user.
+    /// The text is `user:password`, or only a user.
     Postgres,
-    /// It is `user:password`, or a token. This also holds for an address without a scheme.
+    /// The text is `user:password`, or a token. Also used for an address without a scheme.
     Known,
-    /// All of it may be secret: in `app://x@host`, the user may be `app` and the password `//x`.
+    /// All of the text may be secret: in `app://x@host`, the user may be `app` and the password `//x`.
     Unknown,
 }
 
@@ -75,17 +75,17 @@ impl Scheme {
     }
 }
 
-/// What follows the scheme of a URL: `login@place?query`.
-struct Address<'a> {
+/// What follows the scheme of a URL: `login@location?query`.
+struct UrlParts<'a> {
     login: Option<&'a str>,
     /// The hosts, their ports, and the path.
-    place: &'a str,
+    location: &'a str,
     query: Option<&'a str>,
 }
 
-/// What the name of an option means for its value.
+/// How an option is shown, based on its name.
 #[derive(PartialEq, Eq)]
-enum Name {
+enum OptionVisibility {
     Public,
     /// A misspelt public option, or `password`: the name is shown, the value is hidden.
     ValueHidden,
@@ -93,7 +93,7 @@ enum Name {
 }
 
 impl Printable {
-    /// Looks for secrets in a text.
+    /// Finds and hides the secrets in a text.
     pub fn new(text: &str) -> Self {
         let mut this = Self::default();
         let first = text.split(|c: char| c == '=' || c.is_whitespace()).find(|name| !name.is_empty());
@@ -103,7 +103,7 @@ impl Printable {
                 this.address(Scheme::named(scheme.strip_prefix("jdbc:").unwrap_or(scheme)), rest);
             }
             _ if text.contains('=')
-                && (!text.contains('@') || first.is_some_and(|name| kind(name) != Name::Unknown)) =>
+                && (!text.contains('@') || first.is_some_and(|name| visibility(name) != OptionVisibility::Unknown)) =>
             {
                 this.pairs(text);
             }
@@ -128,9 +128,10 @@ impl Printable {
 
     /// Writes what follows the scheme. If its parts cannot be told apart, all of it counts as the login.
     fn address(&mut self, scheme: Scheme, text: &str) {
-        let of_libpq = Address::of_libpq(text).filter(|_| scheme == Scheme::Postgres);
+        let of_libpq = UrlParts::of_libpq(text).filter(|_| scheme == Scheme::Postgres);
         let is_of_libpq = of_libpq.is_some();
-        let Some(Address { login, place, query }) = of_libpq.or_else(|| Address::with_longest_login(text)) else {
+        let Some(UrlParts { login, location, query }) = of_libpq.or_else(|| UrlParts::split_at_last_at_sign(text))
+        else {
             return self.login(scheme, text);
         };
         if let Some(login) = login {
@@ -142,7 +143,7 @@ impl Printable {
             }
             self.shown.push('@');
         }
-        self.shown.push_str(place);
+        self.shown.push_str(location);
         self.query(query);
     }
 
@@ -169,11 +170,11 @@ impl Printable {
 
     /// Writes an option; `between` separates its name from its value.
     fn option(&mut self, name: &str, between: &str, value: &str) {
-        match kind(name) {
-            Name::Public => self.shown.push_str(&format!("{name}{between}{value}")),
-            Name::Unknown if self.in_secret => self.hide(&format!("{name}{between}{value}")),
+        match visibility(name) {
+            OptionVisibility::Public => self.shown.push_str(&format!("{name}{between}{value}")),
+            OptionVisibility::Unknown if self.in_secret => self.hide(&format!("{name}{between}{value}")),
             found => {
-                self.in_secret |= found == Name::Unknown || name.contains("password");
+                self.in_secret |= found == OptionVisibility::Unknown || name.contains("password");
                 self.shown.push_str(&format!("{name}{}", between.trim_end()));
                 self.hide(value);
             }
@@ -194,7 +195,7 @@ impl Printable {
                 return self.hide(rest);
             };
             // In `app:c2VjcmV0==`, what looks like a name is a login whose `@host` was forgotten.
-            if self.in_secret && kind(name) == Name::Unknown || !has_ports(name) {
+            if self.in_secret && visibility(name) == OptionVisibility::Unknown || !has_ports(name) {
                 return self.hide(rest);
             }
             self.option(name, &after[..after.len() - value.len()], &value[..end]);
@@ -203,37 +204,39 @@ impl Printable {
     }
 }
 
-impl<'a> Address<'a> {
+impl<'a> UrlParts<'a> {
     /// Ends the login as libpq does: at an `@` that comes before any slash. `None` if another `@` may be the real end.
     fn of_libpq(text: &'a str) -> Option<Self> {
         let address = Self::split(text, text.find(['@', '/']).filter(|at| text[*at..].starts_with('@')))?;
-        let is_option = |option: &str| option.split_once('=').is_some_and(|(name, _)| kind(name) != Name::Unknown);
+        let is_option = |option: &str| {
+            option.split_once('=').is_some_and(|(name, _)| visibility(name) != OptionVisibility::Unknown)
+        };
         let is_query = address.query.is_none_or(|query| !query.contains('@') || query.split('&').all(is_option));
-        (!address.place.contains('@') && is_query).then_some(address)
+        (!address.location.contains('@') && is_query).then_some(address)
     }
 
     /// Ends the login at the last `@`, so that its password may contain any character.
-    fn with_longest_login(text: &'a str) -> Option<Self> {
+    fn split_at_last_at_sign(text: &'a str) -> Option<Self> {
         Self::split(text, text.rfind('@'))
     }
 
-    /// Splits at the `@` with this index, if there is one. `None` if a part of a password might end up in the place.
+    /// Splits at the `@` with this index, if any. Returns `None` if part of a password might end up in the location.
     fn split(text: &'a str, at: Option<usize>) -> Option<Self> {
         let (login, rest) = at.map_or((None, text), |at| (Some(&text[..at]), &text[at + 1..]));
-        let (place, query) = rest.split_once('?').map_or((rest, None), |(place, query)| (place, Some(query)));
+        let (location, query) = rest.split_once('?').map_or((rest, None), |(location, query)| (location, Some(query)));
         let is_certain = match login {
             // In `db?password=p@w`, the `@` belongs to the value of an option.
             Some(login) => !login.split_once('?').is_some_and(|(_, query)| query.contains('=')),
             // In `app:hunter2/shop`, the `@host` was forgotten.
-            None => has_ports(place),
+            None => has_ports(location),
         };
-        is_certain.then_some(Self { login, place, query })
+        is_certain.then_some(Self { login, location, query })
     }
 }
 
-/// Returns whether what follows the colons of hosts are ports, and not the rest of `user:password`.
-fn has_ports(place: &str) -> bool {
-    let hosts = place.split('/').next().unwrap_or_default();
+/// Returns whether every colon after a host is followed by a port number, and not by the rest of `user:password`.
+fn has_ports(location: &str) -> bool {
+    let hosts = location.split('/').next().unwrap_or_default();
     hosts.split(',').all(|host| port_of(host).bytes().all(|byte| byte.is_ascii_digit()))
 }
 
@@ -242,13 +245,13 @@ pub(crate) fn port_of(host: &str) -> &str {
     host.rsplit_once(']').map_or(host, |(_, port)| port).split_once(':').map_or("", |(_, port)| port)
 }
 
-fn kind(name: &str) -> Name {
+fn visibility(name: &str) -> OptionVisibility {
     let is_near = |known: &&str| name.len() > 4 && distance(name, known) <= 1 + name.len() / 6;
     match name {
-        _ if PUBLIC.contains(&name) => Name::Public,
-        "password" | "sslpassword" => Name::ValueHidden,
-        _ if PUBLIC.iter().any(is_near) => Name::ValueHidden,
-        _ => Name::Unknown,
+        _ if PUBLIC_OPTIONS.contains(&name) => OptionVisibility::Public,
+        "password" | "sslpassword" => OptionVisibility::ValueHidden,
+        _ if PUBLIC_OPTIONS.iter().any(is_near) => OptionVisibility::ValueHidden,
+        _ => OptionVisibility::Unknown,
     }
 }
 
@@ -268,8 +271,8 @@ fn value_end(value: &str) -> Option<usize> {
     (!is_quoted).then_some(value.len())
 }
 
-/// Returns the URLs of a list as they may be printed. One with a comma in its password was split there, and is shown as
-/// one.
+/// Returns a list of URLs with their secrets hidden. A URL that was split at a comma in its password is rejoined and
+/// shown as one.
 pub fn printable_urls(urls: &[String]) -> Vec<String> {
     if has_ambiguous_comma(urls) {
         return vec![HIDDEN.to_owned()];
@@ -289,8 +292,8 @@ pub fn has_split_url(urls: &[String]) -> bool {
     urls.chunk_by(|_, next| !has_scheme(next)).any(|urls| {
         let is_rest = |url: &String| url.split_once('@').is_some_and(|(rest, _)| !rest.contains(':'));
         let begins = has_scheme(&urls[0]) && !urls[0].contains('@');
-        let place = urls[0].split_once("://").map_or("", |(_, place)| place);
-        begins && urls[1..].iter().any(|url| is_rest(url) || url.contains('@') && !has_ports(place))
+        let location = urls[0].split_once("://").map_or("", |(_, location)| location);
+        begins && urls[1..].iter().any(|url| is_rest(url) || url.contains('@') && !has_ports(location))
     })
 }
 

@@ -2,43 +2,44 @@
 
 use std::path::Path;
 
-use super::key::{Key, Kind};
-use super::origin::{Given, ValueOrigin};
-use super::resolve::twin_of;
-use super::value::Raw;
+use super::key::{Key, ValueKind};
+use super::origin::{GivenValue, ValueOrigin};
+use super::resolve::key_of_file_variant;
+use super::value::RawValue;
 
 /// Cleans up values. It handles:
 ///
 /// - Line breaks at the end of a secret, as `echo` and mounted files leave them.
 /// - Spaces and quotes around a variable's value: `docker run --env-file` keeps them.
-/// - `~`, which only a shell knows, at the beginning of a path.
-pub(super) fn tidy(given: &mut [Given], home: Option<&Path>) {
+/// - A leading `~` in a path, which normally only a shell expands.
+pub(super) fn clean_up_values(given: &mut [GivenValue], home: Option<&Path>) {
     // If one variable has quotes by accident, the quotes around a password from the same file are an accident, too.
     let mut quotes = false;
     for one in given.iter_mut() {
         let Some(kind) = kind(&one.path) else { continue };
         let is_variable = matches!(one.origin, ValueOrigin::Environment(_));
-        let (Raw::Untyped(text) | Raw::Text(text)) = &mut one.raw else { continue };
+        let (RawValue::Untyped(text) | RawValue::Text(text)) = &mut one.raw else { continue };
         if kind.is_secret() {
             text.truncate(text.trim_end_matches(['\r', '\n']).len());
-        } else if is_variable && !matches!(kind, Kind::Table | Kind::OptionalTable) {
+        } else if is_variable && !matches!(kind, ValueKind::Table | ValueKind::OptionalTable) {
             *text = text.trim().to_owned();
             // The double quotes around a body template make it a JSON string.
-            let is_json = matches!(kind, Kind::Text) && super::templates::is_key(&one.path) && text.starts_with('"');
+            let is_json =
+                matches!(kind, ValueKind::Text) && super::templates::is_key(&one.path) && text.starts_with('"');
             if let Some(inner) = unquoted(text).filter(|_| !is_json) {
                 *text = inner;
                 quotes = true;
             }
         }
-        if let (Kind::Path, Some(rest), Some(home)) = (kind, text.strip_prefix("~/"), home) {
+        if let (ValueKind::Path, Some(rest), Some(home)) = (kind, text.strip_prefix("~/"), home) {
             *text = home.join(rest).display().to_string();
         }
     }
-    let is_secret = |one: &&mut Given| {
+    let is_secret = |one: &&mut GivenValue| {
         matches!(one.origin, ValueOrigin::Environment(_)) && kind(&one.path).is_some_and(|kind| kind.is_secret())
     };
     for one in given.iter_mut().filter(|_| quotes).filter(is_secret) {
-        if let Raw::Untyped(text) = &mut one.raw
+        if let RawValue::Untyped(text) = &mut one.raw
             && let Some(inner) = unquoted(text)
         {
             *text = inner;
@@ -47,8 +48,8 @@ pub(super) fn tidy(given: &mut [Given], home: Option<&Path>) {
 }
 
 /// Returns the type of a key's value. For a key that ends in `_file`, it is a path.
-fn kind(path: &str) -> Option<Kind> {
-    Key::find(path).map(|key| key.kind).or_else(|| twin_of(path).map(|_| Kind::Path))
+fn kind(path: &str) -> Option<ValueKind> {
+    Key::find(path).map(|key| key.kind).or_else(|| key_of_file_variant(path).map(|_| ValueKind::Path))
 }
 
 /// Returns what a pair of quotes encloses.
@@ -63,14 +64,16 @@ mod tests {
 
     fn tidied(given: &[(&str, &str)], origin: &ValueOrigin) -> Vec<String> {
         let raw = |text: &str| match origin {
-            ValueOrigin::Environment(_) => Raw::Untyped(text.to_owned()),
-            _ => Raw::Text(text.to_owned()),
+            ValueOrigin::Environment(_) => RawValue::Untyped(text.to_owned()),
+            _ => RawValue::Text(text.to_owned()),
         };
-        let make = |(path, text): &(&str, &str)| Given { path: (*path).into(), raw: raw(text), origin: origin.clone() };
-        let mut given: Vec<Given> = given.iter().map(make).collect();
-        tidy(&mut given, Some(Path::new("/home/me")));
-        let text =
-            |given: Given| if let Raw::Untyped(text) | Raw::Text(text) = given.raw { text } else { String::new() };
+        let make =
+            |(path, text): &(&str, &str)| GivenValue { path: (*path).into(), raw: raw(text), origin: origin.clone() };
+        let mut given: Vec<GivenValue> = given.iter().map(make).collect();
+        clean_up_values(&mut given, Some(Path::new("/home/me")));
+        let text = |given: GivenValue| {
+            if let RawValue::Untyped(text) | RawValue::Text(text) = given.raw { text } else { String::new() }
+        };
         given.into_iter().map(text).collect()
     }
 
