@@ -1,7 +1,7 @@
-//! Who may request what: rules for single requests, each of which says what is wrong.
+//! Access control for requests: bearer token authentication, and protection against CSRF and DNS rebinding.
 //!
-//! Whoever reaches the endpoint may read. Actions need the token, in a header that no other site can make a browser
-//! send: that needs a CORS preflight, which this endpoint does not answer.
+//! Anyone who can reach the endpoint may read from it. Actions require the token in the `Authorization` header. Another
+//! site cannot make a browser send that header, because it requires a CORS preflight, which this endpoint never allows.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,23 +19,23 @@ use waljet_job::halt;
 use waljet_pipeline::log_fault;
 
 use crate::error::{ADMIN_REQUEST, ADMIN_TOKEN};
-use crate::http::{JSON, answer};
+use crate::http::{JSON, http_response};
 
-/// Why a request is refused.
+/// A rejected request, which becomes an error response.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct Rejection {
     /// The HTTP status.
     pub(super) status: StatusCode,
     /// What is wrong, and what fixes it.
     pub(super) fault: Box<Fault>,
 }
 
-impl Refused {
+impl Rejection {
     pub(super) fn new(status: StatusCode, fault: Fault) -> Self {
         Self { status, fault: Box::new(fault) }
     }
 
-    /// Refuses an invalid request.
+    /// Rejects an invalid request.
     pub(super) fn request(status: StatusCode, what: impl Into<String>) -> Self {
         Self::new(status, halt(ADMIN_REQUEST, what))
     }
@@ -46,39 +46,39 @@ impl Refused {
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         let Self { status, fault } = self;
         let error = json!({ "code": fault.code.name(), "message": fault.summary(), "hint": fault.advice });
-        answer(status, JSON, format!("{}\n", json!({ "error": error })))
+        http_response(status, JSON, format!("{}\n", json!({ "error": error })))
     }
 }
 
-/// Refuses a request whose parameters or body are wrong.
-pub(super) fn bad_request(what: impl Into<String>) -> Refused {
-    Refused::request(StatusCode::BAD_REQUEST, what)
+/// Rejects a request whose parameters or body are invalid.
+pub(super) fn bad_request(what: impl Into<String>) -> Rejection {
+    Rejection::request(StatusCode::BAD_REQUEST, what)
 }
 
 /// Reads a body of at most `limit` bytes.
-pub(super) async fn body(request: Request, limit: usize) -> Result<Bytes, Refused> {
-    let too_large = format!("expected a body of {limit} bytes at most");
-    to_bytes(request.into_body(), limit).await.map_err(|_| Refused::request(StatusCode::PAYLOAD_TOO_LARGE, too_large))
+pub(super) async fn body(request: Request, limit: usize) -> Result<Bytes, Rejection> {
+    let too_large = format!("expected a body of at most {limit} bytes");
+    to_bytes(request.into_body(), limit).await.map_err(|_| Rejection::request(StatusCode::PAYLOAD_TOO_LARGE, too_large))
 }
 
-/// Checks the header `Host` if the listener is for this machine alone and so has a `name`: another
-/// site may give its name this machine's address, and then a browser takes what is here for that site's (DNS
-/// rebinding).
-pub(super) async fn known_by_name(State(name): State<Option<Arc<str>>>, request: Request, next: Next) -> Response {
+/// Middleware against DNS rebinding: checks the `Host` header if the listener is on a loopback address, in which case
+/// `name` is set. Otherwise another site could point its own host name at this machine, and a browser would treat this
+/// endpoint as part of that site.
+pub(super) async fn require_known_host(State(name): State<Option<Arc<str>>>, request: Request, next: Next) -> Response {
     if let Some(own) = name
-        && let Err(refused) = host(request.headers(), &own)
+        && let Err(rejection) = check_host(request.headers(), &own)
     {
-        return refused.into_response();
+        return rejection.into_response();
     }
     next.run(request).await
 }
 
-/// The name in `Host` belongs to this machine only, or is the configured one. Every browser sends it.
-fn host(headers: &HeaderMap, own: &str) -> Result<(), Refused> {
+/// Checks that `Host` is a loopback name or the configured name. Every browser sends this header.
+fn check_host(headers: &HeaderMap, own: &str) -> Result<(), Rejection> {
     let Some(host) = headers.get(header::HOST) else { return Ok(()) };
     let host = host.to_str().unwrap_or_default();
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -89,59 +89,57 @@ fn host(headers: &HeaderMap, own: &str) -> Result<(), Refused> {
     if is("localhost") || is(own) || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
         return Ok(());
     }
-    let what = format!("expected localhost or 127.0.0.1 in the header Host, found {host:?}");
-    Err(Refused::request(StatusCode::FORBIDDEN, what).hint("let a proxy in front send the name that it connects to"))
+    let what = format!("expected localhost or 127.0.0.1 in the Host header, found {host:?}");
+    let hint = "if you use a reverse proxy, make it set the Host header to the address that it connects to";
+    Err(Rejection::request(StatusCode::FORBIDDEN, what).hint(hint))
 }
 
-/// The request comes from the status page, or from no browser.
-pub(super) fn same_site(headers: &HeaderMap) -> Result<(), Refused> {
+/// CSRF check: accepts a request only if it comes from the status page itself, or not from a browser at all.
+pub(super) fn check_same_origin(headers: &HeaderMap) -> Result<(), Rejection> {
     let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    // Set by the browser alone, and right behind a proxy, too.
-    if let Some(site) = text(HeaderName::from_static("sec-fetch-site")) {
-        let what = format!("expected a request of the status page, found one that is {site}");
-        return if site == "same-origin" { Ok(()) } else { Err(Refused::request(StatusCode::FORBIDDEN, what)) };
+    // Only the browser can set this header, and it is correct behind a proxy too.
+    if let Some(relation) = text(HeaderName::from_static("sec-fetch-site")) {
+        let what =
+            format!("a browser may send this request only from the status page, but Sec-Fetch-Site is {relation}");
+        return if relation == "same-origin" { Ok(()) } else { Err(Rejection::request(StatusCode::FORBIDDEN, what)) };
     }
     let Some(origin) = text(header::ORIGIN) else { return Ok(()) };
-    let site = origin.split_once("://").map(|(_, site)| site);
-    if site.is_some() && site == text(header::HOST) {
+    let origin_host = origin.split_once("://").map(|(_, origin_host)| origin_host);
+    if origin_host.is_some() && origin_host == text(header::HOST) {
         return Ok(());
     }
-    let what = format!("expected a request of the status page, found one of {origin:?}");
-    // Browsers send the header Sec-Fetch-Site only to HTTPS addresses and to localhost.
-    Err(Refused::request(StatusCode::FORBIDDEN, what).hint("if the page is behind a proxy, open it over HTTPS"))
+    let what = format!("a browser may send this request only from the status page, but it came from {origin:?}");
+    // Browsers send the Sec-Fetch-Site header only to HTTPS addresses and to localhost.
+    Err(Rejection::request(StatusCode::FORBIDDEN, what).hint("if the page is behind a proxy, open it over HTTPS"))
 }
 
-/// The request has the token. It takes as long to refuse a token that is nearly right as any other.
-pub(super) fn has_token(headers: &HeaderMap, token: &Token, key: &str) -> Result<(), Refused> {
-    let refused = |what: &str| Refused::new(StatusCode::UNAUTHORIZED, halt(ADMIN_TOKEN, what));
+/// Checks the bearer token. The comparison takes constant time, so timing does not reveal a partly correct token.
+pub(super) fn check_token(headers: &HeaderMap, token: &Token, key: &str) -> Result<(), Rejection> {
+    let rejection = |what: &str| Rejection::new(StatusCode::UNAUTHORIZED, halt(ADMIN_TOKEN, what));
     let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes());
     let given =
         given.and_then(|value| value.split_at_checked(7)).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
     let Some((_, given)) = given else {
-        let hint = format!("send the header \"Authorization: Bearer\" with {key}");
-        return Err(refused("the request has no token").hint(&hint));
+        let hint = format!("send the value of {key} in an \"Authorization: Bearer\" header");
+        return Err(rejection("the request has no token").hint(&hint));
     };
     let token = token.current().map_err(|fault| {
-        // The caller has proved nothing yet, so only the log has the path.
+        // The caller is not authenticated, so the file's path goes only to the log.
         log_fault!(warn, fault, "no {key} is valid");
-        let fault = halt(ADMIN_TOKEN, format!("the file of {key} has no token that can be used"));
-        Refused::new(StatusCode::FORBIDDEN, fault.hint("the log of the process says why"))
+        let fault = halt(ADMIN_TOKEN, format!("the file configured for {key} does not contain a usable token"));
+        Rejection::new(StatusCode::FORBIDDEN, fault.hint("see the log of the process for the reason"))
     })?;
-    if bool::from(token.expose().as_bytes().ct_eq(given)) {
-        Ok(())
-    } else {
-        Err(refused("the token is not the right one"))
-    }
+    if bool::from(token.expose().as_bytes().ct_eq(given)) { Ok(()) } else { Err(rejection("the token is incorrect")) }
 }
 
-/// The body says that it is JSON, which no form of another site can.
-pub(super) fn is_json(headers: &HeaderMap) -> Result<(), Refused> {
+/// Checks that the content type is JSON, which an HTML form on another site cannot send.
+pub(super) fn require_json(headers: &HeaderMap) -> Result<(), Rejection> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")) {
         return Ok(());
     }
     let what = format!("expected the content type application/json, found {kind:?}");
-    Err(Refused::request(StatusCode::UNSUPPORTED_MEDIA_TYPE, what))
+    Err(Rejection::request(StatusCode::UNSUPPORTED_MEDIA_TYPE, what))
 }
 
 #[cfg(test)]
@@ -157,9 +155,9 @@ mod tests {
 
     #[test]
     fn only_names_of_this_machine_are_answered_on_its_own_address() {
-        let answers = |name| host(&headers(&[("host", name)]), "db1").is_ok();
+        let is_accepted = |name| check_host(&headers(&[("host", name)]), "db1").is_ok();
         for name in ["localhost", "LocalHost:9464", "127.0.0.1:9464", "127.1.2.3", "[::1]:9464", "[::1]", "db1:9464"] {
-            assert!(answers(name), "{name}");
+            assert!(is_accepted(name), "{name}");
         }
         for name in [
             "",
@@ -170,14 +168,14 @@ mod tests {
             "[::2]:1",
             "0.0.0.0:9464",
         ] {
-            assert!(!answers(name), "{name}");
+            assert!(!is_accepted(name), "{name}");
         }
-        assert!(host(&HeaderMap::new(), "db1").is_ok());
+        assert!(check_host(&HeaderMap::new(), "db1").is_ok());
     }
 
     #[test]
     fn a_request_that_another_site_makes_is_refused_by_either_header() {
-        let passes = |lines: &[(&'static str, &'static str)]| same_site(&headers(lines)).is_ok();
+        let passes = |lines: &[(&'static str, &'static str)]| check_same_origin(&headers(lines)).is_ok();
         assert!(passes(&[]));
         assert!(passes(&[("host", "localhost:9464"), ("origin", "http://localhost:9464")]));
         assert!(passes(&[
@@ -188,16 +186,16 @@ mod tests {
         assert!(!passes(&[("host", "localhost:9464"), ("origin", "http://localhost:8080")]));
         assert!(!passes(&[("host", "localhost:9464"), ("origin", "null")]));
         assert!(!passes(&[("origin", "http://localhost:9464")]));
-        for site in ["cross-site", "same-site", "none", ""] {
-            let lines = [("sec-fetch-site", site), ("host", "a"), ("origin", "http://a")];
-            assert!(!passes(&lines), "{site}");
+        for origin_host in ["cross-site", "same-site", "none", ""] {
+            let lines = [("sec-fetch-site", origin_host), ("host", "a"), ("origin", "http://a")];
+            assert!(!passes(&lines), "{origin_host}");
         }
     }
 
     #[test]
     fn the_page_behind_a_proxy_without_tls_is_told_to_use_https() {
         let request = headers(&[("host", "127.0.0.1:9464"), ("origin", "http://waljet.example")]);
-        let hint = same_site(&request).err().and_then(|refused| refused.fault.hint);
+        let hint = check_same_origin(&request).err().and_then(|rejection| rejection.fault.hint);
         assert!(hint.is_some_and(|hint| hint.contains("HTTPS")));
     }
 
@@ -205,11 +203,11 @@ mod tests {
     fn only_the_whole_token_in_its_header_will_do() {
         let token = Token::Fixed(waljet_config::secret::Secret::new("0123456789abcdef"));
         let status = |lines: &[(&'static str, &'static str)]| {
-            has_token(&headers(lines), &token, "admin.token").err().map(|refused| refused.status)
+            check_token(&headers(lines), &token, "admin.token").err().map(|rejection| rejection.status)
         };
         assert_eq!(status(&[("authorization", "Bearer 0123456789abcdef")]), None);
         assert_eq!(status(&[("authorization", "bearer 0123456789abcdef")]), None);
-        let refused = Some(StatusCode::UNAUTHORIZED);
+        let rejection = Some(StatusCode::UNAUTHORIZED);
         for value in [
             "",
             "Bearer",
@@ -219,18 +217,18 @@ mod tests {
             "Basic 0123456789abcdef",
             "0123456789abcdef",
         ] {
-            assert_eq!(status(&[("authorization", value)]), refused, "{value}");
+            assert_eq!(status(&[("authorization", value)]), rejection, "{value}");
         }
-        assert_eq!(status(&[("cookie", "token=0123456789abcdef")]), refused);
+        assert_eq!(status(&[("cookie", "token=0123456789abcdef")]), rejection);
     }
 
     #[test]
     fn what_a_form_can_send_is_no_json() {
-        let passes = |kind| is_json(&headers(&[("content-type", kind)])).is_ok();
+        let passes = |kind| require_json(&headers(&[("content-type", kind)])).is_ok();
         assert!(passes("application/json") && passes("Application/JSON; charset=utf-8"));
         for kind in ["", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data; application/json"] {
             assert!(!passes(kind), "{kind}");
         }
-        assert!(is_json(&HeaderMap::new()).is_err());
+        assert!(require_json(&HeaderMap::new()).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! What people can do over HTTP with `admin.token`: read, retry and discard dead letters, pause and resume the relay,
-//! a consumer or a target.
+//! The HTTP actions that require `admin.token`: reading, retrying and discarding dead letters, and pausing or resuming
+//! the relay, a consumer or a webhook target.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,50 +26,50 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::Decision;
 use waljet_supervisor::process::{self, Process};
 
+use crate::access::{self, Rejection, bad_request};
 use crate::error::ADMIN_TOKEN;
-use crate::guard::{self, Refused, bad_request};
-use crate::http::{JSON, answer, parameter};
+use crate::http::{JSON, http_response, parameter};
 use crate::listener::Remote;
 
-/// The largest body: numbers of a thousand dead letters and a reason.
+/// The maximum body size, which is enough for the numbers of a thousand dead letters and a reason.
 const MAX_BODY: usize = 16 * 1024;
 
-/// The longest name or reason, in characters.
+/// The maximum length of a name or reason, in characters.
 const MAX_TEXT: usize = 500;
 
-/// How many dead letters are listed.
-const LISTED: usize = 100;
+/// The maximum number of dead letters in a list.
+const MAX_LISTED: usize = 100;
 
-/// How long a server may take: the connection is closed soon after.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// The timeout for an operation on PostgreSQL or NATS. The listener closes the client's connection soon after it.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long a dispatcher may take to confirm a pause. The rest of [`PATIENCE`] is for the database.
-const CONFIRMATION: Duration = Duration::from_secs(6);
+/// How long a dispatcher may take to confirm a pause. The rest of [`OPERATION_TIMEOUT`] is left for the database.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// What can be done.
+/// The valid values of `{action}` in `/actions/{action}`.
 const ACTIONS: [&str; 4] = ["pause", "resume", "retry", "discard"];
 
-type Shared = State<Arc<Process>>;
+type ProcessState = State<Arc<Process>>;
 
 /// The body of a request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct ActionRequest {
-    /// The name that the person gives.
+    /// The name that the caller gives, for the log and the history.
     by: String,
-    /// Why.
+    /// The reason for the action.
     reason: String,
-    /// The dead letters that it is about.
+    /// The numbers of the dead letters to act on.
     letters: Vec<u64>,
-    /// Whether a retry is about all of them.
+    /// Whether to retry all dead letters.
     all: bool,
-    /// The consumer that it is about, and the name of its database if several have one of this name.
+    /// The consumer to act on. `database` is needed too if several databases have a consumer with this name.
     consumer: Option<String>,
     database: Option<String>,
-    /// The type or pattern of that consumer that is paused or resumed, if not all are.
+    /// The event type or pattern to pause or resume for the consumer. `None` means all types.
     #[serde(rename = "type")]
     pattern: Option<String>,
-    /// The target that it is about. Without consumer and target, it is about the relay.
+    /// The webhook target to act on. If neither a consumer nor a target is given, the action applies to the relay.
     target: Option<String>,
 }
 
@@ -77,63 +77,70 @@ struct ActionRequest {
 pub(super) fn routes() -> Router<Arc<Process>> {
     Router::new()
         .route("/dead-letters", get(list))
-        .route("/dead-letters/{number}", get(show))
-        .route("/actions/{action}", post(act))
+        .route("/dead-letters/{number}", get(show_dead_letter))
+        .route("/actions/{action}", post(handle_action))
 }
 
-/// Lists what waits for an operator. Rows' ids and keys are in it, so it needs the token, too.
-async fn list(State(process): Shared, head: Parts) -> Result<Response, Refused> {
-    allow(&process.config, &head.headers)?;
-    let (whose, states) = (ActionRequest::of(&head.uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
-    in_time(async { whose.dead_letters(&process.config).await?.list(Filter::default(), states, LISTED).await }).await
+/// Lists unresolved dead letters. The list contains row ids and keys, so even reading it requires the token.
+async fn list(State(process): ProcessState, head: Parts) -> Result<Response, Rejection> {
+    authorize(&process.config, &head.headers)?;
+    let (selector, states) = (ActionRequest::of(&head.uri), vec![DeadLetterState::Dead, DeadLetterState::Retry]);
+    respond_with_timeout(async {
+        selector.dead_letters(&process.config).await?.list(Filter::default(), states, MAX_LISTED).await
+    })
+    .await
 }
 
-async fn show(State(process): Shared, Path(number): Path<String>, head: Parts) -> Result<Response, Refused> {
-    allow(&process.config, &head.headers)?;
+async fn show_dead_letter(
+    State(process): ProcessState,
+    Path(number): Path<String>,
+    head: Parts,
+) -> Result<Response, Rejection> {
+    authorize(&process.config, &head.headers)?;
     let number =
         number.parse().map_err(|_| bad_request(format!("expected the number of a dead letter, found {number:?}")))?;
-    let (whose, request) = (ActionRequest::of(&head.uri), ShowRequest { number, values: true, save: None });
-    in_time(async { whose.dead_letters(&process.config).await?.show(request).await }).await
+    let (selector, request) = (ActionRequest::of(&head.uri), ShowRequest { number, values: true, save: None });
+    respond_with_timeout(async { selector.dead_letters(&process.config).await?.show(request).await }).await
 }
 
 /// Performs an action, and logs it.
-async fn act(
-    State(process): Shared,
+async fn handle_action(
+    State(process): ProcessState,
     ConnectInfo(Remote { address: remote, .. }): ConnectInfo<Remote>,
     Path(action): Path<String>,
     request: Request,
-) -> Result<Response, Refused> {
+) -> Result<Response, Rejection> {
     let Some(action) = ACTIONS.into_iter().find(|known| *known == action) else {
         let what = format!("expected one of the actions {}", ACTIONS.join(", "));
-        return Err(Refused::request(StatusCode::NOT_FOUND, what));
+        return Err(Rejection::request(StatusCode::NOT_FOUND, what));
     };
-    perform(&process, action, remote, request).await.inspect_err(|Refused { status, fault }| {
-        let what = "an action over HTTP was refused";
-        // Whoever tries one token after the other must not fill the log.
+    perform(&process, action, remote, request).await.inspect_err(|Rejection { status, fault }| {
+        let what = "an action over HTTP was rejected";
+        // Rate-limit the warning, so that someone who is guessing tokens cannot flood the log.
         if process.note_refusal(fault.code, what) {
             warn!(action, %remote, status = status.as_u16(), code = %fault.code, error = fault.summary(), "{what}");
         }
     })
 }
 
-async fn perform(process: &Process, action: &str, remote: IpAddr, request: Request) -> Result<Response, Refused> {
+async fn perform(process: &Process, action: &str, remote: IpAddr, request: Request) -> Result<Response, Rejection> {
     let config = &process.config;
-    allow(config, request.headers())?;
-    guard::is_json(request.headers())?;
-    let wanted = read(request).await?;
-    let ActionRequest { by, reason, letters, all, consumer, pattern, target, .. } = &wanted;
-    // Otherwise an action that was meant for one type would be about all.
+    authorize(config, request.headers())?;
+    access::require_json(request.headers())?;
+    let body_request = read_body(request).await?;
+    let ActionRequest { by, reason, letters, all, consumer, pattern, target, .. } = &body_request;
+    // Reject the type instead of ignoring it. Otherwise an action meant for one type would apply to all types.
     if pattern.is_some() && (consumer.is_none() || target.is_some() || !["pause", "resume"].contains(&action)) {
-        return Err(bad_request("expected a type only for pause and resume of a consumer"));
+        return Err(bad_request("\"type\" is allowed only when pausing or resuming a consumer"));
     }
     if pattern.as_ref().is_some_and(|pattern| pattern.contains('\0')) {
         return Err(bad_request("expected a type without a NUL character"));
     }
     if *all && (action != "retry" || !letters.is_empty()) {
-        return Err(bad_request("expected the member all only for retry, and without the member letters"));
+        return Err(bad_request("\"all\" is allowed only for retry, and cannot be combined with \"letters\""));
     }
     let reason = Some(reason.trim().to_owned()).filter(|reason| !reason.is_empty());
-    let caller = Caller { name: who(by, remote), reason };
+    let caller = Caller { name: caller_name(by, remote), reason };
     info!(
         action,
         by = caller.name,
@@ -146,29 +153,39 @@ async fn perform(process: &Process, action: &str, remote: IpAddr, request: Reque
         "action requested over HTTP"
     );
     let relay = || process.relay().ok_or_else(|| bad_request("expected a consumer or a target"));
-    let types =
-        consumer.as_ref().map(|name| PauseRequest { name, pattern: pattern.as_deref(), patience: CONFIRMATION });
+    let types = consumer.as_ref().map(|name| PauseRequest {
+        name,
+        pattern: pattern.as_deref(),
+        patience: CONFIRMATION_TIMEOUT,
+    });
     let decision = match (action, target, types) {
-        ("pause", Some(name), _) => return in_time(Targets::new(config).pause(name)).await,
-        ("resume", Some(name), _) => return in_time(Targets::new(config).resume(name)).await,
-        ("pause", None, Some(types)) => return in_time(wanted.consumers(config).pause(types)).await,
-        ("resume", None, Some(types)) => return in_time(wanted.consumers(config).resume(types)).await,
+        ("pause", Some(name), _) => return respond_with_timeout(Targets::new(config).pause(name)).await,
+        ("resume", Some(name), _) => return respond_with_timeout(Targets::new(config).resume(name)).await,
+        ("pause", None, Some(types)) => return respond_with_timeout(body_request.consumers(config).pause(types)).await,
+        ("resume", None, Some(types)) => {
+            return respond_with_timeout(body_request.consumers(config).resume(types)).await;
+        }
         ("pause", None, None) => return Ok(respond(&process::pause(relay()?, caller))),
         ("resume", None, None) => return Ok(respond(&process::resume(relay()?, &caller))),
         ("retry", ..) => Decision::Retry,
         _ if caller.reason.is_some() => Decision::Discard,
-        _ => return Err(bad_request("a reason is needed to discard a dead letter: its history keeps it")),
+        _ => {
+            return Err(bad_request(
+                "a reason is needed to discard a dead letter; set \"reason\", which is recorded in its history",
+            ));
+        }
     };
     let selection = match letters[..] {
         [] if *all => Selection::Matching(Filter::default(), Effect::Confirmed),
-        [] => return Err(bad_request("expected the numbers of dead letters")),
+        [] => return Err(bad_request("expected the numbers of dead letters in \"letters\"")),
         _ => Selection::AnyOf(letters.clone()),
     };
-    in_time(async { wanted.dead_letters(config).await?.decide(decision, selection, caller).await }).await
+    respond_with_timeout(async { body_request.dead_letters(config).await?.decide(decision, selection, caller).await })
+        .await
 }
 
 impl ActionRequest {
-    /// Reads from a query whose dead letters are meant.
+    /// Reads the query parameters that select whose dead letters to use: a consumer's, a target's or the relay's.
     fn of(uri: &Uri) -> Self {
         let [consumer, database, target] = ["consumer", "database", "target"].map(|name| parameter(uri, name));
         Self { consumer, database, target, ..Self::default() }
@@ -189,65 +206,66 @@ impl ActionRequest {
     }
 }
 
-/// Checks that the caller has the token, if one is needed. The page of another site is refused in any case.
-pub(super) fn allow(config: &Config, headers: &HeaderMap) -> Result<(), Refused> {
+/// Checks that the caller has the token, if one is required. Cross-site requests from a browser are always rejected.
+pub(super) fn authorize(config: &Config, headers: &HeaderMap) -> Result<(), Rejection> {
     if config.admin_is_open {
-        return guard::same_site(headers);
+        return access::check_same_origin(headers);
     }
     let Some(token) = &config.admin_token else {
-        let fault = halt(ADMIN_TOKEN, "actions are off: there is no admin.token");
-        let fault = fault.hint("set admin.token_file, or admin.token, and start the process again");
-        return Err(Refused::new(StatusCode::FORBIDDEN, fault));
+        let fault = halt(ADMIN_TOKEN, "actions are off because admin.token is not set");
+        let fault = fault.hint("set admin.token_file or admin.token, and restart the process");
+        return Err(Rejection::new(StatusCode::FORBIDDEN, fault));
     };
-    guard::same_site(headers)?;
-    guard::has_token(headers, token, "admin.token")
+    access::check_same_origin(headers)?;
+    access::check_token(headers, token, "admin.token")
 }
 
-/// Reads the body.
-async fn read(request: Request) -> Result<ActionRequest, Refused> {
-    let body = guard::body(request, MAX_BODY).await?;
+/// Reads and validates the JSON body.
+async fn read_body(request: Request) -> Result<ActionRequest, Rejection> {
+    let body = access::body(request, MAX_BODY).await?;
     // Some actions need no body.
-    let wanted: ActionRequest =
+    let body_request: ActionRequest =
         if body.is_empty() { Ok(ActionRequest::default()) } else { serde_json::from_slice(&body) }
             .map_err(|error| bad_request(format!("the body is not valid: {error}")))?;
-    for text in [&wanted.by, &wanted.reason] {
+    for text in [&body_request.by, &body_request.reason] {
         if text.chars().count() > MAX_TEXT || text.chars().any(char::is_control) {
-            let what = format!("expected a name and a reason of one line and {MAX_TEXT} characters at most");
+            let what = format!("\"by\" and \"reason\" must each be a single line of at most {MAX_TEXT} characters");
             return Err(bad_request(what));
         }
     }
-    Ok(wanted)
+    Ok(body_request)
 }
 
-/// Names the caller by the address and by the name that the request gives.
-fn who(name: &str, remote: IpAddr) -> String {
+/// Identifies the caller by its IP address and, if the request gives one, its name.
+fn caller_name(name: &str, remote: IpAddr) -> String {
     let name = name.trim();
     if name.is_empty() { remote.to_string() } else { format!("{name} at {remote}") }
 }
 
-/// Waits for an operation while the connection of the request is still open.
-pub(super) async fn in_time<R: Serialize>(
+/// Runs an operation with a timeout that expires before the connection is closed, and converts the result to a
+/// response.
+pub(super) async fn respond_with_timeout<R: Serialize>(
     operation: impl Future<Output = Result<Outcome<R>, Failure>>,
-) -> Result<Response, Refused> {
-    let faults = match timeout(PATIENCE, operation).await {
+) -> Result<Response, Rejection> {
+    let faults = match timeout(OPERATION_TIMEOUT, operation).await {
         Ok(Ok(Outcome { report, faults, .. })) if faults.is_empty() => return Ok(respond(&report)),
         Ok(Ok(Outcome { faults, .. }) | Err(Failure { faults, .. })) => faults,
         Err(_) => Vec::new(),
     };
-    let silence = format!("a server did not answer within {} s", PATIENCE.as_secs());
+    let timed_out = format!("PostgreSQL or NATS did not respond within {} s", OPERATION_TIMEOUT.as_secs());
     Err(faults.into_iter().next().map_or_else(
-        || Refused::request(StatusCode::SERVICE_UNAVAILABLE, silence),
-        |fault| Refused::new(status_of(&fault), fault),
+        || Rejection::request(StatusCode::SERVICE_UNAVAILABLE, timed_out),
+        |fault| Rejection::new(status_of(&fault), fault),
     ))
 }
 
-/// Status 503 tells a client to try again, which does not help if the request names something that is not there. A
-/// database without the tables of webhooks has no target.
+/// Returns the HTTP status for an error. 503 tells a client to retry, which does not help if the requested item does
+/// not exist, so those errors get 404. A database without the webhook tables counts as having no such target.
 fn status_of(fault: &Fault) -> StatusCode {
     let is_not_there = [DEAD_LETTER, CONSUMER, TARGET, TABLES].contains(&fault.code);
     if is_not_there { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 fn respond(report: &impl Serialize) -> Response {
-    answer(StatusCode::OK, JSON, format!("{}\n", ExactJson::of(report)))
+    http_response(StatusCode::OK, JSON, format!("{}\n", ExactJson::of(report)))
 }

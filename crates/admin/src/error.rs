@@ -1,4 +1,4 @@
-//! The codes of the faults that this crate finds.
+//! The error codes that this crate raises.
 
 use waljet_fault::Code;
 
@@ -13,21 +13,23 @@ pub const ADMIN_TOKEN: Code = Code::halt("admin-token");
 pub const CODES: &[(Code, &str)] = &[
     (
         ADMIN_LISTEN,
-        "waljet cannot listen at the address in `admin.listen`. Either another process uses the port, or the address \
-         does not belong to this machine. Set the key to another address, or to \"off\".",
+        "The admin endpoint, which serves the status page, health checks and metrics, could not listen on the address \
+         in `admin.listen`. Either another process is using the port, or the address does not belong to this machine. \
+         Set the key to another address, or to \"off\".",
     ),
     (
         ADMIN_REQUEST,
-        "The admin endpoint, which is the HTTP server of the status page, refused a request and did nothing. A request \
-         for an action must be a POST with the content type `application/json`. A browser may send such a request only \
-         from the status page itself. If only this machine can reach the address in `admin.listen`, the header `Host` \
-         must also name this machine. Without that rule, a web site could read the status through your browser.",
+        "The admin endpoint (the HTTP server for the status page) rejected a request and changed nothing. Usually the \
+         request is malformed, or was sent by a browser from another site. Send actions as a POST with the content \
+         type `application/json`; in a browser, send them only from the status page itself. If `admin.listen` is a \
+         loopback address, the `Host` header must also name this machine, which stops other websites from reading the \
+         status through your browser.",
     ),
     (
         ADMIN_TOKEN,
-        "An action over HTTP needs a token in the header `Authorization: Bearer`. Set `admin.token_file` or \
-         `admin.token`, restart the relay, and send that token. The routes for webhook targets need the token in \
-         `deliver.token` instead. To repair dead letters without a token, use `waljet dead-letters`, which needs write \
-         access to the store of dead letters.",
+        "An HTTP action was rejected because the request has no valid token. Usually no token is configured, or the \
+         `Authorization: Bearer` header is missing or wrong. Set `admin.token_file` or `admin.token`, restart the \
+         relay, and send that token. The routes for webhook targets use `deliver.token` instead. To repair dead \
+         letters without a token, use `waljet dead-letters`, which needs write access to the dead-letter store.",
     ),
 ];

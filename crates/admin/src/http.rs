@@ -1,17 +1,21 @@
-//! What all routes need of HTTP.
+//! HTTP helpers shared by all routes.
 
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
 pub(crate) const JSON: &str = "application/json";
 
-/// Returns a parameter of the query. A NUL is left out: PostgreSQL has no text with one.
+/// Returns a query parameter. NUL characters are removed, because PostgreSQL text cannot contain them.
 pub(crate) fn parameter(uri: &Uri, name: &str) -> Option<String> {
     let mut all = url::form_urlencoded::parse(uri.query()?.as_bytes());
     all.find(|(found, _)| found == name).map(|(_, value)| value.replace('\0', ""))
 }
 
-/// Makes a response.
-pub(crate) fn answer(code: StatusCode, content_type: &'static str, body: impl Into<axum::body::Body>) -> Response {
+/// Builds a response with a status code, a content type and a body.
+pub(crate) fn http_response(
+    code: StatusCode,
+    content_type: &'static str,
+    body: impl Into<axum::body::Body>,
+) -> Response {
     (code, [(header::CONTENT_TYPE, HeaderValue::from_static(content_type))], body.into()).into_response()
 }

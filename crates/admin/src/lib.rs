@@ -1,14 +1,14 @@
-//! The admin endpoint over HTTP, one for a process: `/livez`, `/readyz`, `/status` and `/metrics` for programs, the
-//! status page for people, and what they can do there with a token.
+//! The admin endpoint: the single HTTP server of a process. It serves `/livez`, `/readyz`, `/status`, `/metrics`, the
+//! status page, and the actions that require a token.
 //!
-//! It acts only through `waljet-ops`. It has a thread of its own, so no request delays an event.
+//! All actions go through `waljet-ops`. The server runs on its own thread, so requests never delay events.
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod actions;
 pub mod error;
 mod events;
-mod guard;
 mod http;
 mod listener;
 mod page;
@@ -30,12 +30,12 @@ use waljet_pipeline::log_fault;
 use waljet_supervisor::process::{CompanionHandles, MainPart, Process};
 
 use crate::error::ADMIN_LISTEN;
-use crate::listener::{LIFETIME, LimitedListener, Remote};
+use crate::listener::{CONNECTION_TTL, LimitedListener, Remote};
 
-/// How long requests may still take once the process ends.
-const GRACE: Duration = Duration::from_millis(500);
+/// How long in-flight requests may continue during shutdown.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// An endpoint that answers until it is dropped.
+/// A running admin endpoint, which serves requests until it is dropped.
 #[derive(Debug)]
 pub struct Admin {
     address: SocketAddr,
@@ -46,11 +46,12 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Listens where the configuration says for the main part, and also shows the others. `None` if it is off.
+    /// Starts the endpoint at the address configured for the `main` component. It also reports on the `others`. Returns
+    /// `None` if the endpoint is off.
     ///
     /// # Errors
     ///
-    /// The address is taken, or not one of this machine.
+    /// The address is in use, or does not belong to this machine.
     pub fn start(config: &Arc<Config>, main: MainPart, others: CompanionHandles) -> Result<Option<Self>, Fault> {
         let of_relay = config.admin_listen.clone().map(|address| Listen { address, is_default: false });
         let (key, listen) = match main {
@@ -58,7 +59,8 @@ impl Admin {
             MainPart::Dispatcher(_) => ("dispatch.listen", &config.dispatch.listen),
             MainPart::Deliverer(_) => ("deliver.listen", &config.deliver.listen),
         };
-        // A default may be taken, so that a standby on the same machine works without further settings.
+        // If a default address is in use, run without the endpoint, so that a standby on the same machine needs no
+        // settings.
         let Some(Listen { address: listen, is_default: is_optional }) = listen else { return Ok(None) };
         let listener = match TcpListener::bind(listen) {
             Ok(listener) => listener,
@@ -81,7 +83,7 @@ impl Admin {
         info!(%address, "admin endpoint listens");
         if !address.ip().is_loopback() {
             let token = if has_token { ", and tokens and secrets are sent unencrypted" } else { "" };
-            warn!(%address, "the admin endpoint listens on the network: everybody who can reach it can read it{token}");
+            warn!(%address, "the admin endpoint listens on the network: anyone who can reach it can read it{token}");
         }
         Ok(Some(admin))
     }
@@ -97,20 +99,20 @@ impl Admin {
         process: impl FnOnce() -> Process + Send + 'static,
     ) -> io::Result<Self> {
         let address = listener.local_addr()?;
-        // If only this machine can reach the endpoint, requests have to use its name.
+        // On a loopback address, the `Host` header is checked against this name to prevent DNS rebinding.
         let only_name =
             address.ip().is_loopback().then(|| listen.rsplit_once(':').map_or(listen, |(name, _)| name).into());
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let ((stop, stopped), (ending, ended)) = (oneshot::channel(), mpsc::sync_channel(0));
-        let answer = async move {
-            let listener = LimitedListener::new(tokio::net::TcpListener::from_std(listener)?, LIFETIME);
+        let serving = async move {
+            let listener = LimitedListener::new(tokio::net::TcpListener::from_std(listener)?, CONNECTION_TTL);
             let router = routes::router(process(), only_name);
             let server = axum::serve(listener, router.into_make_service_with_connect_info::<Remote>());
             server.with_graceful_shutdown(async { drop(stopped.await) }).await
         };
         std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
-            if let Err(error) = runtime.block_on(answer) {
+            if let Err(error) = runtime.block_on(serving) {
                 warn!(%error, "admin endpoint ended");
             }
             drop(ending);
@@ -124,7 +126,7 @@ impl Admin {
 impl Drop for Admin {
     fn drop(&mut self) {
         self.stop = None;
-        // Clients that still read a response after this time are not waited for.
-        let _ = self.ended.recv_timeout(GRACE);
+        // Do not wait for clients that are still reading a response after the grace period.
+        let _ = self.ended.recv_timeout(SHUTDOWN_GRACE_PERIOD);
     }
 }

@@ -1,6 +1,7 @@
-//! Connections that cannot pile up: a few at once, each for a few seconds and a few bytes.
+//! A TCP listener that limits the number of connections, and each connection's lifetime and request size.
 //!
-//! If all places are taken, the oldest connections make room. Otherwise silent ones would delay a liveness probe.
+//! At the connection limit, the oldest connections are evicted. Otherwise idle connections, as in a slowloris attack,
+//! could delay a liveness probe.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,30 +18,30 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, Sleep, timeout};
 
-/// Connections at once: probes, a scraper or two and some people.
+/// The maximum number of concurrent connections: enough for probes, a scraper or two, and a few users.
 const MAX_CONNECTIONS: usize = 64;
 
-/// How long a connection lives: each is for one request, whose answer is made at once.
-pub(super) const LIFETIME: Duration = Duration::from_secs(10);
+/// The maximum lifetime of a connection. Each connection carries one request, which gets a prompt response.
+pub(super) const CONNECTION_TTL: Duration = Duration::from_secs(10);
 
-/// How long a connection lives if another one needs its place, and the headers of its request have not arrived.
-const CROWDED_SILENCE: Duration = Duration::from_millis(50);
+/// The lifetime of an evicted connection whose request headers have not arrived, counted from when it was accepted.
+const EVICTED_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The same, if they have arrived.
-const CROWDED_LIFETIME: Duration = Duration::from_secs(2);
+/// The lifetime of an evicted connection whose request headers have arrived, counted from when it was accepted.
+const EVICTED_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The largest request with its headers. Each connection is for one.
+/// The maximum size of a request, including its headers. Each connection carries one request.
 const MAX_REQUEST: usize = 64 * 1024;
 
-/// The pause after a failed accept, usually because no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
+/// The delay after a failed accept, which usually means that no file descriptor is free.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Accepts connections within the limits.
 pub(super) struct LimitedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
     lifetime: Duration,
-    /// Tells a connection that its place is needed; the oldest one is first.
+    /// The eviction signal of each open connection, oldest first.
     open: VecDeque<oneshot::Sender<()>>,
 }
 
@@ -50,18 +51,18 @@ impl LimitedListener {
         Self { listener, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), lifetime, open: VecDeque::new() }
     }
 
-    /// Takes a place. While none is free, it asks one connection after the other for its place.
-    async fn place(&mut self) -> OwnedSemaphorePermit {
+    /// Acquires a connection permit. While none is free, evicts connections one at a time, oldest first.
+    async fn acquire_permit(&mut self) -> OwnedSemaphorePermit {
         loop {
             self.open.retain(|connection| !connection.is_closed());
             if self.permits.available_permits() == 0
                 && let Some(oldest) = self.open.pop_front()
             {
-                // If it has just ended, its place is free, too.
+                // If the connection has just closed, its permit is free anyway.
                 let _ = oldest.send(());
             }
-            // Nobody closes the semaphore.
-            if let Ok(Ok(permit)) = timeout(CROWDED_SILENCE, Arc::clone(&self.permits).acquire_owned()).await {
+            // The semaphore is never closed.
+            if let Ok(Ok(permit)) = timeout(EVICTED_IDLE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await {
                 return permit;
             }
         }
@@ -76,24 +77,24 @@ impl Listener for LimitedListener {
         loop {
             match self.listener.accept().await {
                 Ok((stream, address)) => {
-                    let permit = self.place().await;
-                    let (ask, needed) = oneshot::channel();
-                    self.open.push_back(ask);
+                    let permit = self.acquire_permit().await;
+                    let (evict, eviction) = oneshot::channel();
+                    self.open.push_back(evict);
                     let stream = LimitedStream {
                         stream,
-                        left: MAX_REQUEST,
+                        remaining_bytes: MAX_REQUEST,
                         line_ends: 0,
                         accepted: Instant::now(),
                         end: Box::pin(tokio::time::sleep(self.lifetime)),
-                        granted_end: Arc::default(),
-                        needed: Some(needed),
+                        extended_deadline: Arc::default(),
+                        eviction: Some(eviction),
                         _permit: permit,
                     };
                     return (stream, address);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a connection to the admin endpoint was not accepted");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -108,36 +109,39 @@ impl Listener for LimitedListener {
 #[derive(Clone, Debug)]
 pub(super) struct Remote {
     pub(super) address: IpAddr,
-    granted_end: Arc<OnceLock<Instant>>,
+    extended_deadline: Arc<OnceLock<Instant>>,
 }
 
 impl Remote {
-    /// Lets the connection live for this long from now on, even if its place is needed. Only for a few requests at
-    /// once, and only for those with a token.
+    /// Keeps the connection open for `time` from now, even if it is evicted. Use this only for authenticated requests,
+    /// and only for a few at once.
     pub(super) fn keep_open(&self, time: Duration) {
-        self.granted_end.get_or_init(|| Instant::now() + time);
+        self.extended_deadline.get_or_init(|| Instant::now() + time);
     }
 }
 
 impl Connected<IncomingStream<'_, LimitedListener>> for Remote {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
-        Self { address: stream.remote_addr().ip().to_canonical(), granted_end: Arc::clone(&stream.io().granted_end) }
+        Self {
+            address: stream.remote_addr().ip().to_canonical(),
+            extended_deadline: Arc::clone(&stream.io().extended_deadline),
+        }
     }
 }
 
-/// A connection that fails when its time is over, or when more bytes were sent than a request may have.
+/// A connection that fails when its deadline passes, or when it receives more than the maximum request size.
 pub(super) struct LimitedStream {
     stream: TcpStream,
-    /// How many more bytes are taken.
-    left: usize,
-    /// The line breaks in a row that were last received. It stays at 2, which is the end of the headers.
+    /// How many more bytes may be read.
+    remaining_bytes: usize,
+    /// The number of consecutive line breaks just received. It stays at 2, which marks the end of the headers.
     line_ends: u8,
     accepted: Instant,
     end: Pin<Box<Sleep>>,
-    /// Replaces all other ends.
-    granted_end: Arc<OnceLock<Instant>>,
-    /// Says when another connection needs the place; `None` from then on.
-    needed: Option<oneshot::Receiver<()>>,
+    /// A deadline set by [`Remote::keep_open`], which overrides all other deadlines.
+    extended_deadline: Arc<OnceLock<Instant>>,
+    /// Signals that this connection is evicted; `None` once the signal has arrived.
+    eviction: Option<oneshot::Receiver<()>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -157,19 +161,20 @@ impl LimitedStream {
         }
     }
 
-    fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
-        self.needed.take_if(|needed| Pin::new(needed).poll(cx).is_ready());
-        let crowded = self.accepted + if self.has_headers() { CROWDED_LIFETIME } else { CROWDED_SILENCE };
-        let end = self.granted_end.get().copied().or(self.needed.is_none().then_some(crowded));
+    fn is_expired(&mut self, cx: &mut Context<'_>) -> bool {
+        self.eviction.take_if(|eviction| Pin::new(eviction).poll(cx).is_ready());
+        let eviction_deadline =
+            self.accepted + if self.has_headers() { EVICTED_REQUEST_TIMEOUT } else { EVICTED_IDLE_TIMEOUT };
+        let end = self.extended_deadline.get().copied().or(self.eviction.is_none().then_some(eviction_deadline));
         if let Some(end) = end.filter(|end| *end != self.end.deadline()) {
             self.end.as_mut().reset(end);
         }
         self.end.as_mut().poll(cx).is_ready()
     }
 
-    /// Passes on what the socket says, or the end of the time.
-    fn within_time<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_pending() && self.is_over(cx) {
+    /// Returns the socket's result, or a timeout error if the socket is still pending after the deadline.
+    fn apply_deadline<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if polled.is_pending() && self.is_expired(cx) {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::TimedOut)));
         }
         polled
@@ -180,28 +185,28 @@ impl AsyncRead for LimitedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
-        match self.left.checked_sub(buf.filled().len() - before) {
-            Some(left) => self.left = left,
+        match self.remaining_bytes.checked_sub(buf.filled().len() - before) {
+            Some(remaining_bytes) => self.remaining_bytes = remaining_bytes,
             None => {
-                // What fails has read nothing.
+                // A failed read must not report any bytes.
                 buf.set_filled(before);
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too large")));
             }
         }
         self.find_end_of_headers(&buf.filled()[before..]);
-        self.within_time(cx, polled)
+        self.apply_deadline(cx, polled)
     }
 }
 
 impl AsyncWrite for LimitedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.within_time(cx, polled)
+        self.apply_deadline(cx, polled)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.within_time(cx, polled)
+        self.apply_deadline(cx, polled)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -232,7 +237,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_connection_makes_room_and_an_older_one_that_has_asked_is_answered() {
-        // Without making room, the last accept would wait for an hour.
+        // Without eviction, the last accept would wait for an hour.
         let hour = Duration::from_secs(3600);
         let mut listener = LimitedListener::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), hour);
         let address = listener.local_addr().unwrap();
@@ -254,7 +259,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_without_an_end_is_not_read_to_it() {
-        let mut listener = LimitedListener::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), LIFETIME);
+        let mut listener = LimitedListener::new(TcpListener::bind("127.0.0.1:0").await.unwrap(), CONNECTION_TTL);
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut stream, _) = listener.accept().await;
         tokio::spawn(async move { while client.write_all(&[b'x'; 1024]).await.is_ok() {} });

@@ -1,12 +1,12 @@
-//! The status page: HTML, style and scripts as files of their own, which come with the program.
+//! Serves the status page. Its HTML, CSS and JavaScript files are embedded in the binary.
 
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
 
-use crate::http::answer;
+use crate::http::http_response;
 
-/// Names a file by its path, with its content type and its text.
+/// Embeds a file as a tuple of its URL path, content type and text.
 macro_rules! asset {
     ($name:literal, $kind:expr) => {
         (concat!("/", $name), $kind, include_str!(concat!("page/", $name)))
@@ -40,14 +40,14 @@ const FILES: &[(&str, &str, &str)] = &[
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// What the page may do: load its own files and call this endpoint, nothing else. Nobody may show it within another
-/// page.
+/// The Content-Security-Policy: the page may only load its own files and call this endpoint, and cannot be embedded in
+/// another page.
 pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src \
     'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Routes the page and its files.
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES.iter().fold(Router::new(), |router, &(path, kind, text)| {
-        router.route(path, get(async move || answer(StatusCode::OK, kind, text)))
+        router.route(path, get(async move || http_response(StatusCode::OK, kind, text)))
     })
 }

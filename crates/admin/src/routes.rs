@@ -1,4 +1,4 @@
-//! All paths, and those that need no token.
+//! Builds the router, and implements the routes that need no token: health checks, status, overview and metrics.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,10 +15,10 @@ use waljet_ops::json_text;
 use waljet_ops::status::STANDBY_TOO;
 use waljet_supervisor::process::{Health, Process, Readiness};
 
-use crate::http::{JSON, answer, parameter};
-use crate::{actions, events, guard, page, targets};
+use crate::http::{JSON, http_response, parameter};
+use crate::{access, actions, events, page, targets};
 
-/// The query with which a dispatcher is ready although a consumer has stopped, or one of its databases is down.
+/// The `/readyz` query that makes a dispatcher report ready even if a consumer has stopped or a database is down.
 const STOPPED_TOO: &str = "stopped=ok";
 const TEXT: &str = "text/plain; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4";
@@ -36,22 +36,21 @@ pub(crate) fn router(process: Process, only_name: Option<Arc<str>>) -> Router {
         .merge(actions::routes())
         .merge(events::routes())
         .merge(of_targets.unwrap_or_default())
-        .layer(middleware::from_fn_with_state(only_name, guard::known_by_name))
+        .layer(middleware::from_fn_with_state(only_name, access::require_known_host))
         .route("/livez", get(livez))
         .layer(middleware::from_fn_with_state(invocation, print_hints))
-        .layer(middleware::map_response(secure))
+        .layer(middleware::map_response(add_security_headers))
         .with_state(Arc::new(process))
 }
 
-/// Lets each answer write its hints with the flags of this process.
+/// Middleware that makes hints in responses include this process's global flags.
 async fn print_hints(State(invocation): State<Invocation>, request: Request, next: middleware::Next) -> Response {
-    let mut answer = pin!(next.run(request));
-    poll_fn(|context| invocation.printing(|| answer.as_mut().poll(context))).await
+    let mut response = pin!(next.run(request));
+    poll_fn(|context| invocation.printing(|| response.as_mut().poll(context))).await
 }
 
-/// Adds the security headers. The response is the last of its connection: the next request gets
-/// a new one, so that none stays open for longer than the listener allows.
-async fn secure(mut response: Response) -> Response {
+/// Adds the security headers and disables keep-alive, so that no connection stays open longer than the listener allows.
+async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, page::POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -66,12 +65,12 @@ async fn secure(mut response: Response) -> Response {
     response
 }
 
-/// Says whether the process responds; if it does not, it has to be restarted.
+/// The liveness probe. If it fails, the process must be restarted.
 async fn livez(State(process): State<Arc<Process>>, headers: HeaderMap) -> Response {
     health(&headers, "live", process.health(Readiness::Working).dead, None)
 }
 
-/// Says whether events flow, or why not.
+/// The readiness probe: reports whether events are flowing, or why not.
 async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMap) -> Response {
     let readiness = match uri.query() {
         Some(STANDBY_TOO) => Readiness::StandbyToo,
@@ -83,32 +82,32 @@ async fn readyz(State(process): State<Arc<Process>>, uri: Uri, headers: HeaderMa
     health(&headers, "ready", reason.as_deref(), code.as_deref())
 }
 
-/// Answers 200 with `word`, or 503 with the reason and its code.
+/// Responds with 200 and `word`, or with 503, the reason and its code.
 fn health(headers: &HeaderMap, word: &str, reason: Option<&str>, reason_code: Option<&str>) -> Response {
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     if accepts.is_some_and(|accepts| accepts.contains(JSON)) {
         let body = json!({ word: reason.is_none(), "reason": reason, "code": reason_code });
-        return answer(code, JSON, body.to_string());
+        return http_response(code, JSON, body.to_string());
     }
-    answer(code, TEXT, format!("{}\n", plain_text(reason.unwrap_or(word))))
+    http_response(code, TEXT, format!("{}\n", plain_text(reason.unwrap_or(word))))
 }
 
 async fn status(State(process): State<Arc<Process>>) -> Response {
-    answer(StatusCode::OK, JSON, json_text(&process.status().await))
+    http_response(StatusCode::OK, JSON, json_text(&process.status().await))
 }
 
 async fn overview(State(process): State<Arc<Process>>, uri: Uri) -> Response {
     let search = parameter(&uri, "search").unwrap_or_default();
-    answer(StatusCode::OK, JSON, json_text(&process.overview(&search).await))
+    http_response(StatusCode::OK, JSON, json_text(&process.overview(&search).await))
 }
 
 async fn metrics(State(process): State<Arc<Process>>) -> Response {
     match process.metrics().await {
-        Ok(text) => answer(StatusCode::OK, PROMETHEUS_TEXT, text),
+        Ok(text) => http_response(StatusCode::OK, PROMETHEUS_TEXT, text),
         Err(error) => {
             tracing::warn!(%error, "metrics could not be written");
-            answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n"))
+            http_response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n"))
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The routes for a customer's settings page: what needs the master key or the stream.
+//! The `/targets` routes, with which a service builds a webhook settings page for its customers. They cover the
+//! operations that need the master key or the stream.
 //!
-//! The caller is the service, with `deliver.token`. They need only the database and the stream, so a deliverer that
-//! stands by answers them, too.
+//! The service authenticates with `deliver.token`. The routes need only the database and the stream, so a standby
+//! deliverer serves them too.
 
+mod limiter;
 mod request;
-mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,34 +25,35 @@ use waljet_ops::targets::{AttemptReport, CREDENTIALS, EVENT, MASTER_KEY, TARGET}
 use waljet_ops::{Caller, Outcome, json_text};
 use waljet_supervisor::deliverer::DelivererHandle;
 
+use self::limiter::{Customer, PERMIT_TIMEOUT, RequestLimiter};
 use self::request::{TargetRequest, Verb};
-use self::turns::{Customer, LONGEST_WAIT, Turns};
+use crate::access::{self, Rejection};
 use crate::error::ADMIN_TOKEN;
-use crate::guard::{self, Refused};
-use crate::http::{JSON, answer};
+use crate::http::{JSON, http_response};
 use crate::listener::Remote;
 
 const OPENAPI: &str = include_str!("targets/openapi.json");
 
-/// How long PostgreSQL and NATS may take for a request.
-const SERVERS: Duration = Duration::from_secs(15);
-/// The most requests at once that only read. Each may hold a target's attempts in memory.
-const READS: usize = 12;
-/// The most other requests at once. Each may wait for an endpoint, a lock or a search, and probes need connections, too.
-const ACTIONS: usize = 40;
+/// How long PostgreSQL and NATS may take to handle a request.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The maximum number of concurrent read requests. Each may hold a target's delivery attempts in memory.
+const MAX_CONCURRENT_READS: usize = 12;
+/// The maximum number of concurrent action requests. Each may wait for an endpoint, a lock or a search, and some
+/// connections must stay free for health probes.
+const MAX_CONCURRENT_ACTIONS: usize = 40;
 
 struct Routes {
     config: Arc<Config>,
     deliverer: DelivererHandle,
-    reads: Turns,
-    actions: Turns,
+    reads: RequestLimiter,
+    actions: RequestLimiter,
 }
 
 pub(crate) fn routes<S>(config: &Arc<Config>, deliverer: &DelivererHandle) -> Router<S> {
-    let (reads, actions) = (Turns::new(READS), Turns::new(ACTIONS));
+    let (reads, actions) = (RequestLimiter::new(MAX_CONCURRENT_READS), RequestLimiter::new(MAX_CONCURRENT_ACTIONS));
     let routes = Routes { config: Arc::clone(config), deliverer: deliverer.clone(), reads, actions };
     Router::new()
-        .route("/openapi.json", get(async || answer(StatusCode::OK, JSON, OPENAPI)))
+        .route("/openapi.json", get(async || http_response(StatusCode::OK, JSON, OPENAPI)))
         .route("/targets/{*path}", any(serve))
         .with_state(Arc::new(routes))
 }
@@ -60,40 +62,42 @@ async fn serve(
     State(routes): State<Arc<Routes>>,
     ConnectInfo(remote): ConnectInfo<Remote>,
     request: Request,
-) -> Result<Response, Refused> {
+) -> Result<Response, Rejection> {
     let Some(token) = &routes.config.deliver.token else {
-        let fault = halt(ADMIN_TOKEN, "the routes of targets are off: there is no deliver.token");
-        let fault = fault.hint("set deliver.token_file, or deliver.token, and start the deliverer again");
-        return Err(Refused::new(StatusCode::FORBIDDEN, fault));
+        let fault = halt(ADMIN_TOKEN, "the /targets routes are disabled because deliver.token is not set");
+        let fault = fault.hint("set deliver.token_file or deliver.token, and restart the deliverer");
+        return Err(Rejection::new(StatusCode::FORBIDDEN, fault));
     };
-    guard::has_token(request.headers(), token, "deliver.token")?;
+    access::check_token(request.headers(), token, "deliver.token")?;
     let request = TargetRequest::read(request).await?;
-    let (turns, limit) = match request.verb {
-        Verb::State | Verb::Secret | Verb::Attempts(_) => (&routes.reads, SERVERS),
-        Verb::Test => (&routes.actions, SERVERS + routes.config.deliver.options.access.timeout),
-        _ => (&routes.actions, SERVERS),
+    let (limiter, limit) = match request.verb {
+        Verb::State | Verb::Secret | Verb::Attempts(_) => (&routes.reads, SERVER_TIMEOUT),
+        Verb::Test => (&routes.actions, SERVER_TIMEOUT + routes.config.deliver.options.access.timeout),
+        _ => (&routes.actions, SERVER_TIMEOUT),
     };
     let customer = request.tenant.clone().map_or_else(|| Customer::Target(request.name.clone()), Customer::Tenant);
-    let unavailable = |what: String| Refused::request(StatusCode::SERVICE_UNAVAILABLE, what).hint("try again");
-    let turn = turns.take(customer).await;
-    let _turn = turn.ok_or_else(|| unavailable("too many requests about targets are under way".to_owned()))?;
-    remote.keep_open(limit + LONGEST_WAIT);
-    let answered = timeout(limit, routes.perform(request, &remote)).await;
-    answered.map_err(|_| unavailable(format!("PostgreSQL or NATS did not answer within {} s", SERVERS.as_secs())))?
+    let unavailable = |what: String| Rejection::request(StatusCode::SERVICE_UNAVAILABLE, what).hint("try again");
+    let permit = limiter.acquire(customer).await;
+    let _permit =
+        permit.ok_or_else(|| unavailable("too many concurrent requests to the /targets routes".to_owned()))?;
+    remote.keep_open(limit + PERMIT_TIMEOUT);
+    let result = timeout(limit, routes.perform(request, &remote)).await;
+    result
+        .map_err(|_| unavailable(format!("PostgreSQL or NATS did not respond within {} s", SERVER_TIMEOUT.as_secs())))?
 }
 
 impl Routes {
-    async fn perform(&self, request: TargetRequest, remote: &Remote) -> Result<Response, Refused> {
+    async fn perform(&self, request: TargetRequest, remote: &Remote) -> Result<Response, Rejection> {
         let TargetRequest { name, tenant, verb } = request;
         let (targets, name) = (self.deliverer.targets_of_service(tenant), name.as_str());
         let caller = Caller { name: format!("the service at {}", remote.address), reason: None };
         let action = verb.change();
         let response = match verb {
             Verb::State => respond(targets.state(name).await),
-            Verb::Secret => respond(targets.secret(name).await).map_err(|refused| match refused.status {
-                // It is not the request that is wrong, but what is stored.
-                StatusCode::BAD_REQUEST => Refused { status: StatusCode::CONFLICT, ..refused },
-                _ => refused,
+            Verb::Secret => respond(targets.secret(name).await).map_err(|rejection| match rejection.status {
+                // The stored secret is invalid, not the request.
+                StatusCode::BAD_REQUEST => Rejection { status: StatusCode::CONFLICT, ..rejection },
+                _ => rejection,
             }),
             Verb::Credentials(new) => respond(targets.set_credentials(name, &new).await),
             // The report says whether the endpoint has accepted the event.
@@ -111,9 +115,9 @@ impl Routes {
     }
 }
 
-fn respond(result: Result<Outcome<impl Serialize>, Failure>) -> Result<Response, Refused> {
+fn respond(result: Result<Outcome<impl Serialize>, Failure>) -> Result<Response, Rejection> {
     let fault = match result {
-        Ok(outcome) => return Ok(answer(StatusCode::OK, JSON, json_text(&outcome.report))),
+        Ok(outcome) => return Ok(http_response(StatusCode::OK, JSON, json_text(&outcome.report))),
         Err(failure) => failure.faults.into_iter().next(),
     };
     let fault = fault.unwrap_or_else(|| Fault::new(TARGET, "the request has failed"));
@@ -123,5 +127,5 @@ fn respond(result: Result<Outcome<impl Serialize>, Failure>) -> Result<Response,
         code if code == MASTER_KEY => StatusCode::CONFLICT,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    Err(Refused::new(status, fault))
+    Err(Rejection::new(status, fault))
 }

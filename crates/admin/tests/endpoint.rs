@@ -1,4 +1,4 @@
-//! The endpoint of a relay that has not connected to anything.
+//! Tests the admin endpoint of a relay that has not connected to any server.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 
@@ -32,9 +32,9 @@ fn serve() -> (SocketAddr, Admin) {
 async fn request(address: SocketAddr, text: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(text.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 async fn get(address: SocketAddr, path: &str, headers: &str) -> String {
@@ -45,22 +45,25 @@ async fn get(address: SocketAddr, path: &str, headers: &str) -> String {
 async fn a_relay_that_stands_still_says_why() {
     let (address, _end) = serve();
     for path in ["/readyz", "/readyz?standby=ok"] {
-        let answer = get(address, path, "").await;
-        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.ends_with("[connecting]\n"), "{answer}");
+        let response = get(address, path, "").await;
+        assert!(response.starts_with("HTTP/1.1 503 ") && response.ends_with("[connecting]\n"), "{response}");
     }
-    let answer = get(address, "/readyz", "Accept: application/json\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("\"ready\":false"), "{answer}");
+    let response = get(address, "/readyz", "Accept: application/json\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("\"ready\":false"), "{response}");
     assert!(get(address, "/livez", "").await.ends_with("\r\n\r\nlive\n"));
 }
 
 #[tokio::test]
 async fn status_is_json_and_metrics_are_prometheus_text() {
     let (address, _end) = serve();
-    let answer = get(address, "/status", "").await;
-    assert!(answer.contains("content-type: application/json") && answer.contains("\"stream\": \"OUTBOX\""), "{answer}");
-    let answer = get(address, "/metrics", "").await;
-    assert!(answer.contains("content-type: text/plain; version=0.0.4"), "{answer}");
-    assert!(answer.contains("\nwaljet_ready 0\n"), "{answer}");
+    let response = get(address, "/status", "").await;
+    assert!(
+        response.contains("content-type: application/json") && response.contains("\"stream\": \"OUTBOX\""),
+        "{response}"
+    );
+    let response = get(address, "/metrics", "").await;
+    assert!(response.contains("content-type: text/plain; version=0.0.4"), "{response}");
+    assert!(response.contains("\nwaljet_ready 0\n"), "{response}");
 }
 
 #[tokio::test]
@@ -75,8 +78,8 @@ async fn nothing_else_is_answered() {
 async fn a_site_that_takes_this_machines_address_reads_nothing_and_a_probe_is_answered() {
     let (address, _end) = serve();
     for path in ["/", "/status", "/readyz", "/metrics", "/dead-letters", "/page.js"] {
-        let answer = request(address, &format!("GET {path} HTTP/1.1\r\nHost: evil.example:9464\r\n\r\n")).await;
-        assert!(answer.starts_with("HTTP/1.1 403 ") && !answer.contains("OUTBOX"), "{path}: {answer}");
+        let response = request(address, &format!("GET {path} HTTP/1.1\r\nHost: evil.example:9464\r\n\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 403 ") && !response.contains("OUTBOX"), "{path}: {response}");
     }
     assert!(request(address, "GET /livez HTTP/1.1\r\nHost: probe\r\n\r\n").await.starts_with("HTTP/1.1 200 "));
 }
@@ -85,7 +88,7 @@ async fn a_site_that_takes_this_machines_address_reads_nothing_and_a_probe_is_an
 async fn every_response_says_that_it_is_to_be_shown_nowhere_else() {
     let (address, _end) = serve();
     for path in ["/", "/page.css", "/page.js", "/plot.js", "/icon.svg", "/status", "/livez", "/other"] {
-        let answer = get(address, path, "").await.to_ascii_lowercase();
+        let response = get(address, path, "").await.to_ascii_lowercase();
         for line in [
             "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self';",
             "frame-ancestors 'none'",
@@ -93,7 +96,7 @@ async fn every_response_says_that_it_is_to_be_shown_nowhere_else() {
             "referrer-policy: no-referrer",
             "connection: close",
         ] {
-            assert!(answer.contains(line), "{path}: {line} is missing in {answer}");
+            assert!(response.contains(line), "{path}: {line} is missing in {response}");
         }
     }
 }
@@ -104,8 +107,8 @@ async fn act(address: SocketAddr, action: &str, headers: &str, body: &str) -> (S
     let text = format!(
         "POST /actions/{action} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
     );
-    let answer = request(address, &text).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = request(address, &text).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().to_owned(), serde_json::from_str(body).unwrap_or_default())
 }
 

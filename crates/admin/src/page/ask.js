@@ -27,7 +27,7 @@ async function send({ path, body }, reason) {
 /** Returns the answer, or throws what a person has to know. The cause of a refusal is its HTTP status. */
 async function answer(request, reason) {
   const response = await send(request, reason).catch(() => {
-    throw new Error('waljet does not answer.');
+    throw new Error('waljet is not responding.');
   });
   const reply = await response.text().then(parseAnswer).catch(() => ({}));
   wasRight = response.status !== 401 && (wasRight || response.ok);
@@ -36,7 +36,7 @@ async function answer(request, reason) {
     if (reply.done === false) throw new Error(refused ? `Event ${refused.letter} ${refused.what}.` : reply.what);
     return reply;
   }
-  const message = reply.error?.message ?? `waljet answered ${response.status}`;
+  const message = reply.error?.message ?? `waljet responded with status ${response.status}`;
   throw new Error(`${message[0].toUpperCase()}${message.slice(1)}.`, { cause: response.status });
 }
 

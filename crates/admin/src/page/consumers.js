@@ -14,19 +14,19 @@ const SHOWN = 20;
 const SHOWN_TYPES = 100;
 const PAUSE = {
   verb: 'Pause',
-  what: 'Its events wait until it is resumed, also after a restart. Those that are running finish.',
+  what: 'Its events wait until you resume it, even after a restart. Running handlers finish.',
   path: 'actions/pause',
 };
 const RESUME = {
   verb: 'Resume',
-  what: 'Its pauses end, and its failed events are tried now. Dead letters stay.',
+  what: 'Processing resumes, and failed events are retried immediately. Dead letters are not retried.',
   path: 'actions/resume',
 };
 /** The same request, where nothing is paused. */
 const TRY_NOW = {
   ...RESUME,
-  verb: 'Try now',
-  what: 'Its failed events are tried now, which counts as no attempt. Dead letters stay.',
+  verb: 'Retry now',
+  what: 'Failed events are retried immediately, without using up an attempt. Dead letters are not retried.',
 };
 
 /**
@@ -56,12 +56,12 @@ export function consumers({ consumers: all, durable_consumers: durable, problems
   const notes = [
     shown < count && `${number(shown)} of ${number(count)} consumers, ${which}.`,
     typeRows.length < types.length && `${number(typeRows.length)} of their ${number(types.length)} types.`,
-    typeRows.length && !served.length && 'The page of the dispatcher has the counts and durations of handlers.',
+    typeRows.length && !served.length && 'The dispatcher’s status page shows handler counts and durations.',
   ];
   if (typeRows.length < types.length) byId('consumer-form').hidden = false;
   set(byId('consumer-note'), notes.filter(Boolean).join(' '));
   fill('consumer-table', table(['Name', 'Stream', 'Workers', 'Lag', 'Waiting events', 'Dead letters', ''], ownRows));
-  const head = ['Handler for', 'Limits', 'Waiting events', 'State', 'Finished', 'Failed tries', 'Typical duration', ''];
+  const head = ['Handler for', 'Limits', 'Waiting events', 'State', 'Finished', 'Failures', 'Typical duration', ''];
   fill('handler-table', table(head, typeRows));
   fill('durable-table', table(['Durable consumer', 'Lag', 'Stuck on'], others.map(durableRow)));
 }
@@ -128,7 +128,7 @@ function typeRow({ consumer, type, handler }, actions) {
   const { unprocessed } = consumer;
   const name = [type, tag('small', {}, consumer.name)];
   const waiting = unprocessed ? counted(unprocessed, unprocessed.by_type[type]) : '–';
-  if (!handler) return [name, '–', waiting, consumer.workers ? 'no handler of its own' : wrong('no worker'), ''];
+  if (!handler) return [name, '–', waiting, consumer.workers ? 'no dedicated handler' : wrong('no worker'), ''];
   const { types, paused_types: paused, limits, state, paused_until: until } = handler;
   const shared = limits && types.length > 1 && `for ${number(types.length)} types together`;
   const isPaused = paused.includes(type);
@@ -138,7 +138,7 @@ function typeRow({ consumer, type, handler }, actions) {
   const end = shown === 'paused by handler' && until && tag('small', {}, `until ${timed(until)}`);
   return [
     name,
-    [limits ?? 'none', shared && tag('small', {}, shared), consumer.fair && tag('small', {}, 'tenants take turns')],
+    [limits ?? 'none', shared && tag('small', {}, shared), consumer.fair && tag('small', {}, 'fair across tenants')],
     waiting,
     [['paused', 'down', 'retrying'].includes(shown) ? wrong(shown) : shown, end],
     actions && [

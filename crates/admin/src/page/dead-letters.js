@@ -12,12 +12,12 @@ const READ = { what: 'Events and their errors are shown only with the token.', v
 const DECISIONS = {
   retry: {
     verb: 'Retry',
-    what: 'It is tried again, and then the later events that wait for it. If the cause is not fixed, it fails again.',
+    what: 'The event is retried, followed by the events that it blocks. If the cause is not fixed, it fails again.',
     reason: 'optional',
   },
   discard: {
     verb: 'Discard',
-    what: 'The event is never tried again. The later events that wait for it continue.',
+    what: 'The event is never retried. The later events that it blocks can proceed.',
     reason: 'required',
   },
 };
@@ -114,7 +114,7 @@ async function list(owner, hasLetter) {
 function retryAll(owner, count) {
   const request = {
     verb: 'Retry all',
-    what: `These ${number(count)} events are tried again, and any that fail until you confirm. Each aggregate keeps its order.`,
+    what: `Retries these ${number(count)} events, and any that fail before you confirm. Aggregates stay in order.`,
     reason: 'optional',
     path: 'actions/retry',
     body: { ...whose(owner), all: true },
@@ -132,7 +132,7 @@ function row(owner, letter) {
   return [
     String(letter.letter),
     [tag('b', {}, key), ` ${letter.event_type ?? ''}`, tag('small', {}, `id ${letter.id ?? '–'}`)],
-    [letter.error, tag('small', {}, `${letter.reason}; ${isDead ? 'dead letter' : 'is tried again'}`)],
+    [letter.error, tag('small', {}, `${letter.reason}; ${isDead ? 'dead letter' : 'will be retried'}`)],
     timed(letter.set_aside_at),
     [
       button('Read', `Read ${noun(isDead)} ${letter.letter}`, () => go({ letter: String(letter.letter) })),

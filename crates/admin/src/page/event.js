@@ -120,7 +120,7 @@ function parts(sheet, trace) {
       way.map((step) => row(sheet, step)),
     ),
     ...[...trace.unread, ...trace.warnings].map((fault) => tag('p', {}, wrong(`not readable: ${fault}`))),
-    ...(others.length ? [tag('h4', {}, 'These do not get it'), tag('ul', {}, ...others)] : []),
+    ...(others.length ? [tag('h4', {}, 'Not delivered to'), tag('ul', {}, ...others)] : []),
     ...value('Payload', trace.payload),
     ...value('Headers', trace.headers),
   ];
@@ -154,7 +154,7 @@ function repairs(sheet, step) {
   if (resume) buttons.unshift(part === 'target' ? resumeTarget(name, then) : resumeConsumer(step, resume, then));
   if (behind) {
     const open = () => openEvent({ id: behind });
-    buttons.push(button('Open that event', `Open the event for which ${title} waits`, open));
+    buttons.push(button('Open that event', `Open the event that blocks ${title}`, open));
   }
   return buttons;
 }

@@ -21,8 +21,8 @@ import { way } from './way.js';
 const PAUSE = {
   title: 'Pause the relay?',
   what:
-    'It publishes what is in flight, and no further events. They wait in PostgreSQL until the relay is resumed: watch ' +
-    'its disk. A restart ends the pause.',
+    'The relay finishes the events in flight, then stops publishing. New events wait in PostgreSQL until you resume, ' +
+    'so watch its disk space. A restart ends the pause.',
   verb: 'Pause',
   reason: 'optional',
   path: 'actions/pause',
@@ -30,12 +30,12 @@ const PAUSE = {
 };
 const RESUME = {
   title: 'Resume the relay?',
-  what: 'It continues where it stopped.',
+  what: 'The relay continues from where it stopped.',
   verb: 'Resume',
   path: 'actions/resume',
   body: {},
 };
-const OFF = 'This page only shows. To find events and to repair them here, set admin.token_file and restart.';
+const OFF = 'This page is read-only. To search for and repair events here, set admin.token_file and restart.';
 /** A route is asked each second. If its answer has more characters than this, it is asked less often. */
 const CHARACTERS_A_SECOND = 200_000;
 const LONGEST_PAUSE = 5000;
@@ -62,13 +62,13 @@ async function get(route, query = '') {
 
 function headline() {
   document.body.classList.toggle('stale', !status);
-  set(byId('beat'), status ? `live, ${clockTime(new Date())}` : 'no answer');
+  set(byId('beat'), status ? `live, ${clockTime(new Date())}` : 'no response');
   if (status) return announce(judge(status, overview));
   const silence = duration((performance.now() - answeredAt) / 1000);
   const reason = answeredAt
-    ? `waljet has not answered for ${silence}. What follows is how it was.`
-    : 'waljet does not answer.';
-  return announce({ state: 'unknown', title: 'No answer', reason });
+    ? `waljet has not responded for ${silence}. This page shows the last known state.`
+    : 'waljet is not responding.';
+  return announce({ state: 'unknown', title: 'No response', reason });
 }
 
 async function readStatus() {

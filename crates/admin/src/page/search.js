@@ -164,7 +164,7 @@ function show(search) {
   const faults = [...unread.map((why) => `not every consumer and target could be read: ${why}`), ...warnings];
   fill(
     'lookup-result',
-    table(['Event', 'When', 'What became of it', ''], rows) || (!search.isRunning && tag('p', {}, none)),
+    table(['Event', 'When', 'Outcome', ''], rows) || (!search.isRunning && tag('p', {}, none)),
     ...faults.map((fault) => tag('p', {}, wrong(fault))),
   );
   fill('lookup-note', ...(searched ? howFar(search, searched) : []));
@@ -172,12 +172,12 @@ function show(search) {
 
 /** @param {string | undefined} text What the user has searched for. */
 function nothingFound(text) {
-  if (!text) return 'No event was found. Name a type as order.created, or several as order.*';
+  if (!text) return 'No event was found. Specify a type such as order.created, or a pattern such as order.*';
   const id = text.slice(text.indexOf('/') + 1);
   const advice =
     id && id !== text
       ? `For aggregates of all types, search only for its id: ${id}`
-      : 'Name an event by its id, an aggregate as order/42 or as 42, and types as order.*';
+      : 'Enter an event id, an aggregate such as order/42 or 42, or a type pattern such as order.*';
   return `No event and no timer was found. ${advice}`;
 }
 

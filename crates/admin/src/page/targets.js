@@ -1,5 +1,5 @@
 // @ts-check
-// The targets of webhooks: those that fail first, or those that match a search.
+// The targets of webhooks: failing targets first, or those that match a search.
 
 import { actionButton } from './ask.js';
 import { showLetters } from './dead-letters.js';
@@ -9,11 +9,11 @@ import { number, set, timed } from './values.js';
 /** @import { Overview, Target } from './types.d.ts' */
 
 const COLUMNS = ['Name', 'Tenant', 'State', 'Delivered', 'Waiting', 'Dead letters', 'Last failure', ''];
-const CAUSES = { gone: 'paused: it answered with 410', outage: 'paused: it failed for too long' };
-const PAUSE = { verb: 'Pause', what: 'It gets nothing until it is resumed. Its events wait.', path: 'actions/pause' };
+const CAUSES = { gone: 'paused: it responded with 410', outage: 'paused: it failed for too long' };
+const PAUSE = { verb: 'Pause', what: 'Its webhooks are held until you resume it.', path: 'actions/pause' };
 const RESUME = { verb: 'Resume', what: 'Its waiting events are sent now, in order.', path: 'actions/resume' };
 /** The same request, for a target that fails and is not paused. */
-const TRY_NOW = { ...RESUME, verb: 'Try now' };
+const TRY_NOW = { ...RESUME, verb: 'Retry now' };
 
 /** @param {Overview} overview */
 export function targets({ webhooks, actions }) {
@@ -28,7 +28,7 @@ export function targets({ webhooks, actions }) {
       shown.map((target) => row(target, actions)),
     ),
   );
-  const which = input('target-search').value ? 'that match' : 'those that fail first';
+  const which = input('target-search').value ? 'that match' : 'failing targets first';
   const note = count > shown.length ? `${number(shown.length)} of ${number(count)} targets, ${which}.` : '';
   set(byId('target-note'), count ? note : 'There is no target yet: INSERT INTO waljet.target (name, url) VALUES (…)');
 }

@@ -33,8 +33,8 @@ async function show(address) {
     const found = await ask({ ...LIST, path: `timers?${query}` });
     if (!found || own !== started) return;
     const { timers, total } = found;
-    const how = 'Name an aggregate as order/42 or as 42, and a type as order.overdue or as order.*';
-    const none = query.size ? `No such timer waits. ${how}` : 'No timer waits.';
+    const how = 'Enter an aggregate such as order/42 or 42, and a type such as order.overdue or order.*';
+    const none = query.size ? `No pending timer matches. ${how}` : 'There are no pending timers.';
     const more = total > timers.length && `These are the next ${number(timers.length)} of ${number(total)} timers.`;
     const rows = table(['Timer', 'Due', 'Repeats', 'State'], timers.map(row));
     fill('timer-table', rows || tag('p', {}, none), more && tag('p', {}, more));

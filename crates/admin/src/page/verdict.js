@@ -18,7 +18,7 @@ export function judge(status, overview) {
   const { paused } = status;
   if (paused) {
     const why = paused.reason ? `: ${paused.reason.replace(/\.$/, '')}` : '';
-    const waits = `${bytes(status.lag_bytes)} of WAL wait until it is resumed.`;
+    const waits = `${bytes(status.lag_bytes)} of WAL is waiting until the relay is resumed.`;
     return { state: 'paused', title: 'Paused', reason: `By ${paused.by} since ${timed(paused.at)}${why}. ${waits}` };
   }
   const standby = status.standby || status.code === 'slot-active';
@@ -26,7 +26,7 @@ export function judge(status, overview) {
     return { state: 'not-ready', title: 'Not ready', reason: plainly(status.reason ?? ''), hint: status.hint };
   }
   if (!overview) {
-    return { state: 'unknown', title: 'Looking', reason: 'This process works. The other parts have not answered yet.' };
+    return { state: 'unknown', title: 'Checking', reason: 'This process is healthy. Waiting for other components.' };
   }
   const problems = overview.problems.filter((problem) => problem.condition !== 'unknown');
   if (problems.length) {
@@ -41,11 +41,11 @@ export function judge(status, overview) {
     };
   }
   if (standby) {
-    const reason = 'Another process does the work. This one takes over when that one ends.';
+    const reason = 'Another process is active. This process takes over when the active one stops.';
     return { state: 'standby', title: 'Standby', reason };
   }
   if (overview.problems.length) {
-    return { state: 'unknown', title: 'Ready, as far as can be seen', reason: 'This process cannot read every part.' };
+    return { state: 'unknown', title: 'Ready, as far as known', reason: 'This process cannot check all components.' };
   }
   return { state: 'ready', title: 'Ready', reason: 'Events flow, and none is stuck.' };
 }

@@ -1,4 +1,4 @@
-//! Limits the requests that are under way, so that those of one customer wait only for each other.
+//! Limits concurrent requests, both in total and per customer (a bulkhead), so that one customer cannot starve others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// How long a request waits for its turn.
-pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(5);
-/// The most requests of one customer that run at once.
-const OF_A_CUSTOMER: usize = 4;
-/// The most that run or wait. Each has one of the few connections of the listener.
-const LONGEST_QUEUE: usize = 20;
+/// How long a request waits for a permit.
+pub(super) const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of concurrent requests per customer.
+const MAX_CONCURRENT_PER_CUSTOMER: usize = 4;
+/// The maximum number of running and waiting requests per customer. Each uses one of the listener's few connections.
+const MAX_QUEUED_PER_CUSTOMER: usize = 20;
 
-/// Whose request it is.
+/// The customer that a request counts against.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Customer {
     Tenant(String),
@@ -22,41 +22,45 @@ pub(super) enum Customer {
     Target(String),
 }
 
-/// The turns for one kind of request.
+/// The concurrency limiter for one kind of request.
 #[derive(Debug)]
-pub(super) struct Turns {
-    of_all: Semaphore,
+pub(super) struct RequestLimiter {
+    total: Semaphore,
     /// Each request that runs or waits has a reference to the semaphore of its customer.
     by_customer: Mutex<HashMap<Customer, Weak<Semaphore>>>,
 }
 
-/// The right to run, until it is dropped.
+/// Allows a request to run until the permit is dropped.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
-    _of_customer: OwnedSemaphorePermit,
-    _of_all: SemaphorePermit<'a>,
+pub(super) struct RequestPermit<'a> {
+    _per_customer: OwnedSemaphorePermit,
+    _total: SemaphorePermit<'a>,
 }
 
-impl Turns {
-    /// Lets this many requests of all customers run at once.
-    pub(super) fn new(most: usize) -> Self {
-        Self { of_all: Semaphore::new(most), by_customer: Mutex::default() }
+impl RequestLimiter {
+    /// Creates a limiter that allows `max_concurrent` requests across all customers.
+    pub(super) fn new(max_concurrent: usize) -> Self {
+        Self { total: Semaphore::new(max_concurrent), by_customer: Mutex::default() }
     }
 
-    /// Waits for a turn. `None` if too many requests are under way.
-    pub(super) async fn take(&self, customer: Customer) -> Option<Turn<'_>> {
-        let own = Some(self.of_customer(customer)).filter(|own| Arc::strong_count(own) <= LONGEST_QUEUE)?;
+    /// Waits for a permit. Returns `None` if the customer's queue is full or the wait times out.
+    pub(super) async fn acquire(&self, customer: Customer) -> Option<RequestPermit<'_>> {
+        let own =
+            Some(self.customer_semaphore(customer)).filter(|own| Arc::strong_count(own) <= MAX_QUEUED_PER_CUSTOMER)?;
         let both = async {
-            Some(Turn { _of_customer: own.acquire_owned().await.ok()?, _of_all: self.of_all.acquire().await.ok()? })
+            Some(RequestPermit {
+                _per_customer: own.acquire_owned().await.ok()?,
+                _total: self.total.acquire().await.ok()?,
+            })
         };
-        timeout(LONGEST_WAIT, both).await.ok()?
+        timeout(PERMIT_TIMEOUT, both).await.ok()?
     }
 
-    fn of_customer(&self, customer: Customer) -> Arc<Semaphore> {
+    fn customer_semaphore(&self, customer: Customer) -> Arc<Semaphore> {
         let mut all = self.by_customer.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, own| own.strong_count() > 0);
         let known = all.entry(customer).or_default();
-        let own = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(OF_A_CUSTOMER)));
+        let own = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_PER_CUSTOMER)));
         *known = Arc::downgrade(&own);
         own
     }
@@ -70,17 +74,18 @@ mod tests {
 
     #[tokio::test]
     async fn the_requests_of_one_customer_run_wait_or_are_refused_and_another_gets_its_turn() {
-        let (turns, context) = (Turns::new(2 * OF_A_CUSTOMER), &mut Context::from_waker(Waker::noop()));
-        let request = |tenant: &str| Box::pin(turns.take(Customer::Tenant(tenant.to_owned())));
-        let (mut running, mut waiting, mut refused) = (Vec::new(), Vec::new(), 0);
-        for mut request in (0..LONGEST_QUEUE + 3).map(|_| request("busy")) {
+        let (limiter, context) =
+            (RequestLimiter::new(2 * MAX_CONCURRENT_PER_CUSTOMER), &mut Context::from_waker(Waker::noop()));
+        let request = |tenant: &str| Box::pin(limiter.acquire(Customer::Tenant(tenant.to_owned())));
+        let (mut running, mut waiting, mut rejected) = (Vec::new(), Vec::new(), 0);
+        for mut request in (0..MAX_QUEUED_PER_CUSTOMER + 3).map(|_| request("busy")) {
             match request.as_mut().poll(context) {
-                Poll::Ready(Some(turn)) => running.push(turn),
-                Poll::Ready(None) => refused += 1,
+                Poll::Ready(Some(permit)) => running.push(permit),
+                Poll::Ready(None) => rejected += 1,
                 Poll::Pending => waiting.push(request),
             }
         }
-        assert_eq!((running.len(), refused), (OF_A_CUSTOMER, 3));
+        assert_eq!((running.len(), rejected), (MAX_CONCURRENT_PER_CUSTOMER, 3));
         assert!(matches!(request("other").as_mut().poll(context), Poll::Ready(Some(_))));
         running.pop();
         assert!(matches!(waiting[0].as_mut().poll(context), Poll::Ready(Some(_))));

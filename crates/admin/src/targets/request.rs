@@ -1,4 +1,4 @@
-//! Reads a request about a target. Whatever is not understood is refused: a misspelt `tenant` must not be ignored.
+//! Parses a request to the `/targets` routes. Anything unknown is rejected: a misspelt `tenant` must not be ignored.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use waljet_event::Timestamp;
 use waljet_job::units::parse_time;
 use waljet_ops::targets::{AttemptQuery, KEPT_ATTEMPTS, NewCredentials};
 
-use crate::guard::{Refused, bad_request, body};
+use crate::access::{Rejection, bad_request, body};
 
-/// The largest body: credentials of 8 KiB, escaped.
+/// The maximum body size, which is enough for 8 KiB of credentials after JSON escaping.
 const MAX_BODY: usize = 32 << 10;
 const DEFAULT_LIMIT: usize = 50;
-/// What may follow the name in a path, and its method.
+/// The path segments that may follow the target's name, each with its HTTP method.
 const ROUTES: [(&str, Method); 7] = [
     ("", Method::GET),
     ("secret", Method::GET),
@@ -29,7 +29,7 @@ const ROUTES: [(&str, Method); 7] = [
 #[derive(Debug)]
 pub(super) struct TargetRequest {
     pub(super) name: String,
-    /// Only a target of this tenant is found.
+    /// If set, the request matches only a target of this tenant.
     pub(super) tenant: Option<String>,
     pub(super) verb: Verb,
 }
@@ -44,12 +44,12 @@ pub(super) enum Verb {
     ResendEvent(String),
     ResendSince(Timestamp),
     ResendDead,
-    /// The dead letter of one event, or all.
+    /// Discards the dead letter of one event, or all dead letters if `None`.
     Discard(Option<String>),
 }
 
 impl Verb {
-    /// Returns its name for the log, if it changes something.
+    /// Returns the operation's name for the log, or `None` if it changes nothing.
     pub(super) fn change(&self) -> Option<&'static str> {
         match self {
             Self::State | Self::Secret | Self::Test | Self::Attempts(_) => None,
@@ -61,22 +61,22 @@ impl Verb {
 }
 
 impl TargetRequest {
-    pub(super) async fn read(request: Request) -> Result<Self, Refused> {
+    pub(super) async fn read(request: Request) -> Result<Self, Rejection> {
         let path = request.uri().path().strip_prefix("/targets/").unwrap_or_default();
         let (name, route) = path.split_once('/').unwrap_or((path, ""));
         let Some((route, method)) = ROUTES.into_iter().find(|(known, _)| *known == route) else {
-            let refused = Refused::request(StatusCode::NOT_FOUND, "there is no such route");
-            return Err(refused.hint("/openapi.json lists the routes; write a slash in a name as %2F"));
+            let rejection = Rejection::request(StatusCode::NOT_FOUND, "there is no such route");
+            return Err(rejection.hint("/openapi.json lists the routes; write a slash in a name as %2F"));
         };
         if request.method() != method {
-            return Err(Refused::request(StatusCode::METHOD_NOT_ALLOWED, format!("expected the method {method}")));
+            return Err(Rejection::request(StatusCode::METHOD_NOT_ALLOWED, format!("expected the method {method}")));
         }
         let (name, mut parameters) = (decoded(name)?, parameters(request.uri().query().unwrap_or_default())?);
         let verb = match route {
             "secret" => Verb::Secret,
             "credentials" => match NewCredentials::from_json(&body(request, MAX_BODY).await?) {
                 Ok(new) => Verb::Credentials(new),
-                Err(fault) => return Err(Refused::new(StatusCode::BAD_REQUEST, fault)),
+                Err(fault) => return Err(Rejection::new(StatusCode::BAD_REQUEST, fault)),
             },
             "test" => Verb::Test,
             "attempts" => Verb::Attempts(attempt_query(&mut parameters)?),
@@ -92,7 +92,7 @@ impl TargetRequest {
     }
 }
 
-fn parameters(query: &str) -> Result<BTreeMap<String, String>, Refused> {
+fn parameters(query: &str) -> Result<BTreeMap<String, String>, Rejection> {
     let mut parameters = BTreeMap::new();
     for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -103,40 +103,40 @@ fn parameters(query: &str) -> Result<BTreeMap<String, String>, Refused> {
     Ok(parameters)
 }
 
-fn decoded(text: &str) -> Result<String, Refused> {
+fn decoded(text: &str) -> Result<String, Rejection> {
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map(Into::into).map_err(|_| bad_request("expected percent-encoded UTF-8 in the URL"))
 }
 
-fn attempt_query(parameters: &mut BTreeMap<String, String>) -> Result<AttemptQuery, Refused> {
+fn attempt_query(parameters: &mut BTreeMap<String, String>) -> Result<AttemptQuery, Rejection> {
     let limit = parameters.remove("limit").map_or(Some(DEFAULT_LIMIT), |limit| limit.parse().ok());
     let limit = limit.filter(|limit| *limit > 0).ok_or_else(|| bad_request("expected a limit of at least 1"))?;
     let cursor = parameters.remove("cursor").map(|cursor| cursor.parse()).transpose().map_err(bad_request)?;
     Ok(AttemptQuery { event: parameters.remove("event"), limit: limit.min(KEPT_ATTEMPTS), cursor })
 }
 
-/// The events that a request is about.
+/// The events that a resend or discard request selects.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Which {
+enum EventSelector {
     Event(String),
     Since(String),
     Dead(bool),
 }
 
-fn resend(body: &[u8]) -> Result<Verb, Refused> {
+fn resend(body: &[u8]) -> Result<Verb, Rejection> {
     match serde_json::from_slice(body) {
-        Ok(Which::Event(id)) => Ok(Verb::ResendEvent(id)),
-        Ok(Which::Since(time)) => parse_time(&time).map(Verb::ResendSince).map_err(bad_request),
-        Ok(Which::Dead(true)) => Ok(Verb::ResendDead),
+        Ok(EventSelector::Event(id)) => Ok(Verb::ResendEvent(id)),
+        Ok(EventSelector::Since(time)) => parse_time(&time).map(Verb::ResendSince).map_err(bad_request),
+        Ok(EventSelector::Dead(true)) => Ok(Verb::ResendDead),
         _ => Err(bad_request(r#"expected one of {"event": "ID"}, {"since": "TIME"} and {"dead": true}"#)),
     }
 }
 
-fn discard(body: &[u8]) -> Result<Verb, Refused> {
+fn discard(body: &[u8]) -> Result<Verb, Rejection> {
     match serde_json::from_slice(body) {
-        Ok(Which::Event(id)) => Ok(Verb::Discard(Some(id))),
-        Ok(Which::Dead(true)) => Ok(Verb::Discard(None)),
+        Ok(EventSelector::Event(id)) => Ok(Verb::Discard(Some(id))),
+        Ok(EventSelector::Dead(true)) => Ok(Verb::Discard(None)),
         _ => Err(bad_request(r#"expected {"event": "ID"} or {"dead": true}"#)),
     }
 }
@@ -151,7 +151,7 @@ mod tests {
     async fn read(line: &str, body: &str) -> Result<TargetRequest, u16> {
         let (method, uri) = line.split_once(' ').unwrap();
         let request = Request::builder().method(method).uri(uri).body(body.to_owned().into()).unwrap();
-        TargetRequest::read(request).await.map_err(|refused| refused.status.as_u16())
+        TargetRequest::read(request).await.map_err(|rejection| rejection.status.as_u16())
     }
 
     #[tokio::test]
