@@ -1,4 +1,4 @@
-//! The command line: all commands, and the function that runs each.
+//! The command-line interface: defines all commands and global flags with clap, and calls the function of each command.
 
 mod check;
 mod config;
@@ -50,67 +50,67 @@ use waljet_ops::servers::{Access, Choice, OfServe, UnnamedSlot};
 use waljet_ops::{Caller, Effect, Outcome, runner};
 
 use crate::progress::Terminal;
-use crate::render::{data, print};
+use crate::render::{print, print_data};
 use crate::{signal, telemetry};
 
-/// Takes events from a PostgreSQL outbox table to a NATS JetStream stream, to your workers, and to webhooks.
+/// Relays events from a PostgreSQL outbox table to a NATS JetStream stream, and on to your workers and webhooks.
 ///
 /// Each committed event is stored once and in order, even if waljet, NATS or PostgreSQL crashes.
 #[derive(Debug, Parser)]
 #[command(name = "waljet", bin_name = "waljet", version, propagate_version = false, after_help = EXIT_CODES, disable_help_subcommand = true)]
 #[command(override_help = help::overview())]
 pub(crate) struct Cli {
-    /// The flags of all commands.
+    /// The flags that every command accepts.
     #[command(flatten)]
     pub(crate) global: Global,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// The log level of commands that end by themselves. They print their errors.
-const QUIET: &str = "error";
+/// The log filter of one-shot commands. They print their errors themselves, so they need almost no log.
+const QUIET_LOG_FILTER: &str = "error";
 
 /// Shown in the man page and in the reference.
-const EXIT_CODES: &str = "Exit codes: 0 means success, 1 a failure, 2 wrong usage or a wrong configuration, and 3 that \
-a check found a problem. 4 means that events may be missing, and that a person has to decide how to continue.";
+const EXIT_CODES: &str = "Exit codes: 0 means success, 1 a failure, 2 invalid usage or configuration, and 3 that \
+    a check found a problem. 4 means that events may be missing, and that an operator must decide how to continue.";
 
-/// The flags of all commands.
+/// The flags that every command accepts, and facts about the command that `dispatch` fills in before running it.
 #[derive(Debug, Args)]
 pub(crate) struct Global {
     /// The configuration file; without this flag, `waljet.toml` is read if it exists
-    // A hint repeats the flag, and may be pasted into an alias that has it, too.
+    // Commands in hints repeat this flag, and may be pasted after a shell alias that already passes it.
     #[arg(long, global = true, value_name = "FILE", overrides_with = "config")]
     pub(crate) config: Option<PathBuf>,
     /// Write the log as text or as JSON [default: log.format]
     #[arg(long, global = true, value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// The replication slot: an existing one, or the name for a new one [default: postgres.slot]
+    /// The name of the replication slot to use or create [default: postgres.slot]
     #[arg(long, global = true, value_name = "NAME")]
     slot: Option<String>,
     /// The publication that contains the outbox [default: postgres.publication]
     #[arg(long, global = true, value_name = "NAME")]
     publication: Option<String>,
-    /// What the command does with its servers.
+    /// Whether the command reads, writes or deletes data on its servers.
     #[arg(skip)]
     access: Access,
     #[arg(skip)]
     repeated_sigterm: signal::RepeatedSigterm,
-    /// Whether the hints may name the process of the relay, and the command line does not say which one that is.
+    /// Whether hints may need to name the command that runs the relay, which then has to be looked up.
     #[arg(skip)]
     needs_runner: bool,
     #[arg(skip)]
     needs_of_serve: OfServe,
-    /// What runs the relay, as far as that is known by now.
+    /// The command that runs the relay (`run`, `serve` or `dev`), as far as it is known so far.
     #[arg(skip)]
     runner: Cell<Runner>,
     /// Whether the command needs no more than `SELECT` in PostgreSQL.
     #[arg(skip)]
     only_reads: bool,
-    /// Whether it takes the slot of the database's only relay, if none is named.
+    /// Whether the command falls back to the slot of the database's only relay if no slot is specified.
     #[arg(skip)]
     unnamed_slot: UnnamedSlot,
-    /// The slot and the publication that hints name, once the database was asked.
+    /// The slot and publication names to use in hints. Set after the database has been queried.
     #[arg(skip)]
     names: OnceCell<(Option<String>, Option<String>)>,
 }
@@ -142,7 +142,7 @@ impl Global {
         }
     }
 
-    /// Returns what the commands in hints have to repeat.
+    /// Returns the global flags that commands in hints must repeat to address the same installation.
     pub(crate) fn invocation(&self) -> Invocation {
         let config = self.config.as_ref().map(|file| file.to_string_lossy().into_owned());
         let (slot, publication) = self.names.get().cloned().unwrap_or((self.slot.clone(), self.publication.clone()));
@@ -163,13 +163,13 @@ impl Global {
         self.invocation().printing(|| print(outcome, json, text))
     }
 
-    /// Reads the configuration for a command that ends by itself, and logs only errors.
+    /// Loads the configuration for a one-shot command, and sets up a log that shows only errors.
     fn load_quietly(&self) -> Result<Config, Failure> {
-        Ok(wait(self.settle(read_quietly(self.inputs())?))?.config)
+        Ok(block_on(self.resolve_servers(read_quietly(self.inputs())?))?.config)
     }
 
-    /// Makes the final choice of the servers.
-    async fn settle(&self, mut choice: Choice) -> Result<Choice, Failure> {
+    /// Decides which servers the command uses, applying any settings that a running installation has stored.
+    async fn resolve_servers(&self, mut choice: Choice) -> Result<Choice, Failure> {
         choice.settle(self.access, &load, &self.terminal()).await?;
         let is_served = choice.follow(self.needs_of_serve, self.unnamed_slot, &self.terminal()).await?;
         if is_served && (self.needs_runner || choice.config.servers.is_store_elsewhere) {
@@ -192,139 +192,142 @@ fn load(inputs: &Inputs) -> Result<Config, Failure> {
     waljet_config::load(inputs).map_err(Failure::usage)
 }
 
-/// Reads the configuration without asking a server, and logs only errors.
+/// Reads the configuration without contacting a server, and sets up a log that shows only errors.
 fn read_quietly(inputs: Inputs) -> Result<Choice, Failure> {
-    read_logging(inputs, QUIET)
+    read_with_log_filter(inputs, QUIET_LOG_FILTER)
 }
 
-/// The same, with another filter for the log.
-fn read_logging(inputs: Inputs, filter: &str) -> Result<Choice, Failure> {
+/// Reads the configuration without contacting a server, and sets up the log with `filter`.
+fn read_with_log_filter(inputs: Inputs, filter: &str) -> Result<Choice, Failure> {
     let mut choice = Choice::preliminary(inputs, &load)?;
     filter.clone_into(&mut choice.config.log.level);
     telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     Ok(choice)
 }
 
-/// What waljet can do.
+/// The top-level commands. Their doc comments are the help text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run all parts of waljet on your own machine, and print each event and each result; needs only `DATABASE_URL`.
+    /// Run all of waljet for local development, and print each event and its result; needs only `DATABASE_URL`.
     ///
-    /// The command creates missing tables, and allows webhooks to this machine. It starts nats-server, unless
-    /// `nats.url` or `NATS_URL` names a running server. `DATABASE_URL` may be in the file `.env` or `.env.local`.
-    /// Options in the URL that are only for an ORM, such as `?schema=public`, are ignored.
+    /// Creates any missing tables, and allows webhooks to this machine. Starts nats-server, unless `nats.url` or
+    /// `NATS_URL` points to a running server. You can set `DATABASE_URL` in `.env` or `.env.local`. ORM-specific URL
+    /// parameters, such as `?schema=public`, are ignored.
     ///
-    /// The command keeps its files in the folder `.waljet`. While it runs, workers and other commands in the same
-    /// folder use its settings.
+    /// Keeps its files in the `.waljet` directory. While the command runs, workers and other commands started from the
+    /// same working directory use its settings.
     ///
-    /// If you drop the database `WITH (FORCE)` and run your migrations again, the command continues with the new
-    /// database. It refuses a database that another installation has used. If that database is a copy, first run
-    /// `waljet copy --dev --yes`.
+    /// If you drop the database `WITH (FORCE)` and rerun your migrations, the command continues with the new database.
+    /// It rejects a database that another waljet installation has used. If the database is a copy, run
+    /// `waljet copy --dev --yes` first.
     ///
-    /// The program after `--`, such as your tests, starts when the tables exist. When it ends, waljet ends with the same
-    /// exit code. The lines of waljet then go to standard error.
+    /// To run a program such as your tests, put it after `--`. The program starts once the tables exist, and waljet
+    /// exits with its exit code. waljet then writes its own output to standard error.
     Dev(dev::Arguments),
-    /// Wait until each event that was committed before has been processed and delivered.
+    /// Wait until all events committed so far have been processed and delivered.
     ///
-    /// The command also waits for timers that are due, for retries, and for the events that handlers publish meanwhile.
-    /// It does not wait for timers that are not due, or for durable JetStream consumers. Use it in tests, and before
-    /// maintenance.
+    /// Also waits for due timers, for retries, and for events that handlers publish in the meantime. Does not wait for
+    /// future timers or for durable JetStream consumers. Use it in tests and before maintenance.
     ///
-    /// The exit code is 3 if there are dead letters, or if events still wait after the timeout. The command lists them.
+    /// If there are dead letters, or events are still pending after the timeout, lists them and exits with code 3.
     Wait(wait::Arguments),
-    /// Forget all events, timers and dead letters; only for the database of `waljet dev`.
+    /// Delete all events, timers and dead letters from the database of `waljet dev`.
     ///
-    /// The command removes the rows of the outbox, the stream, and all that waits for a consumer or a target. Your own
-    /// tables, the declarations of workers and the targets stay. `waljet dev` and your workers can keep running.
+    /// Deletes the outbox rows, the stream, and everything that is pending for a consumer or a webhook target. Keeps
+    /// your own tables, the workers' declarations and the targets. `waljet dev` and your workers can keep running.
     Reset(reset::Arguments),
-    /// Run all parts of waljet and your worker in production; needs only `DATABASE_URL`.
+    /// Run all of waljet and your worker in production; needs only `DATABASE_URL`.
     ///
-    /// The command creates or upgrades the tables. It runs the relay and the dispatcher, and also the deliverer if
-    /// `deliver.master_key` is set. Unless `nats.url` or `NATS_URL` names a server, it starts the built-in NATS server,
-    /// and fills it from PostgreSQL. So it needs no volume.
+    /// Creates or upgrades the tables, then runs the relay and the dispatcher. If `deliver.master_key` is set, also
+    /// runs the deliverer, which sends webhooks. Unless `nats.url` or `NATS_URL` specifies a server, starts the
+    /// built-in NATS server and loads its events from PostgreSQL, so no persistent volume is needed.
     ///
-    /// The program after `--` starts when the tables exist, and gets SIGTERM when waljet is stopped. If that program
-    /// ends, waljet ends with the same exit code. A second `waljet serve` for the same database stands by.
+    /// To run a program such as your worker, put it after `--`. The program starts once the tables exist, and receives
+    /// SIGTERM when waljet is stopped. If the program exits, waljet exits with the same code.
+    ///
+    /// A second `waljet serve` for the same database waits as a standby.
     Serve(serve::Arguments),
-    /// Run the relay, which publishes the events of the outbox to the stream.
+    /// Run the relay, which publishes events from the outbox table to the stream.
     ///
-    /// The relay reads a logical replication slot of the database in `DATABASE_URL`, and publishes to the NATS server
-    /// in `NATS_URL`. The keys `postgres.url` and `nats.url` come before these variables. Run `waljet init` once before.
+    /// Reads a logical replication slot of the database at `DATABASE_URL`, and publishes to the NATS server at
+    /// `NATS_URL`. The `postgres.url` and `nats.url` keys take precedence over these variables. Run `waljet init` once
+    /// before the first start.
     ///
-    /// The relay runs until it gets SIGTERM, SIGINT or SIGQUIT. A second signal stops it at once.
+    /// The relay runs until it receives SIGTERM, SIGINT or SIGQUIT. A second signal stops it immediately.
     #[command(after_help = help::RUN_EXAMPLE)]
-    Run(run::Run),
+    Run(run::RunArgs),
     /// Check PostgreSQL and NATS, then create what is missing: tables, publication, slot and stream
     Init(init::Init),
-    /// Prepare a copy of a database, such as staging: pause its consumers, targets and timers, and begin a new stream.
+    /// Prepare a database copy, such as staging: pause its consumers, webhook targets and timers, and start a new
+    /// stream.
     ///
-    /// Run this command before anything else connects to the copy. Use the role that runs `waljet init`. The command
-    /// removes the positions, waiting events and dead letters that were copied from the original database.
+    /// Run this before anything else connects to the copy, as the role that runs `waljet init`. It deletes the
+    /// positions, pending events and dead letters that were copied from the original database.
     ///
-    /// First set `nats.stream` to a new stream, or give the copy its own NATS account. The command refuses to run if
-    /// the copied database has used that stream before, or if the stream has stored messages. It also refuses while a
-    /// process of waljet uses the database.
-    Copy(copy::Declare),
-    /// Print the SQL of waljet's tables and functions, for the migration tool of your service; needs no configuration
+    /// First set `nats.stream` to a new stream, or give the copy its own NATS account. The command fails if the copied
+    /// database has used the stream before, if the stream has stored messages, or while a waljet process is using the
+    /// database.
+    Copy(copy::CopyArgs),
+    /// Print the SQL for waljet's tables and functions, to use with your migration tool; needs no configuration
     Schema(schema::Schema),
     /// Check the configuration against PostgreSQL and NATS, and print how to fix each problem.
     ///
     /// The exit code is 3 if a check fails.
     Check(check::Check),
-    /// Show whether events flow, what stops them, the lag, and the state of the slot and the stream
-    Status(status::Status),
-    /// Repair what an incident has left: a lost stream or slot, a restored database, stopped consumers or webhooks.
+    /// Show whether events are flowing, what is blocking them, the lag, and the state of the slot and the stream
+    Status(status::StatusArgs),
+    /// Recover from an incident: a lost stream or slot, a restored database, or stopped consumers or webhooks.
     ///
-    /// Without `--yes`, the command shows what has happened, the steps, and what they cannot bring back. With it, the
-    /// command runs the steps, publishes the events that are committed by then, and ends. Then start your service as
-    /// usual. Give the command the configuration and the variables of that service.
+    /// Without `--yes`, shows what happened, the planned steps, and what they cannot recover. With `--yes`, runs the
+    /// steps, publishes the events committed so far, and exits. Afterwards, start your service as usual. Run the
+    /// command with the same configuration and environment variables as your service.
     ///
-    /// A relay that starts meanwhile stands by. The command fires no timer, and sends no webhook. If it is interrupted,
-    /// repeat it. The exit code is 0 if nothing is left to do, and 4 if a step or a decision is.
+    /// A relay that starts during the repair waits as a standby. The command fires no timers and sends no webhooks. If
+    /// it is interrupted, run it again. The exit code is 0 if nothing is left to do, and 4 if a step or a decision is
+    /// still outstanding.
     Repair(repair::Arguments),
     /// Print the events of the stream as they arrive
     Tail(tail::Tail),
     /// Show, create, drop or advance the replication slot
     #[command(subcommand)]
     Slot(slot::Command),
-    /// Publish earlier events again, marked as copies; the relay can keep running
+    /// Republish past events, marked as copies; the relay can keep running
     Replay(replay::Replay),
     /// List, show, retry, edit or discard dead letters: events that could not be published, processed or delivered.
     ///
-    /// By default, these commands work on the dead letters of the relay. Add `--consumer` for events that a consumer
-    /// could not process, or `--target` for webhooks that could not be delivered.
+    /// By default, these commands apply to events that the relay could not publish. Add `--consumer` for events that a
+    /// consumer could not process, or `--target` for webhooks that could not be delivered.
     DeadLetters(dead_letters::DeadLetters),
-    /// Show which subjects the newest rows of the outbox would get, and which stream would store each subject
+    /// Show the subject that each of the newest outbox rows would be published to, and the stream that would store it
     Route(route::RouteSample),
-    /// Show which old rows the cleanup would remove from the outbox tables, or remove these rows once
+    /// Show which old rows the cleanup would delete from the outbox tables, or run the cleanup once
     Retention(retention::Retention),
     /// Follow an event, or all events of an aggregate, from the outbox through the stream to each consumer and target
     Trace(trace::Trace),
     /// Compare the outbox tables with the stream, and list missing, duplicated, changed and reordered events.
     ///
-    /// The exit code is 3 if the command finds a difference.
+    /// The exit code is 3 if any difference is found.
     Verify(verify::Verify),
-    /// Find a place in the stream by LSN, time or event id, and let a durable JetStream consumer start there
+    /// Find a stream sequence by LSN, time or event id, and optionally start a durable JetStream consumer there
     Seek(seek::Seek),
-    /// Show the lag and the waiting events of all consumers; pause, rewind, move or remove a consumer.
+    /// Show the lag and pending events of all consumers; pause, rewind, move or remove a consumer.
     ///
-    /// Without a subcommand, this lists all consumers, including durable JetStream consumers, and shows which process
-    /// works for each (its owner). The subcommands change only consumers that use workers or the Rust crate
-    /// `waljet-consumer`.
+    /// Without a subcommand, lists all consumers, including durable JetStream consumers, with the process that is
+    /// currently running each one (its owner). The subcommands apply only to consumers that use workers or the
+    /// `waljet-consumer` Rust crate.
     Consumers(consumers::Consumers),
     /// Test that your consumer processes each event once and in order, even if it is killed or frozen.
     ///
-    /// The command starts your program, sends events, and causes faults. Then it compares the events with the effects,
-    /// which are the rows that your program has written. The exit code is 3 if the consumer fails the test. Use test
-    /// servers.
+    /// Starts your program, sends events, and injects failures. Then compares the events with their effects, which are
+    /// the rows that your program wrote. The exit code is 3 if the consumer fails the test. Use test servers only.
     TestConsumer(test_consumer::TestConsumer),
-    /// Run the dispatcher, which gives the events of the stream to your workers, until a signal stops it
+    /// Run the dispatcher, which distributes events from the stream to your workers
     Dispatch,
-    /// Run the deliverer, which sends the events of the stream as signed webhooks, until a signal stops it
+    /// Run the deliverer, which sends events from the stream as signed webhooks
     Deliver(run::Deliver),
-    /// List, test, pause or remove targets (the endpoints of webhooks), print a secret, or send events again
-    Targets(targets::Targets),
-    /// List the timers that wait, or resume those that `waljet copy` has paused
+    /// List, test, pause or remove targets (webhook endpoints), print a signing secret, or resend events
+    Targets(targets::TargetsArgs),
+    /// List pending timers, or resume the timers that `waljet copy` paused
     #[command(subcommand)]
     Timers(timers::Command),
     /// Show, check or explain the configuration
@@ -340,7 +343,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns what runs the relay, as far as the command line shows that.
+    /// Returns the command that runs the relay, as far as the command line alone reveals it.
     fn runner(&self) -> Runner {
         let with = match self {
             Self::Serve(args) => return Runner::Serve { has_command: !args.command.is_empty() },
@@ -350,7 +353,10 @@ impl Command {
             Self::Check(args) => &args.with,
             _ => return Runner::default(),
         };
-        Runner::Run { dispatch: with.contains(&run::Part::Dispatch), deliver: with.contains(&run::Part::Deliver) }
+        Runner::Run {
+            dispatch: with.contains(&run::CompanionPart::Dispatch),
+            deliver: with.contains(&run::CompanionPart::Deliver),
+        }
     }
 
     fn needs_runner(&self) -> bool {
@@ -392,7 +398,7 @@ impl Command {
 
     fn only_reads(&self) -> bool {
         match self {
-            // It tests the privileges of the relay.
+            // `check` tests the relay's privileges, so it needs all of them.
             Self::Check(_) => false,
             Self::Wait(_) | Self::Verify(_) | Self::Seek(_) | Self::Timers(timers::Command::List { .. }) => true,
             Self::Retention(args) => !args.yes,
@@ -463,13 +469,13 @@ pub(crate) fn dispatch(cli: &mut Cli) -> Result<ExitCode, Failure> {
         Command::Timers(command) => timers::run(&cli.global, command),
         Command::Config(command) => config::run(&cli.global, command),
         Command::Demo(args) => demo::run(args),
-        Command::Version => data(concat!("waljet ", env!("CARGO_PKG_VERSION"), "\n")).map(|()| Exit::Done),
+        Command::Version => print_data(concat!("waljet ", env!("CARGO_PKG_VERSION"), "\n")).map(|()| Exit::Done),
         Command::Docs(command) => docs::run(command),
     };
     exit.map(ExitCode::from)
 }
 
-/// Reads `--yes`.
+/// Converts the `--yes` flag: without it, a command is a dry run.
 fn effect(yes: bool) -> Effect {
     if yes { Effect::Confirmed } else { Effect::DryRun }
 }
@@ -478,19 +484,20 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).ok_or_else(|| "expected a duration such as 30s or 15m".to_owned())
 }
 
-/// Reads a value that another tool has printed or saved: psql adds spaces, and Windows a CR and a byte order mark.
+/// Parses a value that another tool printed or saved: psql adds spaces, and Windows adds a CR and a byte order mark.
 fn pasted<T: FromStr>(text: &str) -> Result<T, T::Err> {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}').parse()
 }
 
-/// Names the user of this process for a history.
+/// Returns the login name of the current user, to record who made a change.
 fn caller() -> Caller {
     let user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|name| std::env::var(name).ok());
     Caller { name: user.unwrap_or_else(|| "somebody".to_owned()), reason: None }
 }
 
-/// Runs an operation to its end. Its steps pass their database session on, so one call logs in less often than several.
-fn wait<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+/// Blocks until an operation completes. Its steps share a database session, so one call needs fewer logins than
+/// several.
+fn block_on<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let (runtime, steps) = (runtime()?, waljet_postgres::Steps::begin());
     let result = runtime.block_on(operation);
     drop(steps);
@@ -499,7 +506,7 @@ fn wait<T>(operation: impl Future<Output = Result<T, Failure>>) -> Result<T, Fai
     result
 }
 
-/// Runs work that a signal can stop.
+/// Blocks on `work`, which receives a shutdown handle that signals trigger.
 fn until_stopped<T>(work: impl AsyncFnOnce(Shutdown) -> Result<T, Failure>) -> Result<T, Failure> {
     with_signals(signal::RepeatedSigterm::Aborts, work)
 }
@@ -515,7 +522,7 @@ fn with_signals<T>(
     result
 }
 
-/// Creates a runtime on this thread only. The relay is one task, and the other tasks have little to do. With several
+/// Creates a single-threaded runtime. The relay is one task, and the other tasks have little to do. With several
 /// threads, wake-ups would cost more than the work.
 fn runtime() -> Result<Runtime, Fault> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -1,4 +1,4 @@
-//! The codes of the faults that the binary itself finds.
+//! The error codes that this crate raises, and the combined list of all crates' codes for the reference page.
 
 use waljet_fault::Code;
 
@@ -14,19 +14,23 @@ pub(crate) const DEMO: Code = Code::halt("demo-failed");
 pub(crate) const CODES: &[(Code, &str)] = &[
     (
         DEMO,
-        "The demo or its servers could not start, or a step of the demo took too long. The line `cause:` says what \
-         failed. To keep the logs of the servers, run the demo with the environment variable `WALJET_KEEP=1`.",
+        "The demo did not finish. Either the demo or its servers could not start, or a step timed out. The `cause:` \
+         line says what failed. To keep the server logs, run the demo with the environment variable `WALJET_KEEP=1`.",
     ),
     (
         PANIC,
-        "waljet ended because of a bug. Nothing is lost: PostgreSQL sends all events again that the relay had not \
-         confirmed. Please report the bug with the line of the log, including its field `location`. With the \
-         environment variable `RUST_BACKTRACE=1`, the log has more details.",
+        "The process crashed because of a bug in waljet. No events are lost: after a restart, PostgreSQL resends every \
+         event that the relay had not confirmed. Restart the process, and please report the bug with the log line, \
+         including its `location` field. Set the environment variable `RUST_BACKTRACE=1` to log more details.",
     ),
-    (OUTPUT, "The result could not be written to standard output. The cause says why. Usually the disk is full."),
+    (
+        OUTPUT,
+        "The command could not write its result to standard output. Usually the disk is full. Fix the problem that \
+         the `cause:` line describes, and run the command again.",
+    ),
 ];
 
-/// Returns the codes of all crates, by the sections of their page.
+/// Returns the codes of all crates, grouped by their section of the errors page.
 pub(crate) fn codes() -> [(&'static str, Vec<(Code, &'static str)>); 6] {
     let commands = [
         waljet_config::error::CODES,

@@ -1,6 +1,6 @@
-//! The program: reads the command line, calls the relay or an operation, and prints the result.
+//! The `waljet` binary: parses the command line, calls the relay or an operation, and prints the result.
 //!
-//! This crate has arguments, text output, signals and the log. It must not contain any rule.
+//! This crate handles arguments, text output, signals and logging. Business logic belongs in the other crates.
 
 #![forbid(unsafe_code)]
 
@@ -18,10 +18,10 @@ use clap::Parser;
 use waljet_job::error::START;
 use waljet_job::{Exit, halt};
 
-use crate::render::{note, outcome, plain_text};
+use crate::render::{outcome, plain_text, print_note};
 
-/// Thousands of events wait in memory, and are freed in another order than they came. With the allocator of glibc, that
-/// is a quarter of the deliverer's work.
+/// The allocator is mimalloc because thousands of events wait in memory and are freed out of allocation order. With the
+/// glibc allocator, that takes a quarter of the deliverer's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -29,10 +29,10 @@ fn main() -> ExitCode {
     let mut cli = match cli::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // The error repeats arguments, and an id may have been pasted from anywhere.
-            let is_odd = |argument: &str| plain_text(argument) != argument;
-            if error.use_stderr() && std::env::args_os().any(|argument| is_odd(&argument.to_string_lossy())) {
-                note(error.to_string().trim_end());
+            // The error message echoes the arguments, and a pasted id may contain control characters.
+            let needs_escaping = |argument: &str| plain_text(argument) != argument;
+            if error.use_stderr() && std::env::args_os().any(|argument| needs_escaping(&argument.to_string_lossy())) {
+                print_note(error.to_string().trim_end());
             } else {
                 // It is not an error if the reader of the help has closed the pipe.
                 let _ = error.print();

@@ -8,44 +8,44 @@ use waljet_fault::{Hint, Invocation};
 use waljet_job::Reporter;
 use waljet_ops::init::{Step, StepReporter};
 
-use crate::render::{data, note};
+use crate::render::{print_data, print_note};
 use crate::stderr;
 
-/// How often a plain line is written.
-const WRITE: Duration = Duration::from_secs(5);
+/// How often a progress line is written when there is no progress bar.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Waiting is reported only after this time, because connecting always takes a moment.
-const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
+/// How long a wait must last before it is reported, because connecting always takes a moment.
+const WAIT_REPORT_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// The layout of the bar. It has no colours, so `NO_COLOR` needs no handling.
-const BAR: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per_sec:0}, {eta} left";
+const BAR_TEMPLATE: &str = "{msg} [{bar:30}] {percent}%, {human_pos} of {human_len}, {per_sec:0}, {eta} left";
 
-/// Reports to the person who has typed a command.
+/// Reports progress and setup steps to the user who is running a command.
 #[derive(Debug)]
 pub(crate) struct Terminal(pub(crate) Invocation);
 
 impl Reporter for Terminal {
     fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
-        Box::new(Progress { invocation: self.0.clone(), ..Progress::new(step, false) })
+        Box::new(ProgressDisplay { invocation: self.0.clone(), ..ProgressDisplay::new(step, false) })
     }
 
     fn advise(&self, text: &Hint) {
-        note(&text.text(&self.0));
+        print_note(&text.text(&self.0));
     }
 }
 
 impl StepReporter for Terminal {
     fn step(&self, step: Step<'_>) {
-        // The work goes on if nobody reads about it.
-        let _ = data(&self.0.printing(|| format!("{step}\n")));
+        // Continue the work even if standard output is closed.
+        let _ = print_data(&self.0.printing(|| format!("{step}\n")));
     }
 }
 
-/// Like [`Terminal`], and leaves standard output to the report of the command.
+/// Like [`Terminal`], but writes steps to standard error, so that standard output has only the command's report.
 #[derive(Debug)]
-pub(crate) struct Remarks(pub(crate) Terminal);
+pub(crate) struct StderrReporter(pub(crate) Terminal);
 
-impl Reporter for Remarks {
+impl Reporter for StderrReporter {
     fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
         self.0.begin(step)
     }
@@ -55,20 +55,20 @@ impl Reporter for Remarks {
     }
 }
 
-impl StepReporter for Remarks {
+impl StepReporter for StderrReporter {
     fn step(&self, step: Step<'_>) {
         let Self(Terminal(invocation)) = self;
-        note(&invocation.printing(|| step.to_string()));
+        print_note(&invocation.printing(|| step.to_string()));
     }
 }
 
 /// Reports to the log of a running process.
 #[derive(Debug)]
-pub(crate) struct Log;
+pub(crate) struct LogReporter;
 
-impl Reporter for Log {
+impl Reporter for LogReporter {
     fn begin(&self, step: &'static str) -> Box<dyn waljet_job::Progress> {
-        Box::new(Progress::new(step, true))
+        Box::new(ProgressDisplay::new(step, true))
     }
 
     fn advise(&self, text: &Hint) {
@@ -80,37 +80,37 @@ impl Reporter for Log {
     }
 }
 
-impl StepReporter for Log {
+impl StepReporter for LogReporter {
     fn step(&self, step: Step<'_>) {
         tracing::info!("{step}");
     }
 }
 
-/// Shows the progress of one piece of work.
+/// Displays the progress of one long-running step.
 #[derive(Debug)]
-struct Progress {
+struct ProgressDisplay {
     what: &'static str,
     /// Whether lines go to the log, which already reports what the relay waits for.
     logs: bool,
-    /// Whether a bar is drawn: where standard error is a terminal.
-    draws: bool,
+    /// Whether to draw a progress bar, which requires standard error to be a terminal.
+    draws_bar: bool,
     /// The bar, once there is something to count. It is cleared when it is dropped.
     bar: Option<ProgressBar>,
-    written: Instant,
-    /// What it waits for, since when, and whether that was reported.
-    waits: Option<(Hint, Instant, bool)>,
+    last_line_at: Instant,
+    /// What the step is waiting for, since when, and whether the wait has been reported.
+    current_wait: Option<(Hint, Instant, bool)>,
     invocation: Invocation,
 }
 
-impl Progress {
+impl ProgressDisplay {
     fn new(what: &'static str, logs: bool) -> Self {
         Self {
             what,
             logs,
-            draws: io::stderr().is_terminal(),
+            draws_bar: io::stderr().is_terminal(),
             bar: None,
-            written: Instant::now(),
-            waits: None,
+            last_line_at: Instant::now(),
+            current_wait: None,
             invocation: Invocation::default(),
         }
     }
@@ -119,13 +119,13 @@ impl Progress {
         if self.logs {
             tracing::info!(done, of, "{}", self.what);
         } else {
-            note(&format!("{}: {done} of {of}", self.what));
+            print_note(&format!("{}: {done} of {of}", self.what));
         }
     }
 
     fn bar(&self) -> ProgressBar {
         let bar = ProgressBar::new(0);
-        if let Ok(style) = ProgressStyle::with_template(BAR) {
+        if let Ok(style) = ProgressStyle::with_template(BAR_TEMPLATE) {
             bar.set_style(style.progress_chars("=> "));
         }
         bar.set_message(self.what);
@@ -134,20 +134,20 @@ impl Progress {
     }
 }
 
-impl waljet_job::Progress for Progress {
+impl waljet_job::Progress for ProgressDisplay {
     fn show(&mut self, done: u64, of: u64) {
         // With a total of zero, the bar would look full.
         if of == 0 {
             return;
         }
-        if self.draws && self.bar.is_none() {
+        if self.draws_bar && self.bar.is_none() {
             self.bar = Some(self.bar());
         }
         if let Some(bar) = &self.bar {
             bar.set_length(of);
             bar.set_position(done);
-        } else if self.written.elapsed() >= WRITE {
-            self.written = Instant::now();
+        } else if self.last_line_at.elapsed() >= PROGRESS_LINE_INTERVAL {
+            self.last_line_at = Instant::now();
             self.write_line(done, of);
         }
     }
@@ -157,24 +157,24 @@ impl waljet_job::Progress for Progress {
         let what = self.what;
         match of {
             0 if self.logs => tracing::info!("{what}: there was nothing to publish"),
-            0 => note(&format!("{what}: there was nothing to publish")),
+            0 => print_note(&format!("{what}: there was nothing to publish")),
             _ => self.write_line(done, of),
         }
     }
 
     fn waits_for(&mut self, reason: Option<Hint>) {
         let Some(reason) = reason.filter(|_| !self.logs) else {
-            self.waits = None;
+            self.current_wait = None;
             return;
         };
-        match &mut self.waits {
+        match &mut self.current_wait {
             Some((known, since, reported)) if *known == reason => {
-                if !*reported && since.elapsed() >= REPORT_WAIT_AFTER {
+                if !*reported && since.elapsed() >= WAIT_REPORT_THRESHOLD {
                     *reported = true;
-                    note(&format!("{}: waiting: {}", self.what, reason.text(&self.invocation)));
+                    print_note(&format!("{}: waiting: {}", self.what, reason.text(&self.invocation)));
                 }
             }
-            _ => self.waits = Some((reason, Instant::now(), false)),
+            _ => self.current_wait = Some((reason, Instant::now(), false)),
         }
     }
 }
@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn a_terminal_gets_no_bar_for_0_of_0() {
-        let mut progress = Progress::new("catch-up", true);
-        progress.draws = true;
+        let mut progress = ProgressDisplay::new("catch-up", true);
+        progress.draws_bar = true;
         progress.show(0, 0);
         assert!(progress.bar.is_none());
     }

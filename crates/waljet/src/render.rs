@@ -1,6 +1,6 @@
-//! What a person or a script sees: data on standard output, everything else on standard error.
+//! Output formatting: results go to standard output, and everything else goes to standard error.
 //!
-//! Output is made harmless for a terminal here, where it leaves the program, so no command can forget it.
+//! Terminal control characters are escaped here, at the point of output, so that no command can forget to do it.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
@@ -15,44 +15,45 @@ use waljet_ops::{ExactJson, Outcome, json_text};
 use crate::error::OUTPUT;
 use crate::stderr::Stderr;
 
-/// A longer cell moves the rest of its own row, instead of making all rows that long.
-const WIDEST_COLUMN: usize = 120;
+/// The maximum column width. A longer cell shifts only the rest of its own row, instead of widening the whole column.
+const MAX_COLUMN_WIDTH: usize = 120;
 
 /// Prints the outcome of an operation: its report as JSON or as `text`, then its remarks.
 ///
-/// The text may have colours. So each text of users in it has to be [plain](plain_text), as the cells of a [`table`]
-/// are.
+/// The text may contain colour codes, so it is not escaped here. Any user data in it must already be
+/// [escaped](plain_text), as the cells of a [`table`] are.
 pub(crate) fn print<R: Serialize>(
     outcome: Outcome<R>,
     json: bool,
     text: impl FnOnce(&R) -> String,
 ) -> Result<Exit, Failure> {
     let Outcome { report, remarks, exit, faults } = outcome;
-    match verbatim(&if json { json_text(&report) } else { text(&report) }) {
+    match print_verbatim(&if json { json_text(&report) } else { text(&report) }) {
         Err(failure) if failure.exit != Exit::Done => return Err(failure),
         // A closed pipe must not hide a fault.
-        _ => remarks.iter().for_each(|remark| note(&printed(remark))),
+        _ => remarks.iter().for_each(|remark| print_note(&printed(remark))),
     }
     if faults.is_empty() { Ok(exit) } else { Err(Failure { exit, faults }) }
 }
 
-/// Writes a hint of the outcome that is being printed.
+/// Formats a hint, adding the current invocation's flags to the commands in it.
 pub(crate) fn printed(hint: &Hint) -> String {
     hint.printed().to_string()
 }
 
-/// Does the same with a command that the text of a report names.
+/// Formats a waljet command for use in a report, with the current invocation's flags.
 pub(crate) fn command(arguments: impl Into<String>) -> String {
     printed(&hint::command(arguments))
 }
 
 /// Writes data to standard output. A closed pipe counts as success.
-pub(crate) fn data(text: &str) -> Result<(), Failure> {
-    verbatim(&plain_output(text))
+pub(crate) fn print_data(text: &str) -> Result<(), Failure> {
+    print_verbatim(&plain_output(text))
 }
 
-/// Like [`data`], without escaping anything: for SQL, and for text with colours whose parts are [plain](plain_text).
-pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
+/// Like [`print_data`], without escaping anything: for SQL, and for text with colours whose parts are
+/// [plain](plain_text).
+pub(crate) fn print_verbatim(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -63,17 +64,17 @@ pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Writes a remark for a person to standard error.
-pub(crate) fn note(text: &str) {
-    verbatim_note(&plain_output(text));
+/// Writes a human-readable remark to standard error.
+pub(crate) fn print_note(text: &str) {
+    print_note_verbatim(&plain_output(text));
 }
 
-fn verbatim_note(text: &str) {
-    // In one piece, so that a progress bar can make room for it. A failure to write cannot be reported anywhere.
+fn print_note_verbatim(text: &str) {
+    // Write it in one call, so that the progress bar is hidden only once. A write error cannot be reported anywhere.
     let _ = Stderr.write_all(format!("{text}\n").as_bytes());
 }
 
-/// Prints the outcome of a command and returns how the process ends.
+/// Prints the errors of a failed command, and returns the process's exit code.
 pub(crate) fn outcome(result: Result<ExitCode, Failure>) -> ExitCode {
     let failure = match result {
         Ok(code) => return code,
@@ -82,12 +83,12 @@ pub(crate) fn outcome(result: Result<ExitCode, Failure>) -> ExitCode {
     let style = Style::of(&io::stderr());
     let texts: Vec<String> = failure.faults.iter().map(|fault| fault_text(fault, style)).collect();
     if !texts.is_empty() {
-        verbatim_note(texts.join("\n").trim_end());
+        print_note_verbatim(texts.join("\n").trim_end());
     }
     failure.exit.into()
 }
 
-/// Writes a fault as `error:`, `cause:` and `hint:` lines.
+/// Formats a fault as `error:`, `cause:` and `hint:` lines.
 pub(crate) fn fault_text(fault: &Fault, style: Style) -> String {
     let mut text = format!("{} {} [{}]\n", style.red("error:"), plain_text(&fault.message), fault.code);
     for cause in fault.causes() {
@@ -99,20 +100,20 @@ pub(crate) fn fault_text(fault: &Fault, style: Style) -> String {
     text
 }
 
-/// Whether what is printed carries colour.
+/// Whether output is coloured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Style {
     /// No escape codes.
     Plain,
-    /// Escape codes of a terminal.
+    /// ANSI escape codes.
     Colour,
 }
 
 impl Style {
     /// Colour only for a terminal, and only where `NO_COLOR` is not set (no-color.org).
     pub(crate) fn of(stream: &impl IsTerminal) -> Self {
-        let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        if stream.is_terminal() && !refused { Self::Colour } else { Self::Plain }
+        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        if stream.is_terminal() && !no_color { Self::Colour } else { Self::Plain }
     }
 
     /// Colours an error.
@@ -143,13 +144,13 @@ impl Style {
     }
 }
 
-/// Aligns rows of cells into columns with two spaces between them. The cells may be text of users.
+/// Aligns rows of cells into columns separated by two spaces. Cells are escaped, so they may contain user data.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| plain_text(cell)).collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let lengths = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
-        lengths.filter(|length| *length <= WIDEST_COLUMN).max()
+        lengths.filter(|length| *length <= MAX_COLUMN_WIDTH).max()
     };
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
     let mut text = String::new();
@@ -161,24 +162,24 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Writes a table with a head and one row for each item.
-pub(crate) fn table_of<T, const N: usize>(head: [&str; N], items: &[T], row: impl Fn(&T) -> [String; N]) -> String {
+/// Formats a table with a header and one row for each item.
+pub(crate) fn table_of<T, const N: usize>(header: [&str; N], items: &[T], row: impl Fn(&T) -> [String; N]) -> String {
     let rows = items.iter().map(|item| row(item).to_vec());
-    table(&[head.map(str::to_owned).to_vec()].into_iter().chain(rows).collect::<Vec<_>>())
+    table(&[header.map(str::to_owned).to_vec()].into_iter().chain(rows).collect::<Vec<_>>())
 }
 
-/// Like [`table_of`], but an empty list has no head.
-pub(crate) fn list_of<T, const N: usize>(head: [&str; N], items: &[T], row: impl Fn(&T) -> [String; N]) -> String {
-    if items.is_empty() { String::new() } else { table_of(head, items, row) }
+/// Like [`table_of`], but returns an empty string if there are no items.
+pub(crate) fn list_of<T, const N: usize>(header: [&str; N], items: &[T], row: impl Fn(&T) -> [String; N]) -> String {
+    if items.is_empty() { String::new() } else { table_of(header, items, row) }
 }
 
-/// Writes lines of a name and a value, with the values aligned.
-pub(crate) fn lines<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> String {
+/// Formats lines of a label and a value, with the values aligned.
+pub(crate) fn labelled_lines<'a>(lines: impl IntoIterator<Item = (&'a str, String)>) -> String {
     table(&lines.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect::<Vec<_>>())
 }
 
-/// Writes a value as in JSON, but a text without quotes, and a missing value as `-`.
-pub(crate) fn word(value: &impl Serialize) -> String {
+/// Formats a value as JSON, except that a string has no quotes and a missing value is `-`.
+pub(crate) fn value_text(value: &impl Serialize) -> String {
     match ExactJson::of(value) {
         ExactJson::Null => "-".to_owned(),
         ExactJson::Text(text) => text,

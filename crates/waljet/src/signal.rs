@@ -1,5 +1,8 @@
-//! SIGTERM, SIGINT and SIGQUIT: the first signal drains, the second aborts. SIGHUP, SIGUSR1 and SIGUSR2 do not stop the
-//! process, because tools send them when they rotate logs or renew certificates. The standard library ignores SIGPIPE.
+//! Signal handling for graceful shutdown. The first SIGTERM, SIGINT or SIGQUIT starts draining, and a second one
+//! aborts.
+//!
+//! SIGHUP, SIGUSR1 and SIGUSR2 do not stop the process, because tools send them when they rotate logs or renew
+//! certificates. The standard library ignores SIGPIPE.
 
 use std::io::{self, IsTerminal};
 
@@ -14,7 +17,7 @@ use waljet_job::{Phase, Shutdown, Trigger, halt};
 pub(crate) enum RepeatedSigterm {
     #[default]
     Aborts,
-    /// Platforms repeat the signal, and an abort would kill the user's running handlers.
+    /// Ignore it: hosting platforms repeat the signal, and aborting would kill the user's running handlers.
     IsIgnored,
 }
 
@@ -25,14 +28,14 @@ pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
     let mut terminate = install(SignalKind::terminate())?;
     let (mut interrupt, mut quit) = (install(SignalKind::interrupt())?, install(SignalKind::quit())?);
     let mut hangup = install(SignalKind::hangup())?;
-    let (mut first, mut second) = (install(SignalKind::user_defined1())?, install(SignalKind::user_defined2())?);
+    let (mut sigusr1, mut sigusr2) = (install(SignalKind::user_defined1())?, install(SignalKind::user_defined2())?);
     let had_terminal = has_terminal();
     let (trigger, shutdown) = Trigger::new();
     let state = shutdown.clone();
     let aborting = if repeated == RepeatedSigterm::Aborts { "a second signal" } else { "Ctrl-C" };
     tokio::spawn(async move {
         loop {
-            let (name, ends) = tokio::select! {
+            let (name, stops_process) = tokio::select! {
                 _ = terminate.recv() => {
                     if repeated == RepeatedSigterm::IsIgnored && state.has_begun() {
                         tracing::info!(signal = "SIGTERM", "still draining; {aborting} aborts");
@@ -44,11 +47,11 @@ pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
                 _ = quit.recv() => ("SIGQUIT", true),
                 // SIGHUP is also sent when the terminal is closed. Then the user has left, and the process stops.
                 _ = hangup.recv() => ("SIGHUP", had_terminal && !has_terminal()),
-                _ = first.recv() => ("SIGUSR1", false),
-                _ = second.recv() => ("SIGUSR2", false),
+                _ = sigusr1.recv() => ("SIGUSR1", false),
+                _ = sigusr2.recv() => ("SIGUSR2", false),
             };
-            if !ends {
-                tracing::info!(signal = name, "{NOTHING_TO_DO}");
+            if !stops_process {
+                tracing::info!(signal = name, "{SIGNAL_IGNORED}");
                 continue;
             }
             match trigger.advance() {
@@ -60,9 +63,9 @@ pub(crate) fn listen(repeated: RepeatedSigterm) -> Result<Shutdown, Fault> {
     Ok(shutdown)
 }
 
-/// Explains why a signal to reload needs no action.
-const NOTHING_TO_DO: &str = "signal ignored: certificates and files with secrets are read again at each connection, \
-                             the log goes to standard error, and other settings need a restart";
+/// The log message for a reload signal, which explains why no action is needed.
+const SIGNAL_IGNORED: &str = "signal ignored: certificates and secret files are reread for each connection, the log \
+    goes to standard error, and other settings need a restart";
 
 /// Returns whether the process is connected to a terminal that is still open.
 fn has_terminal() -> bool {

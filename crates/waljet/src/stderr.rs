@@ -1,4 +1,4 @@
-//! Standard error, shared by lines of text and a progress bar.
+//! A writer for standard error that keeps lines of text and the progress bar from overwriting each other.
 
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
@@ -6,11 +6,11 @@ use std::sync::{Mutex, PoisonError};
 use indicatif::{ProgressBar, WeakProgressBar};
 
 /// The bar that is on the terminal, if there is one.
-static SHOWN: Mutex<Option<WeakProgressBar>> = Mutex::new(None);
+static ACTIVE_BAR: Mutex<Option<WeakProgressBar>> = Mutex::new(None);
 
 /// Registers a bar, so that lines do not overwrite it while it exists.
 pub(crate) fn share_with(bar: &ProgressBar) {
-    *SHOWN.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
+    *ACTIVE_BAR.lock().unwrap_or_else(PoisonError::into_inner) = Some(bar.downgrade());
 }
 
 /// A writer to standard error that hides the progress bar during each write.
@@ -19,7 +19,8 @@ pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        let shown = SHOWN.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(WeakProgressBar::upgrade);
+        let shown =
+            ACTIVE_BAR.lock().unwrap_or_else(PoisonError::into_inner).as_ref().and_then(WeakProgressBar::upgrade);
         match shown {
             Some(bar) => bar.suspend(|| io::stderr().write(text)),
             None => io::stderr().write(text),

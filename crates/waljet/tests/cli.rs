@@ -1,4 +1,4 @@
-//! The program as a script sees it: its output and its exit codes. No server runs.
+//! Tests the binary as a script sees it: its output and its exit codes. No server is running.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 
 use std::collections::BTreeSet;
@@ -11,35 +11,35 @@ use std::time::Duration;
 
 /// Ports on which nothing listens. A port that was just bound and released is not safe: another process may have it by
 /// now, or a connection to it may connect to itself.
-const CLOSED: [u16; 2] = [1, 2];
+const CLOSED_PORTS: [u16; 2] = [1, 2];
 
-/// Makes a command in an empty folder, with an empty environment.
+/// Builds a command that runs in an empty directory, with an empty environment.
 fn waljet(args: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_waljet"));
     command.args(args.split_whitespace()).current_dir(env!("CARGO_TARGET_TMPDIR")).env_clear();
     command
 }
 
-/// Makes an empty folder.
-fn fresh(name: &str) -> PathBuf {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    let _ = std::fs::remove_dir_all(&folder);
-    std::fs::create_dir_all(&folder).unwrap();
-    folder
+/// Creates an empty directory.
+fn empty_directory(name: &str) -> PathBuf {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let _ = std::fs::remove_dir_all(&directory);
+    std::fs::create_dir_all(&directory).unwrap();
+    directory
 }
 
-/// Configures a command by its environment alone, with servers that are not there.
+/// Builds a command that is configured only through its environment, with unreachable servers.
 fn unreachable(args: &str) -> Command {
     let mut command = waljet(args);
     command
-        .env("WALJET_POSTGRES__URL", format!("postgres://app:hunter2@127.0.0.1:{}/shop", CLOSED[0]))
-        .env("WALJET_NATS__URL", format!("nats://app:hunter2@127.0.0.1:{}", CLOSED[1]))
+        .env("WALJET_POSTGRES__URL", format!("postgres://app:hunter2@127.0.0.1:{}/shop", CLOSED_PORTS[0]))
+        .env("WALJET_NATS__URL", format!("nats://app:hunter2@127.0.0.1:{}", CLOSED_PORTS[1]))
         .env("WALJET_ADMIN__LISTEN", "off");
     command
 }
 
 /// Returns the exit code, standard output and standard error.
-fn ended(command: &mut Command) -> (i32, String, String) {
+fn run_to_exit(command: &mut Command) -> (i32, String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();
     (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
@@ -47,19 +47,19 @@ fn ended(command: &mut Command) -> (i32, String, String) {
 #[test]
 fn the_version_is_data() {
     let version = format!("waljet {}\n", env!("CARGO_PKG_VERSION"));
-    assert_eq!(ended(&mut waljet("version")), (0, version.clone(), String::new()));
-    assert_eq!(ended(&mut waljet("--version")), (0, version, String::new()));
+    assert_eq!(run_to_exit(&mut waljet("version")), (0, version.clone(), String::new()));
+    assert_eq!(run_to_exit(&mut waljet("--version")), (0, version, String::new()));
 }
 
 #[test]
 fn the_help_fits_one_screen_and_names_each_command() {
-    let (code, help, _) = ended(&mut waljet("--help"));
+    let (code, help, _) = run_to_exit(&mut waljet("--help"));
     assert!(code == 0 && help.lines().count() < 24 && help.lines().all(|line| line.len() < 80), "{help}");
     let described = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let listed = help.lines().filter_map(|line| line.split_once(":  ")).flat_map(|(_, names)| names.trim().split(", "));
     let named: BTreeSet<&str> = described.chain(listed).collect();
 
-    let (_, reference, _) = ended(&mut waljet("docs cli"));
+    let (_, reference, _) = run_to_exit(&mut waljet("docs cli"));
     let all = reference.lines().filter_map(|line| line.strip_prefix("## `waljet ")?.strip_suffix('`'));
     let has_demo = Path::new(env!("CARGO_BIN_EXE_waljet")).with_file_name("waljet-demo").exists();
     assert_eq!(named, all.filter(|name| has_demo || *name != "demo").collect());
@@ -68,7 +68,7 @@ fn the_help_fits_one_screen_and_names_each_command() {
 #[test]
 fn a_wrong_command_line_is_usage() {
     for args in ["", "frobnicate", "slot advance", "slot advance --to nowhere", "run --frobnicate"] {
-        let (code, out, err) = ended(&mut waljet(args));
+        let (code, out, err) = run_to_exit(&mut waljet(args));
         assert_eq!((code, out.as_str()), (2, ""), "{args}: {err}");
         assert!(err.contains("Usage: waljet") || err.contains("error: "), "{args}: {err}");
     }
@@ -81,7 +81,7 @@ fn all_faults_of_the_configuration_are_reported_at_once_and_end_with_2() {
         .env("WALJET_POSTGRES__SLTO", "a")
         .env("WALJET_WINDOW__MAX_EVENTS", "0")
         .env("WALJET_OUTBOX__MESSAGE_PREFIX", "waljet");
-    let (code, out, err) = ended(&mut command);
+    let (code, out, err) = run_to_exit(&mut command);
     assert_eq!((code, out.as_str()), (2, ""));
     for part in [
         "WALJET_POSTGRES__SLTO: no such key [config-unknown-key]\nhint: did you mean WALJET_POSTGRES__SLOT?",
@@ -97,12 +97,13 @@ fn all_faults_of_the_configuration_are_reported_at_once_and_end_with_2() {
 #[test]
 fn every_command_that_needs_a_configuration_ends_with_2_without_one() {
     for args in ["run", "init", "check", "status", "slot show", "config validate"] {
-        let (code, out, err) = ended(&mut waljet(args));
+        let (code, out, err) = run_to_exit(&mut waljet(args));
         assert_eq!((code, out.as_str()), (2, ""), "{args}: {err}");
         assert!(
             err.contains(
-                "error: postgres.url is not set: where the database is [config-missing]\nhint: there is no file "
-            ) && err.contains("waljet.toml: name yours with --config"),
+                "error: postgres.url is not set: it must specify where the database is [config-missing]\nhint: \
+                 there is no file "
+            ) && err.contains("waljet.toml: specify your configuration file with --config"),
             "{err}"
         );
     }
@@ -110,34 +111,34 @@ fn every_command_that_needs_a_configuration_ends_with_2_without_one() {
 
 #[test]
 fn a_file_that_is_named_has_to_be_there() {
-    let (code, _, err) = ended(&mut unreachable("config validate --config nowhere.toml"));
+    let (code, _, err) = run_to_exit(&mut unreachable("config validate --config nowhere.toml"));
     assert_eq!(code, 2);
     assert!(err.contains("\"nowhere.toml\" cannot be read [config-file]\ncause: No such file"), "{err}");
 }
 
 #[test]
 fn the_environment_alone_is_a_configuration() {
-    let (code, out, err) = ended(&mut unreachable("config validate"));
+    let (code, out, err) = run_to_exit(&mut unreachable("config validate"));
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", "the configuration is valid\n"));
 }
 
 #[test]
 fn no_command_shows_a_secret() {
     for args in ["config show", "config show --json", "check", "check --json", "status", "slot show", "init"] {
-        let (_, out, err) = ended(unreachable(args).env("RUST_LOG", "trace"));
+        let (_, out, err) = run_to_exit(unreachable(args).env("RUST_LOG", "trace"));
         assert!(!out.contains("hunter2") && !err.contains("hunter2"), "{args}: {out}{err}");
     }
 }
 
 #[test]
 fn check_ends_with_3_where_no_server_answers_and_names_both() {
-    let (code, out, err) = ended(&mut unreachable("check"));
+    let (code, out, err) = run_to_exit(&mut unreachable("check"));
     assert_eq!((code, err.as_str()), (3, ""));
     assert!(out.contains("FAULT  postgres  connection") && out.contains("[postgres-unreachable]"), "{out}");
     assert!(out.contains("FAULT  nats      nats server") && out.contains("[nats-unreachable]"), "{out}");
     assert!(!out.contains('\u{1b}'), "{out:?}");
 
-    let (code, out, _) = ended(&mut unreachable("check --json"));
+    let (code, out, _) = run_to_exit(&mut unreachable("check --json"));
     let checks: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(code, 3);
     assert_eq!(checks[0]["end"], "postgres");
@@ -147,7 +148,7 @@ fn check_ends_with_3_where_no_server_answers_and_names_both() {
 
 #[test]
 fn status_says_what_it_could_not_ask_and_ends_with_1() {
-    let (code, out, err) = ended(&mut unreachable("status"));
+    let (code, out, err) = run_to_exit(&mut unreachable("status"));
     assert_eq!(code, 1);
     assert!(out.starts_with("from    the servers, since admin.listen is \"off\"\n"), "{out}");
     assert!(err.contains("[postgres-unreachable]") && err.contains("[nats-unreachable]"), "{err}");
@@ -155,7 +156,7 @@ fn status_says_what_it_could_not_ask_and_ends_with_1() {
 
 #[test]
 fn what_init_would_do_is_printed_without_a_server() {
-    let (code, out, err) = ended(&mut unreachable("init --print --partitioned"));
+    let (code, out, err) = run_to_exit(&mut unreachable("init --print --partitioned"));
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.contains("PARTITION BY RANGE"), "{out}");
     assert!(out.contains("--   \"name\": \"OUTBOX\""), "{out}");
@@ -164,10 +165,10 @@ fn what_init_would_do_is_printed_without_a_server() {
 #[test]
 fn only_printed_grants_need_to_know_the_database() {
     for args in ["init --print", "init --print --deliver"] {
-        let (code, out, err) = ended(&mut waljet(args));
+        let (code, out, err) = run_to_exit(&mut waljet(args));
         assert_eq!((code, err.as_str()), (0, ""), "{args}");
-        assert_eq!(out, ended(&mut unreachable(args)).1, "{args}");
-        let (code, _, err) = ended(&mut waljet(&format!("{args} --grant-to relay")));
+        assert_eq!(out, run_to_exit(&mut unreachable(args)).1, "{args}");
+        let (code, _, err) = run_to_exit(&mut waljet(&format!("{args} --grant-to relay")));
         assert!(code == 2 && err.contains("postgres.url is not set"), "{args}: {err}");
     }
 }
@@ -176,7 +177,7 @@ fn only_printed_grants_need_to_know_the_database() {
 fn run_names_an_address_that_is_taken() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let (code, _, err) = ended(unreachable("run").env("WALJET_ADMIN__LISTEN", &address));
+    let (code, _, err) = run_to_exit(unreachable("run").env("WALJET_ADMIN__LISTEN", &address));
     assert_eq!(code, 1);
     assert!(
         err.contains(&format!("error: could not listen on {address} for the admin endpoint [admin-listen]")),
@@ -195,17 +196,20 @@ fn a_reader_that_has_seen_enough_is_no_failure() {
 
 #[test]
 fn a_probe_without_a_relay_is_a_no() {
-    let port = CLOSED[0];
+    let port = CLOSED_PORTS[0];
     let (code, out, err) =
-        ended(unreachable("status --probe live").env("WALJET_ADMIN__LISTEN", format!("127.0.0.1:{port}")));
+        run_to_exit(unreachable("status --probe live").env("WALJET_ADMIN__LISTEN", format!("127.0.0.1:{port}")));
     assert_eq!((code, err.as_str()), (3, ""));
     assert!(out.starts_with(&format!("no relay answers at 127.0.0.1:{port}: ")), "{out}");
-    assert_eq!(ended(&mut unreachable("status --probe ready")), (3, "admin.listen is \"off\"\n".into(), String::new()));
+    assert_eq!(
+        run_to_exit(&mut unreachable("status --probe ready")),
+        (3, "admin.listen is \"off\"\n".into(), String::new())
+    );
 }
 
 #[test]
 fn systemd_is_notified_that_the_relay_is_up_and_why_nothing_flows() {
-    let socket = fresh("notify").join("socket");
+    let socket = empty_directory("notify").join("socket");
     let systemd = UnixDatagram::bind(&socket).unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut command = unreachable("run");
@@ -227,12 +231,12 @@ fn systemd_is_notified_that_the_relay_is_up_and_why_nothing_flows() {
 
 #[test]
 fn there_is_a_man_page_for_each_command_that_groff_takes_without_a_warning() {
-    let folder = fresh("man");
-    assert_eq!(ended(waljet("docs man").arg(&folder)), (0, String::new(), String::new()));
-    let page = std::fs::read_to_string(folder.join("waljet-dead-letters-retry.1")).unwrap();
-    assert!(page.contains("Try dead letters again"), "{page}");
-    assert!(folder.join("waljet-docs.1").exists());
-    let pages: Vec<PathBuf> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let directory = empty_directory("man");
+    assert_eq!(run_to_exit(waljet("docs man").arg(&directory)), (0, String::new(), String::new()));
+    let page = std::fs::read_to_string(directory.join("waljet-dead-letters-retry.1")).unwrap();
+    assert!(page.contains("Retry dead letters"), "{page}");
+    assert!(directory.join("waljet-docs.1").exists());
+    let pages: Vec<PathBuf> = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     let groff = Command::new("groff").args(["-man", "-ww", "-z"]).args(&pages).output();
     let Ok(Output { status, stderr, .. }) = groff else { return println!("skipped: there is no groff") };
     assert!(status.success() && stderr.is_empty(), "{}", String::from_utf8_lossy(&stderr));
@@ -241,10 +245,10 @@ fn there_is_a_man_page_for_each_command_that_groff_takes_without_a_warning() {
 #[test]
 fn completions_are_scripts_that_know_the_commands() {
     for shell in ["bash", "zsh", "fish"] {
-        let (code, script, err) = ended(waljet("docs completions").arg(shell));
+        let (code, script, err) = run_to_exit(waljet("docs completions").arg(shell));
         assert_eq!((code, err.as_str()), (0, ""));
         assert!(script.contains("dead-letters") && script.contains("probe"), "{shell}");
-        let file = fresh(shell).join("script");
+        let file = empty_directory(shell).join("script");
         std::fs::write(&file, script).unwrap();
         match Command::new(shell).arg("-n").arg(&file).output() {
             Ok(checked) => assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr)),
@@ -255,7 +259,7 @@ fn completions_are_scripts_that_know_the_commands() {
 
 #[test]
 fn whatever_deploys_the_relay_sets_keys_that_there_are() {
-    let (_, keys, _) = ended(&mut unreachable("config show --json"));
+    let (_, keys, _) = run_to_exit(&mut unreachable("config show --json"));
     let keys: serde_json::Value = serde_json::from_str(&keys).unwrap();
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     for file in ["Dockerfile", "docker-compose.yml", "deploy/systemd/waljet.service"] {
@@ -277,9 +281,9 @@ fn whatever_deploys_the_relay_sets_keys_that_there_are() {
 fn each_unit_of_systemd_accepts_the_configuration_of_the_manual_and_has_its_role() {
     let read =
         |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)).unwrap();
-    let (page, folder) = (read("docs/advanced/setup.md"), fresh("systemd"));
+    let (page, directory) = (read("docs/advanced/setup.md"), empty_directory("systemd"));
     let configuration = page.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
-    std::fs::write(folder.join("waljet.toml"), configuration).unwrap();
+    std::fs::write(directory.join("waljet.toml"), configuration).unwrap();
     for (unit, role) in
         [("", None), ("-verify", None), ("-dispatch", Some("dispatcher")), ("-deliver", Some("deliverer"))]
     {
@@ -287,11 +291,11 @@ fn each_unit_of_systemd_accepts_the_configuration_of_the_manual_and_has_its_role
         // The lines in comments are for users to enable.
         let settings = |key| text.lines().filter_map(move |line| line.trim_start_matches(['#', ' ']).strip_prefix(key));
         for credential in settings("LoadCredential=") {
-            std::fs::write(folder.join(credential.split_once(':').unwrap().0), "x".repeat(48)).unwrap();
+            std::fs::write(directory.join(credential.split_once(':').unwrap().0), "x".repeat(48)).unwrap();
         }
         let variables = settings("Environment=").map(|line| line.split_once('=').unwrap());
-        let variables = variables.map(|(name, value)| (name, value.replace("%d", folder.to_str().unwrap())));
-        let (code, out, err) = ended(waljet("config show --json").current_dir(&folder).envs(variables));
+        let variables = variables.map(|(name, value)| (name, value.replace("%d", directory.to_str().unwrap())));
+        let (code, out, err) = run_to_exit(waljet("config show --json").current_dir(&directory).envs(variables));
         assert_eq!(code, 0, "waljet{unit}: {err}");
         let shown: serde_json::Value = serde_json::from_str(&out).unwrap();
         assert_eq!(shown["postgres.user"]["value"].as_str(), role, "waljet{unit}");
@@ -304,12 +308,12 @@ fn the_configuration_for_kubernetes_is_valid() {
     let manifests = std::fs::read_to_string(manifests).unwrap();
     let (_, after) = manifests.split_once("  waljet.toml: |\n").unwrap();
     let (lines, _) = after.split_once("\n---\n").unwrap();
-    let folder = fresh("kubernetes");
+    let directory = empty_directory("kubernetes");
     for secret in ["postgres-password", "nats.creds"] {
-        std::fs::write(folder.join(secret), "x").unwrap();
+        std::fs::write(directory.join(secret), "x").unwrap();
     }
-    let text = lines.replace("\n    ", "\n").replace("/run/secrets/waljet", folder.to_str().unwrap());
-    std::fs::write(folder.join("waljet.toml"), text.trim_start()).unwrap();
-    let (code, _, err) = ended(waljet("config validate --config").arg(folder.join("waljet.toml")));
+    let text = lines.replace("\n    ", "\n").replace("/run/secrets/waljet", directory.to_str().unwrap());
+    std::fs::write(directory.join("waljet.toml"), text.trim_start()).unwrap();
+    let (code, _, err) = run_to_exit(waljet("config validate --config").arg(directory.join("waljet.toml")));
     assert_eq!(code, 0, "{err}");
 }

@@ -1,4 +1,4 @@
-//! `waljet check`: checks both servers and says what to fix.
+//! `waljet check`: checks the configuration against PostgreSQL and NATS, and prints how to fix each problem.
 
 use std::io;
 
@@ -6,17 +6,17 @@ use clap::Args;
 use waljet_job::{Exit, Failure};
 use waljet_ops::check::{CheckResult, Verdict, check};
 
-use super::run::Part;
-use super::{Global, wait};
+use super::run::CompanionPart;
+use super::{Global, block_on};
 use crate::render::{Style, plain_text, printed, table};
 
 /// Check the configuration against both servers.
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// Also check what these parts of `waljet run --with` need. The parts that a running relay has are checked without
-    /// this flag, too
+    /// Include the requirements of these `waljet run --with` components. The components of a running relay are always
+    /// checked
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-    pub(super) with: Vec<Part>,
+    pub(super) with: Vec<CompanionPart>,
     /// Print JSON: an array with an object for each check
     #[arg(long)]
     json: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Check {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Check) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    global.print(wait(check(&config, Part::all(&args.with)))?, args.json, |checks| {
+    global.print(block_on(check(&config, CompanionPart::all(&args.with)))?, args.json, |checks| {
         text(&checks.results, Style::of(&io::stdout())) + &printed(&checks.summary)
     })
 }

@@ -1,4 +1,4 @@
-//! `waljet config`: detects, shows or validates a configuration, lists all keys, or prints the permissions in NATS.
+//! `waljet config`: generates, shows or validates a configuration, lists all keys, or prints the NATS permissions.
 
 use clap::{Subcommand, ValueEnum};
 use waljet_config::detected::parse_table;
@@ -8,22 +8,22 @@ use waljet_ops::detect::detect;
 use waljet_ops::nats_permissions::{self, DEFAULT_INBOX, Permissions};
 use waljet_postgres::TableName;
 
-use super::{Global, load, read_quietly, wait};
-use crate::render::{data, note};
+use super::{Global, block_on, load, read_quietly};
+use crate::render::{print_data, print_note};
 
 /// Show, check or explain the configuration.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print a configuration for the outbox table and the stream that you already have; only reads.
+    /// Generate a configuration for your existing outbox table and stream; changes nothing.
     ///
-    /// The command looks at the table's columns, at a sample of its rows, and at the streams in NATS. A comment marks each
-    /// doubt. Standard error shows some rows as messages, and the next commands. With `--slot`, the relay continues
-    /// where the present reader of that slot stops.
+    /// Inspects the table's columns, a sample of its rows, and the streams in NATS. Uncertain settings are marked with
+    /// a comment. Sample messages and the commands to run next go to standard error. With `--slot`, the relay resumes
+    /// where the slot's current reader stops.
     Detect {
-        /// An outbox table, as schema.name; repeat the flag for several [default: the only one that looks like an outbox]
+        /// An outbox table, as schema.name; may be repeated [default: the only table that looks like an outbox]
         #[arg(long, value_name = "NAME", value_parser = table)]
         table: Vec<TableName>,
-        /// Print JSON: the configuration, its doubts, the messages and the next commands
+        /// Print JSON: the configuration, its uncertain settings, the sample messages and the next commands
         #[arg(long)]
         json: bool,
     },
@@ -33,30 +33,30 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Check the configuration and report all faults; connects to nothing
+    /// Validate the configuration and report all errors, without connecting to any server
     Validate,
     /// Print all keys as Markdown
     Reference,
-    /// Print the permissions that this configuration needs, for a user in the configuration of nats-server
+    /// Print the NATS permissions that this configuration needs, in the syntax of the nats-server configuration file
     NatsPermissions {
-        /// Whose permissions to print: `process` for all processes and commands of waljet, `worker` for your workers
+        /// Whose permissions to print: `process` for all waljet processes and commands, `worker` for your workers
         #[arg(long = "for", value_name = "USER", default_value = "process")]
-        user: User,
+        user: NatsUser,
         /// The inbox prefix that your workers set in their NATS client
         #[arg(long, value_name = "PREFIX", default_value = DEFAULT_INBOX, value_parser = inbox_prefix)]
         worker_inbox: String,
-        /// Print JSON: an object with the lists publish and subscribe
+        /// Print JSON: an object with the publish and subscribe lists
         #[arg(long)]
         json: bool,
     },
 }
 
-/// Who logs in to NATS.
+/// The kind of NATS user to print permissions for.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum User {
-    /// Relay, dispatcher, deliverer, init and the commands of an operator
+pub(crate) enum NatsUser {
+    /// The relay, dispatcher, deliverer, init and operator commands
     Process,
-    /// The workers of the service
+    /// Your workers
     Worker,
 }
 
@@ -73,31 +73,35 @@ fn inbox_prefix(text: &str) -> Result<String, &'static str> {
 pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     match command {
         Command::Detect { table, json } => {
-            let choice = wait(global.settle(read_quietly(global.inputs())?))?;
-            return global.print(wait(detect(&choice, table))?, *json, |detected| detected.config.clone());
+            let choice = block_on(global.resolve_servers(read_quietly(global.inputs())?))?;
+            return global.print(block_on(detect(&choice, table))?, *json, |detected| detected.config.clone());
         }
         Command::Show { json } => {
-            // The values are of use even if they are wrong, or if a server does not answer.
-            let choice = read_quietly(global.inputs()).and_then(|choice| wait(global.settle(choice)));
+            // Show the values even if they are invalid, or if a server does not respond.
+            let choice = read_quietly(global.inputs()).and_then(|choice| block_on(global.resolve_servers(choice)));
             let inputs = choice.map_or_else(|_| global.inputs(), |choice| choice.inputs);
             let (effective, _) = read(&inputs);
-            data(&if *json { show_json(&effective) } else { show(&effective) })?;
+            print_data(&if *json { show_json(&effective) } else { show(&effective) })?;
             // An invalid value is shown as if it were not set, so its error must be reported, too.
             load(&inputs)?;
         }
         Command::Validate => {
-            // An installation may keep its servers, and then ignores a wrong variable for others.
+            // An existing installation may have recorded its servers, and then ignores an invalid variable for other
+            // ones.
             read_quietly(global.inputs())?;
             for fault in load(&global.inputs()).err().into_iter().flat_map(|failure| failure.faults) {
-                note(&format!("warning: only an existing installation can ignore this: {}", fault.summary()));
+                print_note(&format!(
+                    "warning: only an existing installation can ignore this error: {}",
+                    fault.summary()
+                ));
             }
-            note("the configuration is valid");
+            print_note("the configuration is valid");
         }
-        Command::Reference => data(&reference())?,
+        Command::Reference => print_data(&reference())?,
         Command::NatsPermissions { user, worker_inbox, json } => {
             let permissions = match user {
-                User::Process => nats_permissions::of_process(&read_quietly(global.inputs())?.config, worker_inbox),
-                User::Worker => nats_permissions::of_worker(worker_inbox),
+                NatsUser::Process => nats_permissions::of_process(&read_quietly(global.inputs())?.config, worker_inbox),
+                NatsUser::Worker => nats_permissions::of_worker(worker_inbox),
             };
             return global.print(permissions, *json, Permissions::server_configuration);
         }

@@ -1,4 +1,4 @@
-//! `waljet consumers`: list and change the consumers of workers and of the crate `waljet-consumer`.
+//! `waljet consumers`: lists and changes the consumers that use workers or the `waljet-consumer` crate.
 
 use std::time::Duration;
 
@@ -13,18 +13,17 @@ use waljet_ops::consumers::{
 };
 use waljet_ops::servers::Access;
 
-use super::{Global, caller, effect, read_quietly, time, wait};
-use crate::render::{lines, list_of, word};
+use super::{Global, block_on, caller, effect, read_quietly, time};
+use crate::render::{labelled_lines, list_of, value_text};
 
-/// How long `pause` and `resume` wait for the dispatcher. It needs about a second.
-const CONFIRMATION: Duration = Duration::from_secs(10);
+/// How long `pause` and `resume` wait for the dispatcher to confirm the change, which usually takes about a second.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lists consumers, unless a command follows.
+/// Lists consumers, unless a subcommand follows.
 #[derive(Debug, Args)]
 pub(crate) struct Consumers {
-    /// The database of the consumers, as a URL. Without this flag, the command looks in the databases of
-    /// `consumers.databases` and `dispatch.databases`. If `dispatch.databases` is not set, `postgres.url` takes its
-    /// place [default: from the configuration]
+    /// The URL of the consumers' database. Without this flag, the command searches `consumers.databases` and
+    /// `dispatch.databases`, using `postgres.url` if `dispatch.databases` is not set [default: from the configuration]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
     /// Print JSON
@@ -36,51 +35,50 @@ pub(crate) struct Consumers {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the consumers, which is also what happens without a command
+    /// List the consumers (the default)
     List,
-    /// Pause a consumer, or only one event type, so that its workers get no more of these events; a restart does not
-    /// end the pause
-    Pause(Types),
-    /// End the pause of a consumer or of one event type, and retry its failed events at once
-    Resume(Types),
-    /// Give a consumer the earlier events of a type that it has passed over, because the handler came later; no effect
-    /// is repeated
+    /// Stop sending a consumer's workers all events, or events of one type; the pause persists across restarts
+    Pause(PauseArgs),
+    /// Resume a paused consumer or event type, and retry its failed events immediately
+    Resume(PauseArgs),
+    /// Process past events of a type that the consumer skipped because it had no handler for them; no event is
+    /// processed twice
     Backfill {
         #[command(flatten)]
-        consumer: Named,
+        consumer: ConsumerArgs,
         /// The event type, or a pattern such as 'order.*'
         #[arg(value_name = "TYPE")]
         pattern: String,
-        /// Only the events that were committed since this time: RFC 3339, or how long ago, such as 10m. Events from
-        /// before an upgrade can be in doubt, and then come only with this flag
+        /// Only events committed since this time: RFC 3339, or how long ago, such as 10m. For events from before an
+        /// upgrade, it may be unknown whether they were processed; those events are included only with this flag
         #[arg(long, value_name = "TIME", value_parser = time)]
         since: Option<Timestamp>,
     },
-    /// Let a consumer process earlier events again, which repeats their effects; the service can keep running
+    /// Make a consumer reprocess past events, which repeats their effects; the service can keep running
     Rewind {
-        /// Process all events again that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
+        /// Reprocess all events that the stream has stored since this time: RFC 3339, or how long ago, such as 10m
         #[arg(long, value_name = "TIME", value_parser = time)]
         since: Timestamp,
-        /// Also process events from before the workers first declared a handler for their type, for example to build a
-        /// read model
+        /// Include events from before the workers first declared a handler for their type, for example to build a read
+        /// model
         #[arg(long)]
         before_declaration: bool,
         #[command(flatten)]
-        consumer: Named,
+        consumer: ConsumerArgs,
     },
-    /// Let the workers of a consumer read another stream; the service can keep running
+    /// Switch a consumer's workers to another stream; the service can keep running
     Move {
         /// The stream that the consumer reads after the move
         #[arg(long, value_name = "STREAM")]
         stream: String,
-        /// Begin with the events that the new stream has stored since this time: RFC 3339, or how long ago, such as
-        /// 10m. Without this flag, the consumer begins with the stream's first event
+        /// Start with the events that the new stream has stored since this time: RFC 3339, or how long ago, such as
+        /// 10m. Without this flag, the consumer starts at the stream's first event
         #[arg(long, value_name = "TIME", value_parser = time)]
         since: Option<Timestamp>,
         #[command(flatten)]
-        consumer: Named,
+        consumer: ConsumerArgs,
     },
-    /// Let only one PostgreSQL role and its members run the workers of a consumer
+    /// Restrict a consumer so that only one PostgreSQL role and its members can run its workers
     Bind {
         /// The name of the consumer
         #[arg(value_name = "NAME")]
@@ -88,59 +86,57 @@ enum Command {
         /// The role in the consumer's database
         #[arg(value_name = "ROLE", required_unless_present = "none")]
         role: Option<String>,
-        /// Remove the binding, so that every role with the privileges of a worker may run this consumer
+        /// Remove the restriction, so that any role with worker privileges can run this consumer
         #[arg(long, conflicts_with = "role")]
         none: bool,
     },
-    /// Give a consumer another name, before you deploy workers with that name; the old one remains an alias
+    /// Rename a consumer, before you deploy workers that use the new name; the old name remains as an alias
     Rename {
-        /// The name of the consumer
+        /// The consumer's current name
         #[arg(value_name = "OLD")]
         old: String,
-        /// Its new name, which no other consumer may have
+        /// The new name, which must not be in use by another consumer
         #[arg(value_name = "NEW")]
         new: String,
         /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
-    /// Remove a consumer with its position, its waiting events and its dead letters
-    Remove(Named),
-    /// Let the workers of a consumer continue after a gap: the stream has lost events that the consumer had not read
+    /// Remove a consumer, including its position, pending events and dead letters
+    Remove(ConsumerArgs),
+    /// Resume a consumer that stopped because the stream lost events before the consumer read them (a gap)
     AcceptGap {
-        /// Process the events that `waljet replay` published again under this name; workers ignore other replays. May
-        /// be given several times
+        /// Process the events of the `waljet replay` run with this name; workers ignore other replays. May be repeated
         #[arg(long, value_name = "RUN")]
         replay: Vec<String>,
-        /// Use this if the consumer has stopped with `consumer-type-unsure` and its database was restored. That error
-        /// means that workers declared an unknown event type right after a restart of the database, so the type is
-        /// either new or was lost in a restore. With this flag, the consumer processes the earlier events of this type
-        /// in the stream. If the type is new, leave out the flag, and the consumer skips these events
+        /// Use this if the consumer stopped with `consumer-type-unsure` and its database was restored from a backup.
+        /// The error means that workers declared an unknown event type right after a database restart, so the type is
+        /// either new or was lost in a restore. With this flag, the consumer processes the earlier events of the type
+        /// that are in the stream. If the type is new, omit the flag, and the consumer skips those events
         #[arg(long)]
         restored: bool,
         #[command(flatten)]
-        consumer: Named,
+        consumer: ConsumerArgs,
     },
-    /// Give up the events of one type that wait for a consumer now, in the stream and in the database; later events and
-    /// dead letters stay
+    /// Skip a consumer's currently pending events of one type, in both the stream and the database; later events and
+    /// dead letters are not affected
     Skip {
         #[command(flatten)]
-        consumer: Named,
+        consumer: ConsumerArgs,
         /// The event type, or a pattern such as 'newsletter.*'
         #[arg(value_name = "TYPE")]
         pattern: String,
         /// Only the events of this tenant
         #[arg(long, value_name = "TENANT")]
         tenant: Option<String>,
-        /// Why the events are given up; `waljet trace` shows it. Required with --yes
+        /// Why the events are skipped; shown by `waljet trace`. Required with --yes
         #[arg(long, value_name = "TEXT", required_if_eq("yes", "true"))]
         reason: Option<String>,
     },
-    /// Remove an event type from a consumer: its workers get no more events of this type, and waiting events are
-    /// skipped
+    /// Unsubscribe a consumer from an event type, and skip its pending events of that type
     DropType {
         #[command(flatten)]
-        consumer: Named,
+        consumer: ConsumerArgs,
         /// The event type or pattern, exactly as the workers declared it
         #[arg(value_name = "TYPE")]
         pattern: String,
@@ -148,7 +144,7 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct Named {
+struct ConsumerArgs {
     /// The name of the consumer
     #[arg(value_name = "NAME")]
     name: String,
@@ -158,7 +154,7 @@ struct Named {
 }
 
 #[derive(Debug, Args)]
-struct Types {
+struct PauseArgs {
     /// The name of the consumer
     #[arg(value_name = "NAME")]
     name: String,
@@ -167,9 +163,9 @@ struct Types {
     pattern: Option<String>,
 }
 
-impl Types {
+impl PauseArgs {
     fn request(&self) -> PauseRequest<'_> {
-        PauseRequest { name: &self.name, pattern: self.pattern.as_deref(), patience: CONFIRMATION }
+        PauseRequest { name: &self.name, pattern: self.pattern.as_deref(), patience: CONFIRMATION_TIMEOUT }
     }
 }
 
@@ -193,63 +189,74 @@ impl Consumers {
 pub(crate) fn run(global: &Global, args: &Consumers) -> Result<Exit, Failure> {
     let (config, consumers) = load(global, args.database.as_deref())?;
     match &args.command {
-        None | Some(Command::List) if args.database.is_none() => {
-            global
-                .print(wait(waljet_ops::durable::add_to(wait(consumers.list())?, &config))?, args.json, |all| list(all))
+        None | Some(Command::List) if args.database.is_none() => global.print(
+            block_on(waljet_ops::durable::add_to(block_on(consumers.list())?, &config))?,
+            args.json,
+            |all| list(all),
+        ),
+        None | Some(Command::List) => global.print(block_on(consumers.list())?, args.json, |all| list(all)),
+        Some(Command::Pause(types)) => global.print(block_on(consumers.pause(types.request()))?, args.json, pause_text),
+        Some(Command::Resume(types)) => {
+            global.print(block_on(consumers.resume(types.request()))?, args.json, pause_text)
         }
-        None | Some(Command::List) => global.print(wait(consumers.list())?, args.json, |all| list(all)),
-        Some(Command::Pause(types)) => global.print(wait(consumers.pause(types.request()))?, args.json, pauses),
-        Some(Command::Resume(types)) => global.print(wait(consumers.resume(types.request()))?, args.json, pauses),
-        Some(Command::Backfill { consumer: Named { name, yes }, pattern, since }) => {
+        Some(Command::Backfill { consumer: ConsumerArgs { name, yes }, pattern, since }) => {
             let request = BackfillRequest { name, pattern, since: *since };
-            global.print(wait(consumers.backfill(request, effect(*yes), &global.terminal()))?, args.json, backfill)
+            global.print(block_on(consumers.backfill(request, effect(*yes), &global.terminal()))?, args.json, backfill)
         }
-        Some(Command::Rewind { since, before_declaration, consumer: Named { name, yes } }) => {
+        Some(Command::Rewind { since, before_declaration, consumer: ConsumerArgs { name, yes } }) => {
             let request = RewindRequest { name, since: *since, before_declaration: *before_declaration };
-            global.print(wait(consumers.rewind(request, effect(*yes), &global.terminal()))?, args.json, rewind)
+            global.print(block_on(consumers.rewind(request, effect(*yes), &global.terminal()))?, args.json, rewind)
         }
-        Some(Command::Move { stream, since, consumer: Named { name, yes } }) => {
+        Some(Command::Move { stream, since, consumer: ConsumerArgs { name, yes } }) => {
             let request = MoveRequest { name, stream, since: *since };
-            global.print(wait(consumers.move_to(request, effect(*yes), &global.terminal()))?, args.json, move_to)
+            global.print(block_on(consumers.move_to(request, effect(*yes), &global.terminal()))?, args.json, move_to)
         }
         Some(Command::Bind { name, role, .. }) => {
-            global.print(wait(consumers.bind(name, role.as_deref()))?, args.json, |of| {
+            global.print(block_on(consumers.bind(name, role.as_deref()))?, args.json, |of| {
                 let role = of
                     .role
                     .as_ref()
                     .map_or("every role of a worker".to_owned(), |role| format!("{role}, and its members"));
-                lines([("consumer", of.name.clone()), ("may work", role)])
+                labelled_lines([("consumer", of.name.clone()), ("may work", role)])
             })
         }
         Some(Command::Rename { old, new, yes }) => {
-            global.print(wait(consumers.rename(old, new, effect(*yes)))?, args.json, |of| {
-                lines([(if of.renamed { "renamed to" } else { "new name" }, of.to.clone()), ("alias", of.from.clone())])
+            global.print(block_on(consumers.rename(old, new, effect(*yes)))?, args.json, |of| {
+                labelled_lines([
+                    (if of.renamed { "renamed to" } else { "new name" }, of.to.clone()),
+                    ("alias", of.from.clone()),
+                ])
             })
         }
-        Some(Command::Remove(Named { name, yes })) => {
-            global.print(wait(consumers.remove(name, effect(*yes)))?, args.json, removal)
+        Some(Command::Remove(ConsumerArgs { name, yes })) => {
+            global.print(block_on(consumers.remove(name, effect(*yes)))?, args.json, removal_text)
         }
-        Some(Command::AcceptGap { replay, restored, consumer: Named { name, yes } }) => {
+        Some(Command::AcceptGap { replay, restored, consumer: ConsumerArgs { name, yes } }) => {
             let decision = GapDecision { name, replays: replay, was_restored: *restored };
-            global.print(wait(consumers.accept_gap(decision, effect(*yes)))?, args.json, |of| {
-                lines([("consumer", of.name.clone()), (if of.accepted { "accepted" } else { "gap" }, of.gap.clone())])
+            global.print(block_on(consumers.accept_gap(decision, effect(*yes)))?, args.json, |of| {
+                labelled_lines([
+                    ("consumer", of.name.clone()),
+                    (if of.accepted { "accepted" } else { "gap" }, of.gap.clone()),
+                ])
             })
         }
-        Some(Command::Skip { consumer: Named { name, yes }, pattern, tenant, reason }) => {
+        Some(Command::Skip { consumer: ConsumerArgs { name, yes }, pattern, tenant, reason }) => {
             let caller = Caller { reason: reason.clone(), ..caller() };
             let request = SkipRequest { name, pattern, tenant: tenant.as_deref(), caller };
-            global.print(wait(consumers.skip(request, effect(*yes)))?, args.json, |of| {
+            global.print(block_on(consumers.skip(request, effect(*yes)))?, args.json, |of| {
                 let events = (if of.skipped { "skipped" } else { "waiting" }, format!("{} events", of.events));
                 let rows = [("consumer", of.name.clone()), ("type", of.pattern.clone())].into_iter();
-                lines(rows.chain(of.tenant.clone().map(|id| ("tenant", id))).chain([events]).chain(timers(of.timers)))
+                labelled_lines(
+                    rows.chain(of.tenant.clone().map(|id| ("tenant", id))).chain([events]).chain(timers(of.timers)),
+                )
             })
         }
-        Some(Command::DropType { consumer: Named { name, yes }, pattern }) => {
-            global.print(wait(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
+        Some(Command::DropType { consumer: ConsumerArgs { name, yes }, pattern }) => {
+            global.print(block_on(consumers.drop_type(name, pattern, effect(*yes)))?, args.json, |of| {
                 let dropped = (if of.dropped { "dropped" } else { "type" }, of.pattern.clone());
                 let rows = [("consumer", of.name.clone()), dropped, ("other types", of.types.join(", "))];
                 let waiting = of.events.map(|events| ("waiting", format!("{events} events")));
-                lines(rows.into_iter().chain(waiting).chain(timers(of.timers)))
+                labelled_lines(rows.into_iter().chain(waiting).chain(timers(of.timers)))
             })
         }
     }
@@ -264,7 +271,7 @@ pub(super) fn load(global: &Global, url: Option<&str>) -> Result<(Config, consum
         inputs.flags.push(("postgres.url", "--database", url.ok_or(failure)?.to_owned()));
         read_quietly(inputs)
     })?;
-    let config = wait(global.settle(choice))?.config;
+    let config = block_on(global.resolve_servers(choice))?.config;
     let consumers = consumers::Consumers::new(&config, database);
     Ok((config, consumers))
 }
@@ -285,7 +292,7 @@ fn consumer_table(all: &[ConsumerState]) -> String {
             (None, None | Some(0), Some(seconds)) => format!("{seconds:.0} s"),
             (None, Some(messages), Some(seconds)) => format!("{messages} messages, {seconds:.0} s"),
         };
-        // NATS does not say who reads a durable consumer.
+        // NATS does not report which client reads a durable consumer.
         let (database, nobody) = if of.durable.is_some() { ("(durable)", "-") } else { (&*of.database, NOT_RUNNING) };
         let mut owner = of.owner.as_deref().unwrap_or(nobody).to_owned();
         if let Some(workers) = of.of_workers.as_ref().and_then(|of| of.workers) {
@@ -305,29 +312,29 @@ fn handler_table(all: &[ConsumerState]) -> String {
     }
     list_of(["consumer", "handler", "limits", "waiting", "state"], &handlers, |(consumer, handler)| {
         let waiting = consumer.unprocessed().zip(handler.waiting).map(|(all, events)| all.text(events));
-        let state = word(&handler.state) + &handler.until();
-        [consumer.name.clone(), handler.name(), word(&handler.limits), word(&waiting), state]
+        let state = value_text(&handler.state) + &handler.until();
+        [consumer.name.clone(), handler.name(), value_text(&handler.limits), value_text(&waiting), state]
     })
 }
 
-fn pauses(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
+fn pause_text(PauseChange { name, paused_types, .. }: &PauseChange) -> String {
     let paused = match paused_types.join(", ") {
         types if types.is_empty() => "nothing".to_owned(),
         types if types == "*" => "all types".to_owned(),
         types => types,
     };
-    lines([("consumer", name.clone()), ("paused", paused)])
+    labelled_lines([("consumer", name.clone()), ("paused", paused)])
 }
 
 fn backfill(of: &consumers::Backfilled) -> String {
     let events = (if of.requested { "requested" } else { "passed over" }, format!("{} events", of.events));
     let in_doubt = (of.in_doubt > 0).then(|| ("in doubt", format!("{} events", of.in_doubt)));
-    lines([("consumer", of.name.clone()), ("type", of.pattern.clone()), events].into_iter().chain(in_doubt))
+    labelled_lines([("consumer", of.name.clone()), ("type", of.pattern.clone()), events].into_iter().chain(in_doubt))
 }
 
 fn rewind(consumers::Rewind { name, stream, from, to, messages, rewound, .. }: &consumers::Rewind) -> String {
     let verb = if *rewound { "moved" } else { "would move" };
-    lines([
+    labelled_lines([
         ("consumer", name.clone()),
         ("stream", stream.clone()),
         ("position", format!("{verb} from {from} to {to}")),
@@ -341,7 +348,7 @@ fn move_to(consumers::Move { name, from, to, left_behind, messages, moved }: &co
         Some(from) => format!("{verb} from {from} to {to}"),
         None => to.clone(),
     };
-    lines([
+    labelled_lines([
         ("consumer", name.clone()),
         ("stream", stream),
         ("left behind", left_behind.map_or("unknown".to_owned(), |messages| format!("{messages} unread messages"))),
@@ -349,7 +356,7 @@ fn move_to(consumers::Move { name, from, to, left_behind, messages, moved }: &co
     ])
 }
 
-fn removal(of: &consumers::Removal) -> String {
+fn removal_text(of: &consumers::Removal) -> String {
     let in_stream = of.in_stream.map(|events| format!(", {events} in the stream")).unwrap_or_default();
     let rows = [
         (if of.removed { "removed" } else { "consumer" }, of.name.clone()),
@@ -357,7 +364,7 @@ fn removal(of: &consumers::Removal) -> String {
         ("waiting", format!("{} in the database{in_stream}", of.waiting)),
         ("dead letters", of.dead_letters.to_string()),
     ];
-    lines(rows.into_iter().chain(timers(of.timers)))
+    labelled_lines(rows.into_iter().chain(timers(of.timers)))
 }
 
 fn timers(count: Option<u64>) -> Option<(&'static str, String)> {

@@ -1,4 +1,4 @@
-//! `waljet copy`: says that a database is a copy.
+//! `waljet copy`: marks a database as a copy, such as staging, and detaches it from the original's stream and work.
 
 use clap::Args;
 use waljet_config::{Inputs, typed_database};
@@ -9,17 +9,17 @@ use waljet_postgres::installation::Unfinished;
 use waljet_supervisor::dev::Dev;
 use waljet_supervisor::serve::Serve;
 
-use super::{Global, consumers, effect, wait};
-use crate::render::{command, lines};
+use super::{Global, block_on, consumers, effect};
+use crate::render::{command, labelled_lines};
 
-/// Say that a database is a copy.
+/// Mark a database as a copy.
 #[derive(Debug, Args)]
-pub(crate) struct Declare {
+pub(crate) struct CopyArgs {
     /// Change only this database, and nothing in NATS. Use this for a database that has consumers but no outbox
     /// [default: postgres.url]
     #[arg(long, value_name = "URL")]
     database: Option<String>,
-    /// Prepare the database that `waljet dev` uses in this folder, so that `waljet dev` accepts it
+    /// Prepare the database that `waljet dev` uses in this directory, so that `waljet dev` accepts it
     #[arg(long, conflicts_with = "database")]
     dev: bool,
     /// Make the change; without this flag, the command is a dry run
@@ -31,28 +31,28 @@ pub(crate) struct Declare {
 }
 
 /// Runs the command.
-pub(crate) fn run(global: &Global, args: &Declare) -> Result<Exit, Failure> {
+pub(crate) fn run(global: &Global, args: &CopyArgs) -> Result<Exit, Failure> {
     let effect = effect(args.yes);
     let outcome = if args.dev {
         let dev = Dev::open(global.inputs())?;
-        wait(copy::declare(&dev.config, &Scope::Dev { starts_nats: dev.starts_nats() }, effect))
+        block_on(copy::declare(&dev.config, &Scope::Dev { starts_nats: dev.starts_nats() }, effect))
     } else {
         let (config, _) = consumers::load(global, args.database.as_deref())?;
         let named =
             args.database.as_deref().map(typed_database).transpose().map_err(|fault| Failure::usage([fault]))?;
-        // A fault of the database is reported by the next step, with its hint.
-        if named.is_none() && wait(served::has_used(&config)).unwrap_or(false) {
+        // A database error is ignored here: the next step reports it, with a hint.
+        if named.is_none() && block_on(served::has_used(&config)).unwrap_or(false) {
             let serve = Serve::open(Inputs { kept: config.servers.kept, ..global.inputs() })?;
-            wait(copy::declare(serve.config(), &Scope::Serve { starts_nats: serve.starts_nats() }, effect))
+            block_on(copy::declare(serve.config(), &Scope::Serve { starts_nats: serve.starts_nats() }, effect))
         } else {
             let scope = named.map_or(Scope::Configured, |database| Scope::Database(Box::new(database)));
-            wait(copy::declare(&config, &scope, effect))
+            block_on(copy::declare(&config, &scope, effect))
         }
     };
-    global.print(outcome?, args.json, separation)
+    global.print(outcome?, args.json, separation_text)
 }
 
-fn separation(of: &Separation) -> String {
+fn separation_text(of: &Separation) -> String {
     let [paused, removed, dropped, begins] = if of.done {
         ["paused", "removed", "dropped", "begins"]
     } else {
@@ -63,8 +63,9 @@ fn separation(of: &Separation) -> String {
         rows.push(("consumer", format!("{} {paused}; to resume it: {}", consumer.name, consumer.resume.printed())));
     }
     if let Some(count) = of.targets {
-        let resume = format!("to resume one that has no customer's URL: {}", command("targets resume NAME"));
-        rows.push(("targets", format!("{count} {paused}, and so will each new one be; {resume}")));
+        let resume =
+            format!("to resume a target that does not point to a customer: {}", command("targets resume NAME"));
+        rows.push(("targets", format!("{count} {paused}, as will any new target; {resume}")));
     }
     if of.timers > 0 {
         rows.push(("timers", format!("{} {paused}; to let them fire: {}", of.timers, command("timers resume [TYPE]"))));
@@ -73,12 +74,12 @@ fn separation(of: &Separation) -> String {
     let counts = format!("{relay} of the relay, {consumers} of consumers and {targets} of targets");
     rows.push(("unfinished events", format!("{counts} {removed}")));
     let skipped =
-        |rows| format!("all {rows} rows would be skipped, also those that are not published or processed yet");
+        |rows| format!("all {rows} rows would be skipped, including those that are not published or processed yet");
     rows.extend(of.skipped_rows.filter(|rows| *rows > 0).map(|rows| ("outbox", skipped(rows))));
     if of.done {
-        rows.push(("other events", "are skipped, also those that were not published or processed yet".to_owned()));
+        rows.push(("other events", "are skipped, including those that were not published or processed yet".to_owned()));
     }
     rows.extend(of.dropped_slots.iter().map(|slot| ("old slot", format!("{slot} {dropped}"))));
     rows.extend(of.stream.iter().map(|stream| ("relay", format!("{begins} with the next event, in stream {stream}"))));
-    lines(rows)
+    labelled_lines(rows)
 }

@@ -17,21 +17,20 @@ use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{Change, Decision, HistoryEntry};
 
 use self::arguments::{Discard, EditDeadLetter, List, Retry, Show};
-use super::{Global, consumers, wait};
-use crate::render::{lines, list_of, plain_text, printed, word};
+use super::{Global, block_on, consumers};
+use crate::render::{labelled_lines, list_of, plain_text, printed, value_text};
 
 /// List, show, retry, edit or discard events that cannot be published.
 #[derive(Debug, Args)]
 pub(crate) struct DeadLetters {
-    /// Work on the dead letters of this consumer, instead of the relay's
+    /// Use the dead letters of this consumer instead of the relay's
     #[arg(long, global = true, value_name = "NAME")]
     consumer: Option<String>,
-    /// The database of the consumer, as a URL. Without this flag, the command looks in the databases of
-    /// `consumers.databases` and `dispatch.databases`. If `dispatch.databases` is not set, `postgres.url` takes its
-    /// place [default: from the configuration]
+    /// The URL of the consumer's database. Without this flag, the command searches `consumers.databases` and
+    /// `dispatch.databases`, using `postgres.url` if `dispatch.databases` is not set [default: from the configuration]
     #[arg(long, global = true, value_name = "URL")]
     database: Option<String>,
-    /// Work on the dead letters of this webhook target, instead of the relay's
+    /// Use the dead letters of this webhook target instead of the relay's
     #[arg(long, global = true, value_name = "NAME")]
     target: Option<String>,
     #[command(subcommand)]
@@ -40,17 +39,17 @@ pub(crate) struct DeadLetters {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List dead letters and the later events that wait behind them, without payloads
+    /// List dead letters and the later events that they block, without payloads
     List(List),
     /// Show one dead letter, its error and its history
     Show(Show),
-    /// Try dead letters again, and then the later events that wait behind them.
+    /// Retry dead letters, followed by the later events that they block.
     ///
-    /// With `--consumer`, the command also retries failed events that are not dead letters yet.
+    /// With `--consumer`, also retries failed events that have not become dead letters.
     Retry(Retry),
-    /// Correct a dead letter; its history keeps the earlier values
+    /// Edit a dead letter; the previous values are kept in its history
     Edit(EditDeadLetter),
-    /// Discard dead letters: these events are never published, and the events that waited behind them continue
+    /// Discard dead letters, so that they are never published and the events that they block can proceed
     Discard(Discard),
 }
 
@@ -66,9 +65,9 @@ impl DeadLetters {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> {
-    // clap does not check this for flags that can stand before or after the subcommand.
+    // clap cannot check this for global flags, which may come before or after the subcommand.
     if args.database.is_some() && args.consumer.is_none() {
-        let fault = halt(DEAD_LETTER, "--database names the database of a consumer").hint("add --consumer NAME");
+        let fault = halt(DEAD_LETTER, "--database can only be used with --consumer").hint("add --consumer NAME");
         return Err(Failure::usage([fault]));
     }
     let (config, consumers) = consumers::load(global, args.database.as_deref())?;
@@ -80,14 +79,14 @@ pub(crate) fn run(global: &Global, args: &DeadLetters) -> Result<Exit, Failure> 
         (None, Some(name)) => Owner::Target(name),
         (None, None) => Owner::Relay,
     };
-    wait(async {
+    block_on(async {
         let letters = dead_letters::DeadLetters::of(&config, owner).await?.report;
         match &args.command {
             Command::List(args) => {
                 let filter = args.which.filter(args.code.as_ref());
                 let mut listed = letters.list(filter, args.states(), args.limit).await?.map(Listing::into_array);
                 if matches!(owner, Owner::Relay) {
-                    // Nobody must overlook the failed events of consumers and targets.
+                    // Also mention the failed events of consumers and targets, so that the user does not overlook them.
                     let problems = overview::problems(&config).await?.report;
                     let failed = problems.iter().filter(|problem| problem.has_events);
                     listed.remarks.extend(failed.map(overview::Problem::line));
@@ -125,55 +124,55 @@ fn result(LetterResult { letter, what, .. }: &LetterResult) -> String {
 }
 
 fn list(letters: &[Summary], owner: Owner<'_>) -> String {
-    let text = |value: &Option<String>| short(&word(value));
+    let text = |value: &Option<String>| truncate(&value_text(value));
     list_of(["number", "state", "reason", "since", "aggregate", "event", "id", "payload"], letters, |of| {
         [
             of.letter.to_string(),
-            word(&of.state),
+            value_text(&of.state),
             match owner {
                 // All events of a consumer have the same code.
                 Owner::Consumer(..) if of.state == DeadLetterState::Parked => "-".to_owned(),
-                Owner::Consumer(..) => short(&of.error),
-                Owner::Relay | Owner::Target(_) => short(&of.reason),
+                Owner::Consumer(..) => truncate(&of.error),
+                Owner::Relay | Owner::Target(_) => truncate(&of.reason),
             },
             of.set_aside_at.chars().take(19).collect(),
             format!("{}/{}", text(&of.aggregate_type), text(&of.aggregate_id)),
             text(&of.event_type),
             text(&of.id),
-            word(&of.payload_bytes.map(human_bytes)),
+            value_text(&of.payload_bytes.map(human_bytes)),
         ]
     })
 }
 
-/// What a row holds may be long.
-fn short(text: &str) -> String {
+/// Truncates a value for a table cell, because values from outbox rows can be long.
+fn truncate(text: &str) -> String {
     text.char_indices().nth(40).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }
 
 fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLetter) -> String {
     let of = &details.summary;
     let [kind, aggregate_type, aggregate_id, id] =
-        [&of.event_type, &of.aggregate_type, &of.aggregate_id, &of.id].map(word);
+        [&of.event_type, &of.aggregate_type, &of.aggregate_id, &of.id].map(value_text);
     let title = match of.state {
         DeadLetterState::Retry => "failed event",
         DeadLetterState::Parked => "waiting event",
         _ => "dead letter",
     };
     let mut rows = vec![
-        (title, format!("{}, {}", of.letter, word(&of.state))),
+        (title, format!("{}, {}", of.letter, value_text(&of.state))),
         ("reason", format!("{} [{}]", of.error, of.reason)),
         ("event", format!("{kind} of {aggregate_type}/{aggregate_id}, id {id}")),
-        ("tenant", word(&of.tenant_id)),
+        ("tenant", value_text(&of.tenant_id)),
         ("committed", format!("{}, at {}", of.commit_time, of.position)),
         ("since", format!("{}, attempts {}", of.set_aside_at, of.attempts)),
-        ("headers", word(&details.headers)),
-        ("payload", word(&of.payload_bytes.map(human_bytes))),
+        ("headers", value_text(&details.headers)),
+        ("payload", value_text(&of.payload_bytes.map(human_bytes))),
     ];
     rows.extend(columns.iter().map(|(name, value)| ("column", format!("{name} = {}", json!(value)))));
     rows.extend(details.subject.clone().map(|subject| ("subject", subject)));
-    let published = |subject| ("now", format!("it would be published to {subject}, if the broker takes it"));
+    let published = |subject| ("now", format!("it would be published to {subject}, if NATS accepts it"));
     rows.extend(details.would_go_to.as_ref().map(published));
-    rows.extend(details.would_be_refused.as_ref().map(|why| ("now", format!("it would be refused: {why}"))));
+    rows.extend(details.would_be_refused.as_ref().map(|why| ("now", format!("it would be rejected: {why}"))));
     rows.extend(hint.as_ref().map(|hint| ("hint", printed(hint))));
     rows.extend(of.sequence.map(|sequence| ("stream", format!("sequence {sequence}"))));
     let failed = |FailedTry { attempt, at, error }: &FailedTry| ("failed", format!("{at} attempt {attempt}: {error}"));
@@ -182,11 +181,11 @@ fn details(ExplainedDeadLetter { details, columns, hint, .. }: &ExplainedDeadLet
     let frames = details.stack.iter().flat_map(|stack| stack.lines()).enumerate();
     rows.extend(frames.map(|(index, line)| (if index == 0 { "stack" } else { "" }, line.replace('\t', "    "))));
     let payload = match &details.payload {
-        None | Some(ExactJson::Null) => return lines(rows),
+        None | Some(ExactJson::Null) => return labelled_lines(rows),
         Some(ExactJson::Text(text)) => text.clone(),
         Some(json) => format!("{json:#}"),
     };
-    format!("{}\n{}\n", lines(rows), waljet_fault::plain_output(&payload))
+    format!("{}\n{}\n", labelled_lines(rows), waljet_fault::plain_output(&payload))
 }
 
 fn history(HistoryEntry { at, by, did, reason, changes }: &HistoryEntry) -> String {
@@ -194,7 +193,7 @@ fn history(HistoryEntry { at, by, did, reason, changes }: &HistoryEntry) -> Stri
         |Change { field, before, after }: &Change| format!("{field}: {} became {}", json!(before), json!(after));
     let changes = changes.iter().map(change).collect::<Vec<_>>().join("; ");
     let changes = if changes.is_empty() { changes } else { format!(" ({changes})") };
-    format!("{at} {did} by {by}: {}{changes}", word(reason))
+    format!("{at} {did} by {by}: {}{changes}", value_text(reason))
 }
 
 #[cfg(test)]
@@ -203,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_long_text_is_cut_in_the_list() {
-        assert_eq!(short(&"ä".repeat(40)), "ä".repeat(40));
-        assert_eq!(short(&"x".repeat(50)).chars().count(), 41);
+        assert_eq!(truncate(&"ä".repeat(40)), "ä".repeat(40));
+        assert_eq!(truncate(&"x".repeat(50)).chars().count(), 41);
     }
 }

@@ -1,4 +1,4 @@
-//! `waljet dev`: all parts on a developer's machine, with a line for each event and each result.
+//! `waljet dev`: runs all components on a developer's machine, and prints a line for each event and each result.
 
 use std::any::Any;
 use std::ffi::OsString;
@@ -18,7 +18,7 @@ use waljet_supervisor::process::{self, CompanionHandles, MainPart};
 
 use super::{Global, tail, until_stopped};
 use crate::progress::Terminal;
-use crate::render::{data, note, plain_text};
+use crate::render::{plain_text, print_data, print_note};
 use crate::telemetry::{self, Results};
 
 /// Run on a developer's machine.
@@ -27,15 +27,15 @@ pub(crate) struct Arguments {
     /// Start nats-server on this port, even if `NATS_URL` is set [default: 4222, or the next free port]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     nats_port: Option<u16>,
-    /// Print no line for events and results, so that the output of your tests stays readable
+    /// Do not print events and results, so that the output of your tests stays readable
     #[arg(long)]
     quiet: bool,
-    /// A program to run alongside waljet, such as your tests or your worker. It gets the variable `NATS_URL`
+    /// A program to run alongside waljet, such as your tests or your worker. `NATS_URL` is set in its environment
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// Prints what happens. The parts go on if nobody reads the output.
+/// Prints events and setup steps. Write errors are ignored, so the components keep running if the output is closed.
 #[derive(Debug)]
 struct Console {
     terminal: Terminal,
@@ -60,9 +60,9 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure
 impl Console {
     fn line(&self, text: &str) {
         if self.has_command {
-            note(text.trim_end());
+            print_note(text.trim_end());
         } else {
-            let _ = data(&format!("{}\n", text.trim_end()));
+            let _ = print_data(&format!("{}\n", text.trim_end()));
         }
     }
 }
@@ -101,9 +101,9 @@ impl Host for Console {
         let next = if self.has_command {
             "your command has this NATS_URL"
         } else {
-            "start your workers in this folder, or with this NATS_URL"
+            "start your workers in this directory, or with this NATS_URL"
         };
-        note(&format!("ready: {next}{}", page.unwrap_or_default()));
+        print_note(&format!("ready: {next}{}", page.unwrap_or_default()));
     }
 
     fn is_quiet(&self) -> bool {

@@ -1,5 +1,5 @@
-//! `waljet docs`: pages of `docs/`, man pages and completions. They are generated from the program, so they always
-//! match it.
+//! `waljet docs`: generates reference pages for `docs/`, man pages and shell completions. They come from the clap
+//! definitions and the tables of error codes, so they always match the binary.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use waljet_pipeline::error::{CATCH_UP, NOT_DRAINED};
 
 use super::{Cli, EXIT_CODES};
 use crate::error::{OUTPUT, codes};
-use crate::render::data;
+use crate::render::print_data;
 
 /// Print documentation.
 #[derive(Debug, Subcommand)]
@@ -22,12 +22,12 @@ pub(crate) enum Command {
     Cli,
     /// Explain one error code, or print all codes as Markdown (docs/reference/errors.md)
     Errors {
-        /// Print only the section of this code. You find the code in brackets after an error, and as `code` in the log
+        /// Explain only this code. It appears in brackets after an error message, and in the `code` field of the log
         code: Option<String>,
     },
     /// Write a man page for each command: waljet.1, waljet-run.1 and so on
     Man {
-        /// A folder that exists
+        /// An existing directory to write the pages to
         folder: PathBuf,
     },
     /// Print a script that completes commands and arguments in a shell
@@ -40,11 +40,11 @@ pub(crate) enum Command {
 /// Runs the command.
 pub(crate) fn run(command: &Command) -> Result<Exit, Failure> {
     match command {
-        Command::Cli => data(&cli_page())?,
-        Command::Errors { code: None } => data(&errors_page())?,
-        Command::Errors { code: Some(code) } => data(&meaning(code)?)?,
+        Command::Cli => print_data(&cli_page())?,
+        Command::Errors { code: None } => print_data(&errors_page())?,
+        Command::Errors { code: Some(code) } => print_data(&meaning(code)?)?,
         Command::Man { folder } => man_pages(folder)?,
-        Command::Completions { shell } => data(&completions(*shell))?,
+        Command::Completions { shell } => print_data(&completions(*shell))?,
     }
     Ok(Exit::Done)
 }
@@ -69,7 +69,7 @@ fn man_pages(folder: &Path) -> Result<(), Failure> {
         .map_err(|error| halt(OUTPUT, format!("could not write man pages to {}", folder.display())).cause(error).into())
 }
 
-/// Makes a script for a shell.
+/// Generates the completion script for a shell.
 fn completions(shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "waljet", &mut script);
@@ -77,9 +77,9 @@ fn completions(shell: Shell) -> String {
 }
 
 /// The text before the sections of the codes.
-const ERRORS: &str = "# Errors
+const ERRORS_INTRO: &str = "# Errors
 
-Each error has a code, which stands in brackets at the end of the message:
+Each error message ends with a code in brackets:
 
 ```text
 error: configuration file \"shop.toml\" cannot be read [config-file]
@@ -87,38 +87,40 @@ cause: No such file or directory (os error 2)
 hint: check the path that --config names
 ```
 
-Read the line `hint:` first, because it is about your case. Then search this page for the code, here [config-file](#config-file). In a
-terminal, `waljet docs errors config-file` prints the same section. The log and `/status` have the code in the field `code`, and metrics
-have it in the label `reason`.
+Read the `hint:` line first, because it is specific to your situation. Then look up the code on this page, in this example
+[config-file](#config-file). `waljet docs errors config-file` prints the same section in a terminal. The code also appears in the `code`
+field of the log and of `/status`, and in the `reason` label of metrics.
 
 ## How to read a section
 
-The *relay* is the process `waljet run`, which publishes the events of the outbox table to a stream in NATS (the *broker*). The relay
-*confirms* a position when it tells PostgreSQL that all events up to there are stored. A *catch-up* publishes the events that the stream
-lacks from the outbox table. The [glossary](glossary.md) explains the other terms.
+Each section says what happened, the usual cause, and what to do.
 
-Many sections end with one of these lines, which says what the relay does about the error. If the section describes a case in which
-the relay does something else, the section is right for that case. An error of another command, such as `waljet seek`,
-does not stop the relay.
+The *relay* is the `waljet run` process, which publishes events from the outbox table to a NATS JetStream stream. The relay *confirms* a
+WAL position when it tells PostgreSQL that all events up to that position are stored in the stream. In a *catch-up*, the relay reads the
+outbox table and publishes the events that are missing from the stream. The [glossary](glossary.md) explains the other terms.
 
-- **The relay tries again by itself.** It never gives up, and it skips no event. Its backoff grows up to `retry.max`. You may still have to
-  remove the cause. The relay then continues without a restart, unless you change the configuration or the section asks for a restart.
-- **The event becomes a dead letter.** The error concerns one event, which cannot be published until you fix the event or the cause.
+Many sections end with one of the following lines, which says how the relay handles the error. If the section describes an exception, the
+section takes precedence. An error in another command, such as `waljet seek`, does not stop the relay.
+
+- **The relay retries automatically.** It never gives up and never skips an event. The delay between retries grows up to `retry.max`. You
+  may still need to fix the cause. The relay then resumes without a restart, unless you change the configuration or the section says to
+  restart it.
+- **The event becomes a dead letter.** The error affects one event, which is set aside until you fix the event or the cause.
   [Dead letters](dead-letters.md#dead-letters-of-the-relay) explains how to fix the event, and what happens to later events.
-- **A person has to fix this.** `waljet run` does not start until the cause is fixed. A relay that is already running either waits, or exits
-  with 1. It exits with 4 if the section says so.
-- **The relay exits with 4.** Events may be missing from the stream, and a restart alone usually does not help.
-  [Recovery](../run/recovery.md) explains how to continue, and when `postgres.on_gap` lets the relay repair the gap by itself.
+- **An operator must fix this.** `waljet run` does not start until the cause is fixed. A relay that is already running either waits or
+  exits with code 1. It exits with code 4 if the section says so.
+- **The relay exits with code 4.** Events may be missing from the stream, and a restart alone usually does not help.
+  [Recovery](../run/recovery.md) explains how to continue, and when `postgres.on_gap` lets the relay recover automatically.
 
-The numbers after *JetStream* in such a line are the error codes of NATS that lead to this error. If a server answers with an error that
-waljet does not know, the relay tries again.
+The numbers after *JetStream* in these lines are the JetStream error codes that cause the error. If a server responds with an error that
+waljet does not recognize, the relay retries.
 
-The command `waljet docs errors` generates this page.
+This page is generated by `waljet docs errors`.
 ";
 
 /// Writes all codes as Markdown, each with a section of its own.
 fn errors_page() -> String {
-    let mut text = ERRORS.to_owned();
+    let mut text = ERRORS_INTRO.to_owned();
     for (title, codes) in codes() {
         text.push_str(&format!("\n## {title}\n"));
         let mut codes = codes.to_vec();
@@ -131,31 +133,33 @@ fn errors_page() -> String {
     text
 }
 
-/// Returns what a running relay does about this code, and which JetStream errors belong to it. `None` if the relay does
-/// not act on it: errors of commands, and of a relay that is ending anyway.
+/// Returns how a running relay handles this code, and which JetStream error codes map to it. Returns `None` if the
+/// relay does not act on the code: errors of other commands, and errors of a relay that is already shutting down.
 fn effect(code: Code) -> Option<String> {
-    // Only the process that runs a catch-up repeats it. For the next one, it is a gap.
+    // Only the process that started a catch-up retries it. The next process sees an unfinished catch-up as a gap.
     let action = if code == CATCH_UP { Action::Gap } else { code.action() };
     let [(_, of_commands), .., (_, of_workers), (_, of_webhooks)] = codes();
     if code == NOT_DRAINED || [of_commands, of_workers, of_webhooks].concat().iter().any(|(own, _)| *own == code) {
         return None;
     }
     let effect = match action {
-        Action::Retry => "The relay tries again by itself.",
+        Action::Retry => "The relay retries automatically.",
         Action::DeadLetter if code.name() == "parked" => "The event waits.",
         Action::DeadLetter => "The event becomes a dead letter.",
-        Action::Halt => "A person has to fix this.",
-        Action::Gap => "The relay exits with 4.",
+        Action::Halt => "An operator must fix this.",
+        Action::Gap => "The relay exits with code 4.",
     };
-    let answers = ANSWERS.iter().filter(|(_, of)| *of == code).flat_map(|(answers, _)| *answers);
-    let answers: Vec<String> = answers.map(ToString::to_string).collect();
-    let answers = if answers.is_empty() { String::new() } else { format!(" JetStream: {}.", answers.join(", ")) };
-    Some(format!("{effect}{answers}"))
+    let jetstream_codes =
+        ANSWERS.iter().filter(|(_, of)| *of == code).flat_map(|(jetstream_codes, _)| *jetstream_codes);
+    let jetstream_codes: Vec<String> = jetstream_codes.map(ToString::to_string).collect();
+    let jetstream_codes =
+        if jetstream_codes.is_empty() { String::new() } else { format!(" JetStream: {}.", jetstream_codes.join(", ")) };
+    Some(format!("{effect}{jetstream_codes}"))
 }
 
 /// The text before the sections of the commands.
-const COMMANDS: &str = "\
-In a terminal, add `--help` to a command to get its section of this page.
+const COMMANDS_INTRO: &str = "\
+To read a section of this page in a terminal, add `--help` to the command.
 
 | task | commands |
 | --- | --- |
@@ -163,18 +167,20 @@ In a terminal, add `--help` to a command to get its section of this page.
 | set up a server | [init](#waljet-init), [check](#waljet-check), [config](#waljet-config) |
 | test a service | [dev](#waljet-dev), [wait](#waljet-wait), [reset](#waljet-reset) |
 | run on a server | [serve](#waljet-serve), [run](#waljet-run), [dispatch](#waljet-dispatch), [deliver](#waljet-deliver) |
-| see what happens | [status](#waljet-status), [trace](#waljet-trace), [verify](#waljet-verify), [route](#waljet-route) |
+| inspect | [status](#waljet-status), [trace](#waljet-trace), [verify](#waljet-verify), [route](#waljet-route) |
 | manage workers and webhooks | [consumers](#waljet-consumers), [targets](#waljet-targets) |
 | repair | [repair](#waljet-repair), [dead-letters](#waljet-dead-letters), [replay](#waljet-replay), [seek](#waljet-seek) |
 | maintain | [slot](#waljet-slot), [retention](#waljet-retention), [copy](#waljet-copy), [timers](#waljet-timers) |
 
-Commands take the addresses of PostgreSQL and NATS from the [configuration](config.md). In a usage line, `<NAME>` is required, `[NAME]` is
-optional, `...` means that the argument can be repeated, and `|` separates alternatives.
-`waljet replay` needs at least one of its alternatives, and accepts several.
-A `TIME` is either a time in the format of RFC 3339, such as `2026-01-31T12:00:00Z`, or says how
-long ago, such as `10m`. An `LSN` is a position in PostgreSQL's write-ahead log (WAL), such as `16/B374D848`.
+Commands read the addresses of PostgreSQL and NATS from the [configuration](config.md).
 
-The command `waljet docs cli` generates this page.
+In a usage line, `<NAME>` is required, `[NAME]` is optional, `...` means that the argument can be repeated, and `|` separates alternatives.
+`waljet replay` requires at least one of its alternatives, and accepts several.
+
+A `TIME` is either an RFC 3339 timestamp, such as `2026-01-31T12:00:00Z`, or a duration before now, such as `10m`. An `LSN` is a position in
+PostgreSQL's write-ahead log (WAL), such as `16/B374D848`.
+
+This page is generated by `waljet docs cli`.
 ";
 
 /// Writes all commands as Markdown.
@@ -182,9 +188,9 @@ fn cli_page() -> String {
     let mut root = Cli::command();
     root.build();
     let mut text = format!(
-        "# Command line\n\n{COMMANDS}\n## All commands\n\n{}\n\n{EXIT_CODES}\n\n\
-         Results go to standard output, and everything else goes to standard error. An error is printed as a line\n\
-         `error:` with its [code](errors.md), and then the lines `cause:` and `hint:`. Colours are used only on a\n\
+        "# Command line\n\n{COMMANDS_INTRO}\n## All commands\n\n{}\n\n{EXIT_CODES}\n\n\
+         Results go to standard output, and everything else goes to standard error. An error is printed as an\n\
+         `error:` line with its [code](errors.md), then `cause:` and `hint:` lines. Colours are used only on a\n\
          terminal, and only if `NO_COLOR` is not set.\n\n\
          Every command accepts these arguments:\n\n",
         about(&root)
@@ -196,7 +202,7 @@ fn cli_page() -> String {
     text
 }
 
-/// Adds a command and the commands below it. Arguments that it inherits are described only where they come from.
+/// Appends the section of a command and its subcommands. Global arguments are described only where they are defined.
 fn section(text: &mut String, command: &clap::Command, parent: &clap::Command, path: &str, level: usize) {
     let name = format!("{path} {}", command.get_name());
     text.push_str(&format!("\n{} `{name}`\n\n{}\n", "#".repeat(level), about(command)));
@@ -208,7 +214,7 @@ fn section(text: &mut String, command: &clap::Command, parent: &clap::Command, p
     let is_own = |arg: &&Arg| arg.get_id() != "help" && !inherits(arg);
     let own = arguments(command.get_arguments().filter(is_own));
     if !own.is_empty() {
-        let reach = if command.has_subcommands() { "\nThese arguments also apply to its commands:\n" } else { "" };
+        let reach = if command.has_subcommands() { "\nThese arguments also apply to its subcommands:\n" } else { "" };
         text.push_str(&format!("{reach}\n{own}"));
     }
     for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
@@ -222,13 +228,13 @@ fn about(command: &clap::Command) -> String {
     sentence(&text)
 }
 
-/// Writes arguments as a table; nothing if there are none.
+/// Formats arguments as a Markdown table, or returns an empty string if there are none.
 fn arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let rows: Vec<String> = arguments.filter(|arg| !arg.is_hide_set()).map(row).collect();
     if rows.is_empty() { String::new() } else { format!("| argument | meaning |\n| --- | --- |\n{}", rows.concat()) }
 }
 
-/// Writes one argument.
+/// Formats one argument as a table row.
 fn row(arg: &Arg) -> String {
     let value = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
     let takes_value = matches!(arg.get_action(), ArgAction::Set | ArgAction::Append);
@@ -283,9 +289,9 @@ mod tests {
     #[test]
     fn codes_that_end_the_relay_do_not_promise_a_retry() {
         for code in ["catch-up-blind", "catch-up-unfinished"] {
-            assert!(meaning(code).is_ok_and(|text| text.ends_with("exits with 4.\n")), "{code}");
+            assert!(meaning(code).is_ok_and(|text| text.ends_with("exits with code 4.\n")), "{code}");
         }
-        assert!(meaning("not-drained").is_ok_and(|text| !text.contains("tries again")));
+        assert!(meaning("not-drained").is_ok_and(|text| !text.contains("retries automatically")));
     }
 
     #[test]
@@ -299,13 +305,13 @@ mod tests {
 
     #[test]
     fn every_command_and_argument_says_what_it_does() {
-        fn look(command: &clap::Command) {
+        fn assert_documented(command: &clap::Command) {
             assert!(command.get_about().is_some(), "{}", command.get_name());
             for arg in command.get_arguments() {
                 assert!(arg.get_help().is_some(), "{} {}", command.get_name(), arg.get_id());
             }
-            command.get_subcommands().for_each(look);
+            command.get_subcommands().for_each(assert_documented);
         }
-        look(&Cli::command());
+        assert_documented(&Cli::command());
     }
 }

@@ -1,8 +1,8 @@
-//! The texts of the help that clap cannot derive. Its own list of all commands would fill several screens.
+//! Hand-written help texts. The list of commands that clap derives would fill several screens.
 
 use super::demo;
 
-/// Returns the help of the program: a line for each command that a new user needs, and the names of all others.
+/// Returns the top-level help: one line for each command that a new user needs, and the names of all other commands.
 pub(super) fn overview() -> String {
     let demo = if demo::is_installed() { ", demo" } else { "" };
     format!(
@@ -19,8 +19,8 @@ Relay (needs DATABASE_URL and NATS_URL):
 Workers, timers and webhooks (need only DATABASE_URL):
   dev     Run everything on your own machine
   serve   Run waljet and your worker in production
-Find out:
-  status  Show whether events flow, and what stops them
+Troubleshoot:
+  status  Show whether events are flowing, and what is blocking them
   check   Check the servers, and print how to fix each problem
   trace   Follow an event to each consumer and webhook
 
@@ -29,7 +29,7 @@ Manage:     consumers, targets, timers, dead-letters, slot, retention, copy
 Develop:    schema, wait, reset, test-consumer{demo}
 Operate:    repair, dispatch, deliver
 
-Add --help to any command. `waljet docs cli` describes all, and the exit codes."
+Add --help to any command. `waljet docs cli` lists all commands and exit codes."
     )
 }
 

@@ -1,4 +1,4 @@
-//! Every command and key that a message names has to exist.
+//! Tests that every command, flag and configuration key mentioned in a message or a documentation page exists.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -8,7 +8,7 @@ use waljet_config::keys::KEYS;
 
 use super::Cli;
 
-/// Words that follow the program's name in sentences. Any other word after it counts as a command.
+/// Words that may follow "waljet" in an ordinary sentence. Any other word after it is treated as a command.
 const SENTENCES: [&str; 46] = [
     "and",
     "answers",
@@ -65,8 +65,8 @@ const SECTIONS: [&str; 9] =
 #[test]
 fn every_command_that_a_message_a_hint_or_a_page_names_exists() {
     let mut wrong = Vec::new();
-    for (place, text) in texts() {
-        wrong.extend(unknown_commands(&text).into_iter().map(|what| format!("{place}: {what}")));
+    for (location, text) in texts() {
+        wrong.extend(unknown_commands(&text).into_iter().map(|what| format!("{location}: {what}")));
     }
     assert!(wrong.is_empty(), "not commands of this version:\n{}", wrong.join("\n"));
 }
@@ -92,8 +92,8 @@ fn every_command_line_on_a_page_is_accepted() {
 #[test]
 fn every_key_that_a_message_a_hint_or_a_page_names_exists() {
     let mut wrong = Vec::new();
-    for (place, text) in texts() {
-        wrong.extend(unknown_keys(&text).into_iter().map(|what| format!("{place}: {what}")));
+    for (location, text) in texts() {
+        wrong.extend(unknown_keys(&text).into_iter().map(|what| format!("{location}: {what}")));
     }
     assert!(wrong.is_empty(), "not keys of this version:\n{}", wrong.join("\n"));
 }
@@ -145,7 +145,7 @@ fn no_remedy_is_written_before_its_hint_is_printed() {
     assert!(early.is_empty(), "pass the remedy as an argument of hint!: {early:#?}");
 }
 
-/// Returns all literals of the sources before their tests, and all pages, each with where it is from.
+/// Returns all string literals outside test modules and all code on documentation pages, each with its file name.
 fn texts() -> Vec<(String, String)> {
     let mut texts = Vec::new();
     for file in sources() {
@@ -190,7 +190,7 @@ fn command_lines(page: &str) -> Vec<Vec<String>> {
     let lines = blocks.flat_map(|block| block.replace("\\\n", " ").lines().map(words).collect::<Vec<_>>());
     let commands = lines.filter_map(|words| {
         let at = words.iter().position(|word| word == "waljet" || word.ends_with("/waljet"))?;
-        // Before it, there is nothing but variables, or a container in which it runs.
+        // It is a command only if nothing precedes it but variable assignments, or the `exec` of a container.
         let runs = words[..at].iter().all(|word| word.contains('=')) || words[..at].contains(&"exec".to_owned());
         runs.then(|| words[at..].to_vec())
     });
@@ -220,8 +220,8 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()))
 }
 
-fn collect(folder: &Path, extension: &str, files: &mut Vec<PathBuf>) {
-    let entries = std::fs::read_dir(folder).unwrap_or_else(|error| panic!("read {}: {error}", folder.display()));
+fn collect(directory: &Path, extension: &str, files: &mut Vec<PathBuf>) {
+    let entries = std::fs::read_dir(directory).unwrap_or_else(|error| panic!("read {}: {error}", directory.display()));
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
         if path.is_dir() {
             collect(&path, extension, files);
@@ -231,7 +231,7 @@ fn collect(folder: &Path, extension: &str, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns the blocks and spans of code of a page.
+/// Returns the code blocks and inline code spans of a page.
 fn code(page: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (at, part) in page.split("```").enumerate() {
@@ -246,7 +246,7 @@ fn code(page: &str) -> Vec<String> {
     found
 }
 
-/// Returns what follows the program's name and is neither a sentence nor a command with its flags.
+/// Returns the words after "waljet" that are neither part of an ordinary sentence nor a valid command or flag.
 fn unknown_commands(text: &str) -> Vec<String> {
     // Building it gives each command the global flags of its parents. That is too slow to repeat for each text.
     static ROOT: LazyLock<clap::Command> = LazyLock::new(|| {
@@ -256,14 +256,14 @@ fn unknown_commands(text: &str) -> Vec<String> {
     });
     let root = &*ROOT;
     let mut wrong = Vec::new();
-    // There, it is the name of a role, or of a package for cargo.
+    // In these contexts, "waljet" is the name of a role or of a cargo package.
     let text = text.replace("--grant-to waljet", "--grant-to ROLE").replace("-p waljet ", "-p PACKAGE ");
     for (at, name) in text.match_indices("waljet ") {
         if text[..at].chars().next_back().is_some_and(|before| before.is_alphanumeric() || "-_/.".contains(before)) {
             continue;
         }
         let line = text[at + name.len()..].lines().next().unwrap_or_default();
-        // A span of code ends at its back quote, and a command where the next one is named.
+        // An inline code span ends at its backtick, and a command ends where the next one starts.
         let line = line.split('`').next().unwrap_or_default().split("waljet ").next().unwrap_or_default();
         let words = line.split_whitespace().map(|word| word.trim_matches(|c: char| ",;:.()'\"".contains(c)));
         let mut command = root;
@@ -309,7 +309,7 @@ fn unknown_keys(text: &str) -> Vec<String> {
     words.filter(of_section).filter(is_no_name).filter(|word| !is_key(word)).map(str::to_owned).collect()
 }
 
-/// Returns whether a path is a key, the file of a secret, or a section of keys.
+/// Returns whether a path is a key, the `_file` variant of a secret key, or a section of keys.
 fn is_key(path: &str) -> bool {
     let secret = path.strip_suffix("_file").unwrap_or(path);
     KEYS.iter().any(|key| key.path == path || (key.path == secret && key.has_file_twin()) || within(key.path, path))

@@ -1,4 +1,4 @@
-//! `waljet repair`: the one command after an incident.
+//! `waljet repair`: plans and runs the recovery steps after an incident, such as a lost slot or stream.
 
 use clap::Args;
 use waljet_config::Inputs;
@@ -8,13 +8,13 @@ use waljet_ops::repair::{Repair, Request};
 use waljet_ops::servers::Choice;
 use waljet_supervisor::repair::Run;
 
-use super::{Global, effect, read_logging, until_stopped, wait};
-use crate::progress::Remarks;
-use crate::render::{command, lines, printed};
+use super::{Global, block_on, effect, read_with_log_filter, until_stopped};
+use crate::progress::StderrReporter;
+use crate::render::{command, labelled_lines, printed};
 
-/// The temporary relay says in its warnings what it waits for, and what it cannot restore. Those about the setup are left
-/// to `waljet check`.
-const WARNINGS: &str = "warn,waljet_checks=off,async_nats=off";
+/// The log filter during a repair. The temporary relay's warnings say what it is waiting for and what it cannot
+/// restore. Warnings about the setup are suppressed, because `waljet check` reports them.
+const REPAIR_LOG_FILTER: &str = "warn,waljet_checks=off,async_nats=off";
 
 /// Repair after an incident.
 #[derive(Debug, Args)]
@@ -22,15 +22,15 @@ pub(crate) struct Arguments {
     /// Run the steps; without this flag, the command is a dry run
     #[arg(long)]
     pub(super) yes: bool,
-    /// If the stream has a hole, delete it, create it again and refill it. The dry run names what that deletes. A
-    /// stream that also has other subjects is never deleted
+    /// If NATS lost events from the middle of the stream (a hole), delete the stream, recreate it and republish its
+    /// events. The dry run shows what this deletes. A stream that also has other subjects is never deleted
     #[arg(long)]
     pub(super) replace_stream: bool,
-    /// Give up what cannot be repaired, for the relay, all consumers and the webhooks. Events may then be missing or
-    /// take effect twice
+    /// Accept the loss of anything that cannot be repaired, for the relay, all consumers and webhooks. Events may then
+    /// be missing or be processed twice
     #[arg(long)]
     pub(super) accept_gap: bool,
-    /// Confirm that the database is the original and no copy, although it has moved or was restored
+    /// Confirm that the database is the original and not a copy, even though it was moved or restored
     #[arg(long)]
     is_original: bool,
     /// Print JSON
@@ -40,7 +40,8 @@ pub(crate) struct Arguments {
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
-    let Choice { config, inputs } = wait(global.settle(read_logging(global.inputs(), WARNINGS)?))?;
+    let Choice { config, inputs } =
+        block_on(global.resolve_servers(read_with_log_filter(global.inputs(), REPAIR_LOG_FILTER)?))?;
     let request = Request {
         effect: effect(args.yes),
         replaces_stream: args.replace_stream,
@@ -51,7 +52,7 @@ pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
         config: &config,
         inputs: Inputs { stored: None, ..inputs },
         request,
-        reporter: &Remarks(global.terminal()),
+        reporter: &StderrReporter(global.terminal()),
     };
     global.print(until_stopped(async |signals| run.run(signals).await)?, args.json, text)
 }
@@ -80,8 +81,8 @@ fn text(repair: &Repair) -> String {
         let what = format!("durable consumer {:?}, acknowledged up to sequence {}", consumer.name, consumer.ack_floor);
         match consumer.obstacle.as_ref().zip(consumer.action.as_ref()) {
             None => rows.push((if repair.awaits_refill { "to restore" } else { "restored" }, what)),
-            Some((obstacle, action)) => rows.extend([
-                ("not restored", format!("{what}: {obstacle}")),
+            Some((reason, action)) => rows.extend([
+                ("not restored", format!("{what}: {reason}")),
                 ("settings", consumer.settings.to_string()),
                 ("to change", printed(action)),
             ]),
@@ -96,5 +97,5 @@ fn text(repair: &Repair) -> String {
     rows.extend(repair.repeats.iter().map(|repeat| ("repeats", printed(repeat))));
     rows.extend(repair.in_the_way.iter().map(|process| ("stop first", process.clone())));
     rows.extend(repair.unchecked.iter().map(|what| ("not checked", printed(what))));
-    lines(repair.why_incomplete().map(|why| ("incomplete", why)).into_iter().chain(rows))
+    labelled_lines(repair.why_incomplete().map(|why| ("incomplete", why)).into_iter().chain(rows))
 }

@@ -1,4 +1,4 @@
-//! `waljet replay`: publishes events of a range again, while the relay runs.
+//! `waljet replay`: republishes a range of past events, while the relay keeps running.
 
 use std::num::NonZeroU32;
 
@@ -11,58 +11,58 @@ use waljet_pipeline::locate::Bound;
 use waljet_relay::replay::{CopyIds, From, ReplayRequest};
 
 use super::{Global, time, until_stopped};
-use crate::render::{data, lines, printed, word};
+use crate::render::{labelled_lines, print_data, printed, value_text};
 
 /// Publish events of a range once more, as copies.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("range").required(true).multiple(true)
     .args(["from_lsn", "to_lsn", "since", "until", "ids", "aggregates"]))]
 pub(crate) struct Replay {
-    /// Select events committed at this LSN or later; also takes a whole `Waljet-Position`
+    /// Select events committed at or after this LSN; also accepts a full `Waljet-Position` header value
     #[arg(long, value_name = "LSN", value_parser = super::pasted::<Bound>)]
     from_lsn: Option<Bound>,
     /// Select events committed before this LSN or `Waljet-Position`
     #[arg(long, value_name = "LSN", value_parser = super::pasted::<Bound>)]
     to_lsn: Option<Bound>,
-    /// Select events committed at this time or later: RFC 3339, or how long ago, such as 10m. A replay from the table
-    /// compares with the row's `created_at` column
+    /// Select events committed at or after this time: RFC 3339, or how long ago, such as 10m. A replay from the table
+    /// uses the `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Select events committed before this time; may be combined with `--since`. A replay from the table compares with
-    /// the row's `created_at` column
+    /// Select events committed before this time; can be combined with `--since`. A replay from the table uses the
+    /// `created_at` column
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
-    /// Select the event with this id; may be given several times
+    /// Select the event with this id; may be repeated
     #[arg(long = "id", value_name = "ID")]
     ids: Vec<String>,
-    /// Select the events of this aggregate, such as order/42, or 42 for aggregates of all types; may be given several
-    /// times
+    /// Select the events of this aggregate, such as order/42, or 42 for aggregates of all types; may be repeated
     #[arg(long = "aggregate", value_name = "TYPE/ID")]
     aggregates: Vec<String>,
-    /// Where to read the events. `auto` uses the WAL if `replay.window` has kept the whole range; otherwise the journal
-    /// for LSNs, and the outbox table for times, ids and aggregates
+    /// Where to read the events from. `auto` uses the WAL if `replay.window` has retained the whole range. Otherwise it
+    /// uses the journal (the relay's record of published events) for LSNs, and the outbox table for times, ids and
+    /// aggregates
     #[arg(long, value_enum, default_value = "auto", value_name = "SOURCE")]
-    from: Origin,
-    /// Publish to subjects of this template instead of `route.subject`
+    from: ReplaySource,
+    /// Use this subject template instead of `route.subject`
     #[arg(long, value_name = "TEMPLATE")]
     subject: Option<String>,
     /// Fail unless the subjects of `--subject` belong to this stream
     #[arg(long, value_name = "NAME", requires = "subject")]
     stream: Option<String>,
-    /// Publish the copies under their original `Nats-Msg-Id`, so that a consumer that deduplicates by id recognizes
-    /// them. Only events that the relay has already published are copied. NATS drops a copy within the stream's
+    /// Publish the copies with their original `Nats-Msg-Id`, so that consumers that deduplicate by id recognize them.
+    /// Only events that the relay has already published are copied. NATS drops a copy that falls within the stream's
     /// duplicate window
     #[arg(long)]
     keep_ids: bool,
-    /// Publish at most this many events a second
+    /// Publish at most this many events per second
     #[arg(long, value_name = "EVENTS")]
     rate: Option<NonZeroU32>,
-    /// The name of this replay. Without this flag, waljet chooses a name and prints it. To continue a replay that was
-    /// interrupted, give the name and the range that the replay printed; no event is then published twice
+    /// The name of this replay, generated and printed if omitted. To resume an interrupted replay without duplicates,
+    /// specify the name and the range that it printed
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
-    /// Exit with 3 if any event of the range may be missing; the others are still published. Without this flag, the
-    /// exit code is 3 only if all are missing
+    /// Exit with code 3 if any event in the range may be missing; the remaining events are still published. Without
+    /// this flag, the exit code is 3 only if all events are missing
     #[arg(long)]
     strict: bool,
     /// Publish the events; without this flag, a dry run counts them
@@ -75,31 +75,31 @@ pub(crate) struct Replay {
 
 /// The values of `--from`.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Origin {
-    /// Whichever has the range
+enum ReplaySource {
+    /// Whichever source covers the range
     Auto,
-    /// The journal, with the rows of the outbox table
+    /// The relay's record of published events, joined with the outbox rows
     Journal,
-    /// The WAL that the slot holds
+    /// The WAL that the slot retains
     Wal,
     /// The outbox table
     Table,
 }
 
 impl Replay {
-    /// A dry run that reads only the table or the WAL does not.
+    /// Returns whether the replay connects to NATS. A dry run that reads only the table or the WAL does not.
     pub(super) fn needs_nats(&self) -> bool {
         self.yes
             || self.keep_ids
             || self.subject.is_some()
-            || self.from_lsn.is_some() && !matches!(self.from, Origin::Wal)
+            || self.from_lsn.is_some() && !matches!(self.from, ReplaySource::Wal)
     }
 }
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    let asked = ReplayRequest {
+    let request = ReplayRequest {
         from_lsn: args.from_lsn,
         to_lsn: args.to_lsn,
         since: args.since,
@@ -107,10 +107,10 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         ids: args.ids.clone(),
         aggregates: args.aggregates.clone(),
         from: match args.from {
-            Origin::Auto => From::Auto,
-            Origin::Journal => From::Journal,
-            Origin::Wal => From::Wal,
-            Origin::Table => From::Table,
+            ReplaySource::Auto => From::Auto,
+            ReplaySource::Journal => From::Journal,
+            ReplaySource::Wal => From::Wal,
+            ReplaySource::Table => From::Table,
         },
         subject: args.subject.clone(),
         stream: args.stream.clone(),
@@ -125,19 +125,19 @@ pub(crate) fn run(global: &Global, args: &Replay) -> Result<Exit, Failure> {
         let replay = tokio::select! {
             biased;
             () = shutdown.draining() => return Ok(Exit::Failed),
-            replay = replay::prepare_with_ids(&config.relay, asked, ids, &terminal) => replay?,
+            replay = replay::prepare_with_ids(&config.relay, request, ids, &terminal) => replay?,
         };
         if !args.yes || replay.plan.events == 0 {
-            // Without --run, the real replay gets another name.
+            // Without --run, the real replay generates a different name, so the dry run shows none.
             let unnamed = if args.yes { "none" } else { "gets its name with --yes" };
             return global
                 .print(replay.dry_run(), args.json, |plan| text(plan, args.run.as_deref().unwrap_or(unnamed)));
         }
-        // A person reads the plan while it is carried out.
+        // Print the plan first, so that the user can read it while the replay runs.
         if !args.json {
-            data(&global.invocation().printing(|| text(&replay.plan, &replay.plan.run)))?;
+            print_data(&global.invocation().printing(|| text(&replay.plan, &replay.plan.run)))?;
         }
-        let result = |plan: &Plan| plan.shortfall().map(|what| lines([("partial", what)])).unwrap_or_default();
+        let result = |plan: &Plan| plan.shortfall().map(|what| labelled_lines([("partial", what)])).unwrap_or_default();
         global.print(replay.publish(&mut shutdown, &terminal).await?, args.json, result)
     })
 }
@@ -156,7 +156,8 @@ fn text(plan: &Plan, run: &str) -> String {
     };
     let mut rows =
         vec![("run", run.to_owned()), ("from", source.to_owned()), ("events", format!("{}{size}", plan.events))];
-    let commit = |Commit { commit_lsn, commit_time }: &Commit| format!("{commit_lsn}, committed {}", word(commit_time));
+    let commit =
+        |Commit { commit_lsn, commit_time }: &Commit| format!("{commit_lsn}, committed {}", value_text(commit_time));
     let oldest = if plan.precedes_stream { " (the range begins before the stream's first event)" } else { "" };
     rows.extend(plan.first.as_ref().map(|first| ("first", commit(first) + oldest)));
     rows.extend(plan.last.as_ref().map(|last| ("last", commit(last))));
@@ -167,7 +168,7 @@ fn text(plan: &Plan, run: &str) -> String {
     rows.push(("to", format!("stream {}, subjects {}", plan.stream, plan.subjects)));
     rows.extend(plan.copied_to.iter().map(|copier| ("and to", copier.to_string())));
     rows.push(("rate", plan.rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} events a second"))));
-    lines(rows)
+    labelled_lines(rows)
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
-//! `waljet reset`: lets the installation of `waljet dev` forget all events.
+//! `waljet reset`: deletes all events, timers and dead letters of a `waljet dev` installation.
 
 use clap::Args;
 use waljet_job::{Exit, Failure};
 use waljet_supervisor::dev::{self, Reset};
 
-use super::{Global, effect, wait};
-use crate::render::lines;
+use super::{Global, block_on, effect};
+use crate::render::labelled_lines;
 
-/// Forget all events.
+/// Delete all events.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     /// Make the change; without this flag, the command is a dry run
@@ -21,12 +21,12 @@ pub(crate) struct Arguments {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
     let config = dev::config_of_dev(&global.inputs())?;
-    global.print(wait(dev::reset(&config, effect(args.yes), &global.terminal()))?, args.json, text)
+    global.print(block_on(dev::reset(&config, effect(args.yes), &global.terminal()))?, args.json, text)
 }
 
 fn text(reset: &Reset) -> String {
     let removed = |count: u64| format!("{count} {}", if reset.done { "removed" } else { "would be removed" });
-    lines([
+    labelled_lines([
         ("database", reset.database.clone()),
         ("events", removed(reset.events)),
         ("timers", removed(reset.timers)),

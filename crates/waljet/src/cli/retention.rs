@@ -5,13 +5,13 @@ use waljet_job::units::human_bytes;
 use waljet_job::{Exit, Failure};
 use waljet_ops::retention::{TableCleanUp, clean_up_once};
 
-use super::{Global, effect, wait};
+use super::{Global, block_on, effect};
 use crate::render::table_of;
 
 /// Show what the cleanup of the outbox would remove, or do it once.
 #[derive(Debug, Args)]
 pub(crate) struct Retention {
-    /// Remove the rows once, even if `retention.mode` is "off"
+    /// Run the cleanup once, even if `retention.mode` is "off"
     #[arg(long)]
     pub(super) yes: bool,
     /// Print JSON
@@ -22,7 +22,7 @@ pub(crate) struct Retention {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Retention) -> Result<Exit, Failure> {
     let relay = global.load_quietly()?.relay;
-    global.print(wait(clean_up_once(&relay, effect(args.yes)))?, args.json, |tables| text(relay.retention, tables))
+    global.print(block_on(clean_up_once(&relay, effect(args.yes)))?, args.json, |tables| text(relay.retention, tables))
 }
 
 fn text(retention: waljet_relay::Retention, tables: &[TableCleanUp]) -> String {

@@ -1,13 +1,13 @@
-//! `waljet route`: where the last events would go.
+//! `waljet route`: shows the subject and stream that the newest outbox rows would be published to.
 
 use clap::Args;
 use waljet_job::{Exit, Failure};
 use waljet_ops::route::sample;
 
-use super::{Global, wait};
-use crate::render::{table_of, word};
+use super::{Global, block_on};
+use crate::render::{table_of, value_text};
 
-/// Show which subjects the last events would get, and which stream takes each.
+/// Show the subject and stream that the newest events would be published to.
 #[derive(Debug, Args)]
 pub(crate) struct RouteSample {
     /// The number of rows to read from each outbox table
@@ -21,12 +21,19 @@ pub(crate) struct RouteSample {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &RouteSample) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
-    global.print(wait(sample(&config.relay, args.sample))?, args.json, |events| {
+    global.print(block_on(sample(&config.relay, args.sample))?, args.json, |events| {
         table_of(["event", "type", "outcome", "subject", "stream", ""], events, |of| {
             let (event_type, subject) =
                 of.message.as_ref().map(|message| (&message.event_type, &message.subject)).unzip();
             let why = of.why.clone().unwrap_or_default();
-            [word(&of.id), word(&event_type), of.outcome.to_owned(), word(&subject), word(&of.stream), why]
+            [
+                value_text(&of.id),
+                value_text(&event_type),
+                of.outcome.to_owned(),
+                value_text(&subject),
+                value_text(&of.stream),
+                why,
+            ]
         })
     })
 }

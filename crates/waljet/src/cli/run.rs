@@ -10,37 +10,37 @@ use waljet_ops::init::Parts;
 use waljet_ops::servers::{Choice, Load};
 use waljet_pipeline::log_fault;
 use waljet_relay::spans::Traces;
-use waljet_supervisor::{AtGap, Role, run, servers};
+use waljet_supervisor::{AtGap, Role, servers};
 
 use super::{Global, load, with_signals};
-use crate::progress::Log;
+use crate::progress::LogReporter;
 use crate::telemetry;
 
 /// Publish events until a signal stops it.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
-    /// Start although a gap was detected, so events may be missing or duplicated. This also applies to the parts that
-    /// `--with` names
+pub(crate) struct RunArgs {
+    /// Start even though a gap was detected, accepting that events may be missing or duplicated. Also applies to the
+    /// components in `--with`
     #[arg(long)]
     accept_gap: bool,
-    /// First publish the events that the stream lacks from the outbox table, as `postgres.on_gap = "catch-up"` does
+    /// First publish the outbox rows that are missing from the stream, as `postgres.on_gap = "catch-up"` does
     #[arg(long, conflicts_with = "accept_gap")]
     catch_up: bool,
-    /// Also run the dispatcher, the deliverer or both (separated by a comma) in this process, each on its own thread.
-    /// If such a part fails, it keeps trying, and the relay continues
+    /// Run the dispatcher, the deliverer or both (comma-separated) in this process too, each on its own thread. If one
+    /// of them fails, it keeps retrying while the relay continues
     #[arg(long, value_name = "PARTS", value_delimiter = ',')]
-    pub(super) with: Vec<Part>,
+    pub(super) with: Vec<CompanionPart>,
 }
 
-/// What can run in the process of a relay.
+/// A component that can run in the relay's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Part {
+pub(super) enum CompanionPart {
     Dispatch,
     Deliver,
 }
 
-impl Part {
-    /// Returns the parts that `--with` names.
+impl CompanionPart {
+    /// Converts the values of `--with` into a set.
     pub(super) fn all(named: &[Self]) -> Parts {
         Parts { dispatch: named.contains(&Self::Dispatch), deliver: named.contains(&Self::Deliver) }
     }
@@ -49,51 +49,59 @@ impl Part {
 /// Send events to HTTP endpoints.
 #[derive(Debug, Args)]
 pub(crate) struct Deliver {
-    /// Start although the stream has lost events, or the database was restored
+    /// Start even though the stream has lost events or the database was restored
     #[arg(long)]
     accept_gap: bool,
 }
 
 /// Runs the relay.
-pub(crate) fn relay(global: &Global, args: &Run) -> Result<Exit, Failure> {
+pub(crate) fn relay(global: &Global, args: &RunArgs) -> Result<Exit, Failure> {
     let at_gap = match args {
-        Run { accept_gap: true, .. } => AtGap::AcceptOnce,
-        Run { catch_up: true, .. } => AtGap::CatchUp,
+        RunArgs { accept_gap: true, .. } => AtGap::AcceptOnce,
+        RunArgs { catch_up: true, .. } => AtGap::CatchUp,
         _ => AtGap::AsConfigured,
     };
-    parts(global, "relay", Role::Relay(Part::all(&args.with)), at_gap)
+    run_role(global, "relay", Role::Relay(CompanionPart::all(&args.with)), at_gap)
 }
 
 /// Runs the dispatcher.
 pub(crate) fn dispatch(global: &Global) -> Result<Exit, Failure> {
-    parts(global, "dispatcher", Role::Dispatcher, AtGap::AsConfigured)
+    run_role(global, "dispatcher", Role::Dispatcher, AtGap::AsConfigured)
 }
 
 /// Runs the deliverer.
 pub(crate) fn deliver(global: &Global, args: &Deliver) -> Result<Exit, Failure> {
-    parts(global, "deliverer", Role::Deliverer, if args.accept_gap { AtGap::AcceptOnce } else { AtGap::AsConfigured })
+    run_role(
+        global,
+        "deliverer",
+        Role::Deliverer,
+        if args.accept_gap { AtGap::AcceptOnce } else { AtGap::AsConfigured },
+    )
 }
 
-fn parts(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Exit, Failure> {
-    let ended = process(global, Kind { name, load: &load, role }, async |config, inputs, traces, shutdown| {
-        run::Run { config: Arc::clone(config), inputs, role, at_gap }.run(shutdown, traces, &Log).await
-    });
+fn run_role(global: &Global, name: &str, role: Role, at_gap: AtGap) -> Result<Exit, Failure> {
+    let ended =
+        run_process(global, ProcessKind { name, load: &load, role }, async |config, inputs, traces, shutdown| {
+            waljet_supervisor::run::Run { config: Arc::clone(config), inputs, role, at_gap }
+                .run(shutdown, traces, &LogReporter)
+                .await
+        });
     ended.map(|()| Exit::Done)
 }
 
-/// What differs between the processes before their work begins.
-pub(super) struct Kind<'a> {
-    /// What the log calls it.
+/// The startup settings that differ between `run`, `dispatch`, `deliver` and `serve`.
+pub(super) struct ProcessKind<'a> {
+    /// The name of the process in log messages.
     pub(super) name: &'a str,
     pub(super) load: Load<'a>,
-    /// Whose probes it serves while the servers are not chosen.
+    /// The role whose health probes the process serves until its servers are resolved.
     pub(super) role: Role,
 }
 
-/// Gives a part what a process has: its servers, the log, traces and signals.
-pub(super) fn process<T: Default>(
+/// Runs `part` as a long-running process: sets up the log and signals, resolves the servers, and exports traces.
+pub(super) fn run_process<T: Default>(
     global: &Global,
-    Kind { name, load, role }: Kind<'_>,
+    ProcessKind { name, load, role }: ProcessKind<'_>,
     part: impl AsyncFnOnce(&Arc<Config>, Inputs, Option<&Traces>, Shutdown) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let mut choice = Choice::preliminary(global.inputs(), load)?;
@@ -101,7 +109,7 @@ pub(super) fn process<T: Default>(
     telemetry::start(&choice.config).map_err(|fault| Failure::usage([fault]))?;
     let mut result = with_signals(global.repeated_sigterm, async |mut shutdown| {
         tokio::select! {
-            settled = servers::settle(&mut choice, load, role, &Log) => settled?,
+            resolved = servers::settle(&mut choice, load, role, &LogReporter) => resolved?,
             () = shutdown.draining() => return Ok(T::default()),
         }
         let config = Arc::new(choice.config);
@@ -117,7 +125,7 @@ pub(super) fn process<T: Default>(
     if let Err(failure) = &mut result {
         failure.faults.iter_mut().for_each(copy::add_to_hint);
     }
-    // The error is printed as text later. A program that reads the log needs it as a log line, too.
+    // The error is printed as text later. Log collectors need it as a structured log line too.
     if let Err(failure) = &result
         && telemetry::is_for_machines(&log)
     {

@@ -1,4 +1,4 @@
-//! `waljet seek`: finds the stream sequence for an LSN, a time or an event, and lets a consumer start there.
+//! `waljet seek`: finds the stream sequence for an LSN, a time or an event id, and can start a durable consumer there.
 
 use clap::{ArgGroup, Args};
 use waljet_event::Timestamp;
@@ -7,30 +7,30 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::seek::{Landmark, Place, Placement, SeekRequest, seek};
 use waljet_pipeline::locate::Bound;
 
-use super::{Global, effect, time, wait};
-use crate::render::{command, lines, word};
+use super::{Global, block_on, effect, time};
+use crate::render::{command, labelled_lines, value_text};
 
 /// Find the first event at or after an LSN or a time, or an event by its id.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("place").required(true).args(["lsn", "time", "event"]))]
 pub(crate) struct Seek {
-    /// Find the first event that was committed at this LSN or later; also takes a whole `Waljet-Position`
+    /// Find the first event committed at or after this LSN; also accepts a full `Waljet-Position` header value
     #[arg(long, value_name = "LSN", value_parser = super::pasted::<Bound>)]
     lsn: Option<Bound>,
-    /// Find the first event that was committed at this time or later: RFC 3339, or how long ago, such as 10m
+    /// Find the first event committed at or after this time: RFC 3339, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = time)]
     time: Option<Timestamp>,
     /// Find the event with this id
     #[arg(long, value_name = "ID")]
     event: Option<String>,
-    /// Let this durable JetStream consumer start at that event. A consumer that does not exist is created; an existing
-    /// consumer is moved only with `--yes`
+    /// Start this durable JetStream consumer at the event that was found. The consumer is created if it does not exist;
+    /// an existing consumer is moved only with `--yes`
     #[arg(long, value_name = "NAME", value_parser = consumer_name)]
     consumer: Option<String>,
-    /// The subjects that the consumer reads, if the command creates it [default: all subjects of the relay]
+    /// The subject filter for a newly created consumer [default: all subjects of the relay]
     #[arg(long, value_name = "FILTER", requires = "consumer")]
     subject: Option<String>,
-    /// Move a consumer that exists: it then receives some messages again, or skips some
+    /// Move an existing consumer, which then receives some messages again or skips some
     #[arg(long, requires = "consumer")]
     pub(super) yes: bool,
     /// Print JSON
@@ -38,10 +38,10 @@ pub(crate) struct Seek {
     json: bool,
 }
 
-/// Reads the name of a consumer, which is part of subjects.
+/// Parses a consumer name, which must be a valid subject token because it appears in JetStream API subjects.
 fn consumer_name(text: &str) -> Result<String, String> {
-    let odd = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>' | '/' | '\\');
-    if text.is_empty() || text.contains(odd) {
+    let invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>' | '/' | '\\');
+    if text.is_empty() || text.contains(invalid) {
         return Err("expected a name without spaces, '.', '*', '>', '/' and '\\'".to_owned());
     }
     Ok(text.to_owned())
@@ -55,34 +55,39 @@ pub(crate) fn run(global: &Global, args: &Seek) -> Result<Exit, Failure> {
     let target = args.event.clone().map_or(Landmark::Commit(commit), Landmark::Event);
     let (consumer, subject) = (args.consumer.clone(), args.subject.clone());
     let request = SeekRequest { target, consumer, subject, effect: effect(args.yes) };
-    global.print(wait(seek(&config.relay, request))?, args.json, text)
+    global.print(block_on(seek(&config.relay, request))?, args.json, text)
 }
 
-fn text(place: &Place) -> String {
-    let event = match (&place.position, place.commit_time) {
-        (Some(position), Some(time)) => format!("{position}, committed {}", word(&time)),
+fn text(location: &Place) -> String {
+    let event = match (&location.position, location.commit_time) {
+        (Some(position), Some(time)) => format!("{position}, committed {}", value_text(&time)),
         (Some(position), None) => position.clone(),
         (None, _) => "none: this is after the last event".to_owned(),
     };
-    let consumer = place.consumer.as_ref().map(|Placement { name, stood_at, placed }| match (stood_at, placed) {
+    let consumer = location.consumer.as_ref().map(|Placement { name, stood_at, placed }| match (stood_at, placed) {
         (None, _) => ("consumer", format!("{name}, new, begins there")),
         (Some(at), true) => ("consumer", format!("{name}, acknowledged up to {at}, begins there again")),
         (Some(at), false) => ("consumer", format!("{name}, acknowledged up to {at}, stays as it is")),
     });
     let rows = [
-        ("stream", place.stream.clone()),
-        ("sequence", place.sequence.to_string()),
+        ("stream", location.stream.clone()),
+        ("sequence", location.sequence.to_string()),
         ("event", event),
-        ("messages", format!("{} from there on", place.messages)),
+        ("messages", format!("{} from there on", location.messages)),
     ];
-    let evicted = place.evicted_before.map(|first| {
+    let evicted = location.evicted_before.map(|first| {
         let replay = command("replay --since TIME");
         ("attention", format!("the built-in store begins at sequence {first}; for earlier events: {replay}"))
     });
-    let expired = place.expired_before.map(|first| {
-        ("attention", format!("the events before sequence {first} are no longer kept, and the place may be among them"))
+    let expired = location.expired_before.map(|first| {
+        (
+            "attention",
+            format!(
+                "the events before sequence {first} are no longer kept, and the requested position may be among them"
+            ),
+        )
     });
-    lines(rows.into_iter().chain(consumer).chain(expired).chain(evicted))
+    labelled_lines(rows.into_iter().chain(consumer).chain(expired).chain(evicted))
 }
 
 #[cfg(test)]
@@ -96,8 +101,8 @@ mod tests {
     #[test]
     fn a_consumer_has_a_name_that_fits_into_a_subject() {
         assert_eq!(consumer_name("orders-2").unwrap(), "orders-2");
-        for odd in ["", "a b", "a.b", "*", "a>", "a\r\n"] {
-            assert!(consumer_name(odd).is_err(), "{odd:?}");
+        for invalid in ["", "a b", "a.b", "*", "a>", "a\r\n"] {
+            assert!(consumer_name(invalid).is_err(), "{invalid:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! `waljet serve`: all parts and the user's command, in production.
+//! `waljet serve`: runs all components and the user's command in one production process.
 
 use std::any::Any;
 use std::ffi::OsString;
@@ -16,21 +16,21 @@ use waljet_supervisor::Role;
 use waljet_supervisor::process::{CompanionHandles, Host, MainPart};
 use waljet_supervisor::serve::{Request, Serve};
 
-use super::run::{self, Kind};
-use super::{Global, wait};
-use crate::progress::Log;
-use crate::render::data;
+use super::run::{self, ProcessKind};
+use super::{Global, block_on};
+use crate::progress::LogReporter;
+use crate::render::print_data;
 
 /// Run in production.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Start although a gap was detected, so events may be missing or duplicated. Remove this flag after one start
+    /// Start even though a gap was detected, accepting that events may be missing or duplicated. Use for one start only
     #[arg(long)]
     accept_gap: bool,
-    /// Only store that the database is the original and no copy, although it has moved or was restored; then end
+    /// Record that the database is the original and not a copy, even though it was moved or restored; then exit
     #[arg(long, conflicts_with_all = ["accept_gap", "command"])]
     is_original: bool,
-    /// A program to run alongside waljet, such as your worker. It gets the variable `NATS_URL`
+    /// A program to run alongside waljet, such as your worker. `NATS_URL` is set in its environment
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) command: Vec<OsString>,
 }
@@ -39,14 +39,14 @@ pub(crate) struct Arguments {
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<ExitCode, Failure> {
     if args.is_original {
         let mut choice = Choice::preliminary(global.inputs(), &load)?;
-        wait(choice.settle(Access::Writes, &load, &global.terminal()))?;
+        block_on(choice.settle(Access::Writes, &load, &global.terminal()))?;
         let serve = Serve::open(choice.inputs)?;
-        return data(&format!("{}\n", wait(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
+        return print_data(&format!("{}\n", block_on(serve.confirm_original())?)).map(|()| ExitCode::SUCCESS);
     }
     let request = Request { command: args.command.clone(), accepts_gap: args.accept_gap };
-    let kind = Kind { name: "process", load: &load, role: Role::Relay(Parts::default()) };
-    let ended = run::process(global, kind, async |_, inputs, traces, shutdown| {
-        Serve::open(inputs)?.run(&request, shutdown, traces, &Log).await
+    let kind = ProcessKind { name: "process", load: &load, role: Role::Relay(Parts::default()) };
+    let ended = run::run_process(global, kind, async |_, inputs, traces, shutdown| {
+        Serve::open(inputs)?.run(&request, shutdown, traces, &LogReporter).await
     });
     ended.map(ExitCode::from)
 }
@@ -55,7 +55,7 @@ fn load(inputs: &Inputs) -> Result<Config, Failure> {
     Ok(Config::clone(Serve::open(inputs.clone())?.config()))
 }
 
-impl Host for Log {
+impl Host for LogReporter {
     fn start_admin(
         &self,
         config: &Arc<Config>,

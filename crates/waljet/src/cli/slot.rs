@@ -10,28 +10,27 @@ use waljet_ops::slot::{self, Growth, Slots};
 use waljet_postgres::slot::DEFAULT_CREATE_WAIT;
 use waljet_postgres::{Failover, SlotState, WalHolder};
 
-use super::{Global, duration, effect, wait};
-use crate::render::{plain_text, table, table_of, word};
+use super::{Global, block_on, duration, effect};
+use crate::render::{plain_text, table, table_of, value_text};
 
 /// Show, create, drop or advance the replication slot.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print the slot's state, how much WAL PostgreSQL keeps for it, how fast that WAL grows, and how long the slot
-    /// stays safe
+    /// Show the slot's state, how much WAL it retains, how fast that WAL grows, and the time left until the WAL limit
     Show {
         /// Measure the growth of the WAL for this long; 0s skips the measurement
         #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1s")]
         sample: Duration,
-        /// Print all slots of the server
+        /// Show all slots on the server
         #[arg(long)]
         all: bool,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Create the slot; it sends the events that are committed afterwards
+    /// Create the slot; it captures the events committed from then on
     Create {
-        /// Let standbys copy the slot (PostgreSQL 17 and later)
+        /// Create a failover slot, which is synchronized to standby servers (PostgreSQL 17 and later)
         #[arg(long)]
         failover: bool,
         /// Print JSON
@@ -47,7 +46,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Move the slot's confirmed position forward: events before it are never published
+    /// Advance the slot's confirmed position; unpublished events before the new position are never published
     Advance {
         /// The new position, such as 16/B374D848
         #[arg(long, value_name = "LSN", value_parser = super::pasted::<Lsn>)]
@@ -66,27 +65,27 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
     let relay = &global.load_quietly()?.relay;
     let (change, json) = match *command {
         Command::Show { sample, all, json } => {
-            return global.print(wait(slot::show(relay, all, sample))?, json, slots);
+            return global.print(block_on(slot::show(relay, all, sample))?, json, slots);
         }
         Command::Create { failover, json } => {
             let created = slot::create(relay, if failover { Failover::On } else { Failover::Off }, DEFAULT_CREATE_WAIT);
-            return global.print(wait(slot::reporting_waits(&global.terminal(), created))?, json, one_slot);
+            return global.print(block_on(slot::reporting_waits(&global.terminal(), created))?, json, one_slot);
         }
         Command::Drop { yes, json } => (slot::drop(relay, effect(yes)), json),
         Command::Advance { to, yes, json } => (slot::advance(relay, to, effect(yes)), json),
     };
-    global.print(wait(change)?, json, |before| one_slot(&before.state))
+    global.print(block_on(change)?, json, |before| one_slot(&before.state))
 }
 
 fn one_slot(state: &SlotState) -> String {
-    table_of(HEAD, std::slice::from_ref(state), row)
+    table_of(COLUMNS, std::slice::from_ref(state), row)
 }
 
-const HEAD: [&str; 7] = ["slot", "database", "active", "confirmed", "WAL kept", "safe", "wal_status"];
+const COLUMNS: [&str; 7] = ["slot", "database", "active", "confirmed", "WAL kept", "safe", "wal_status"];
 
-/// Writes slots with their growth, and what else keeps old WAL.
+/// Formats slots with their WAL growth, followed by anything else that prevents old WAL from being removed.
 fn slots(Slots(slots): &Slots) -> String {
-    let mut rows = vec![HEAD.iter().chain(&["grows", "safe for"]).map(|&name| name.to_owned()).collect()];
+    let mut rows = vec![COLUMNS.iter().chain(&["grows", "safe for"]).map(|&name| name.to_owned()).collect()];
     rows.extend(slots.iter().map(|slot| [&row(&slot.state)[..], &growth(slot.growth)].concat()));
     let holders = slots.iter().flat_map(|slot| slot.held_back.iter().flatten());
     holders.fold(table(&rows), |text, WalHolder { what, remedy }| {
@@ -98,22 +97,22 @@ fn row(state: &SlotState) -> [String; 7] {
     let invalidated = state.invalidation_reason.as_ref().map(|reason| format!(" ({reason})"));
     [
         state.name.clone(),
-        word(&state.database),
+        value_text(&state.database),
         state.active_pid.map_or_else(|| "no".to_owned(), |pid| format!("PID {pid}")),
-        word(&state.confirmed_flush.map(|lsn| lsn.to_string())),
-        word(&state.retained_bytes.map(human_bytes)),
+        value_text(&state.confirmed_flush.map(|lsn| lsn.to_string())),
+        value_text(&state.retained_bytes.map(human_bytes)),
         state.safe_wal_size.map_or_else(|| "no limit".to_owned(), |bytes| human_bytes(bytes.try_into().unwrap_or(0))),
-        format!("{}{}", word(&state.wal_status), invalidated.unwrap_or_default()),
+        format!("{}{}", value_text(&state.wal_status), invalidated.unwrap_or_default()),
     ]
 }
 
-/// Writes the growth, and the time until the limit is reached.
+/// Formats the growth rate of the retained WAL, and the time until it reaches the limit.
 fn growth(growth: Option<Growth>) -> [String; 2] {
     let speed = growth.map(|Growth { retained_bytes_per_second: bytes, .. }| {
         format!("{}{}/s", if bytes < 0 { "-" } else { "" }, human_bytes(bytes.unsigned_abs()))
     });
     let left = growth.and_then(|growth| growth.seconds_to_limit).map(Duration::from_secs).map(format_duration);
-    [word(&speed), word(&left)]
+    [value_text(&speed), value_text(&left)]
 }
 
 #[cfg(test)]

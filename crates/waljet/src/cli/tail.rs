@@ -1,4 +1,4 @@
-//! `waljet tail`: the events of the stream as they arrive.
+//! `waljet tail`: prints the events of the stream as they arrive.
 
 use std::io::{self, IsTerminal};
 
@@ -11,18 +11,18 @@ use waljet_ops::Redaction;
 use waljet_ops::tail::{Begin, Event, TailRequest, tail};
 
 use super::{Global, time, until_stopped};
-use crate::render::{data, note, plain_text};
+use crate::render::{plain_text, print_data, print_note};
 
 /// How many characters of a payload are shown; `--json` has all of it.
-const SHOWN: usize = 1000;
+const MAX_PAYLOAD_CHARS: usize = 1000;
 
 /// Print the events of the stream as they arrive.
 #[derive(Debug, Args)]
 pub(crate) struct Tail {
-    /// Begin with the last MESSAGES messages that the stream already has
+    /// Start with the last MESSAGES messages already in the stream
     #[arg(long, value_name = "MESSAGES", default_value_t = 10, conflicts_with = "since")]
     last: u64,
-    /// Begin with the first event that was committed at this time or later: RFC 3339, or how long ago, such as 10m
+    /// Start with the first event committed at or after this time: RFC 3339, or how long ago, such as 10m
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
     /// Only messages with this subject; `*` matches one token, `>` all remaining tokens
@@ -41,12 +41,12 @@ pub(crate) struct Tail {
     /// Print payload and headers as they were sent, including the values that `dead_letter.redact` hides
     #[arg(long)]
     raw: bool,
-    /// Print JSON: one object a line
+    /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
 }
 
-/// Reads a filter of subjects.
+/// Parses a subject filter.
 fn subject(text: &str) -> Result<String, String> {
     let fits =
         !text.is_empty() && text.split('.').all(|token| !token.is_empty()) && !text.contains(char::is_whitespace);
@@ -65,14 +65,14 @@ pub(crate) fn run(global: &Global, args: &Tail) -> Result<Exit, Failure> {
         redaction: (!args.raw).then(|| Redaction::of(&config)),
     };
     if io::stderr().is_terminal() {
-        note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
+        print_note(&format!("following stream {:?}; press Ctrl-C to stop", config.relay.stream.stream));
     }
-    let mut print = |event: &Event| data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
+    let mut print = |event: &Event| print_data(&if args.json { format!("{}\n", json!(event)) } else { line(event) });
     until_stopped(async |shutdown| tail(&config.relay, request, shutdown, &global.terminal(), &mut print).await)?;
     Ok(Exit::Done)
 }
 
-/// Writes an event on one line for a person.
+/// Formats an event as one human-readable line.
 pub(super) fn line(event: &Event) -> String {
     let mut parts = vec![event.subject.clone()];
     parts.extend(event.fields.aggregate().map(|aggregate| format!("aggregate={aggregate}")));
@@ -81,7 +81,7 @@ pub(super) fn line(event: &Event) -> String {
     parts.extend(event.left_out.iter().map(|absent| format!("left-out={}..{}", absent.from, absent.to)));
     parts.push(match event.payload.as_deref() {
         Some("") => "(no payload)".to_owned(),
-        Some(text) => match text.char_indices().nth(SHOWN) {
+        Some(text) => match text.char_indices().nth(MAX_PAYLOAD_CHARS) {
             Some((end, _)) => format!("{}… ({} in all)", &text[..end], human_bytes(event.bytes)),
             None => text.to_owned(),
         },

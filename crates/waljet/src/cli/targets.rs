@@ -1,4 +1,4 @@
-//! `waljet targets`: the endpoints of webhooks.
+//! `waljet targets`: lists, tests and changes targets, which are the HTTP endpoints that receive webhooks.
 
 use std::path::{Path, PathBuf};
 
@@ -13,12 +13,12 @@ use waljet_ops::targets::{
     TargetDetails, TargetState,
 };
 
-use super::{Global, caller, effect, time, wait};
-use crate::render::{lines, list_of, plain_text, table_of, word};
+use super::{Global, block_on, caller, effect, time};
+use crate::render::{labelled_lines, list_of, plain_text, table_of, value_text};
 
-/// Lists targets, unless a command follows.
+/// Lists targets, unless a subcommand follows.
 #[derive(Debug, Args)]
-pub(crate) struct Targets {
+pub(crate) struct TargetsArgs {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
@@ -28,12 +28,12 @@ pub(crate) struct Targets {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List all targets with their state, waiting events and dead letters
+    /// List all targets with their state, pending events and dead letters
     List,
-    /// Show one target, and its last attempts with time, status, latency and reason
+    /// Show one target and its recent delivery attempts, with time, status, latency and reason
     Show {
         #[command(flatten)]
-        target: Named,
+        target: TargetName,
         /// Print at most this many attempts
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: usize,
@@ -41,76 +41,78 @@ enum Command {
     /// Print what the receiver needs to verify requests: the secret, or the public key
     Secret {
         #[command(flatten)]
-        target: Named,
-        /// Change the secret first. For 24 hours, requests are signed with both the new and the previous secret
+        target: TargetName,
+        /// Rotate the secret first. For 24 hours, requests are signed with both the new and the previous secret
         #[arg(long)]
         rotate: bool,
     },
-    /// Send one signed event of the type waljet.test, and show the response; exit code 1 unless it is a success
-    Test(Named),
-    /// Send nothing to a target; its events wait until you resume it
-    Pause(Named),
-    /// End the pause of a target, or try an unhealthy target again at once
-    Resume(Named),
-    /// List the last attempts of a target, the newest one first
+    /// Send one signed waljet.test event and show the response; exits with code 1 if the delivery fails
+    Test(TargetName),
+    /// Stop sending webhooks to a target; its events wait until you resume it
+    Pause(TargetName),
+    /// Resume a paused target, or retry an unhealthy target immediately
+    Resume(TargetName),
+    /// List a target's recent delivery attempts, newest first
     Attempts {
         #[command(flatten)]
-        target: Named,
+        target: TargetName,
         /// Only the attempts for the event with this id
         #[arg(long, value_name = "ID")]
         event: Option<String>,
-        /// Print at most this many
+        /// The maximum number of attempts to list
         #[arg(long, value_name = "N", default_value_t = 50)]
         limit: usize,
-        /// Print the next page. Give the value of `cursor` from the output of the previous page with `--json`
+        /// Print the next page. Pass the `cursor` value from the previous page's `--json` output
         #[arg(long)]
         cursor: Option<Cursor>,
     },
-    /// Store a secret or headers that the customer has chosen; they are stored encrypted.
+    /// Store a customer-supplied secret or headers, encrypted.
     ///
-    /// The command reads JSON of this form: `{"secret": "whsec_...", "headers": {"NAME": "VALUE"}}`.
+    /// Reads JSON of this form: `{"secret": "whsec_...", "headers": {"NAME": "VALUE"}}`.
     Credentials {
         #[command(flatten)]
-        target: Named,
+        target: TargetName,
         /// Read the JSON from this file, instead of standard input
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
     },
-    /// Send events to a target again, with the same ids; new events do not wait for these repeats
+    /// Resend events to a target with their original ids; new events are not delayed by them
     #[command(group = ArgGroup::new("which").required(true))]
     Resend {
         #[command(flatten)]
-        target: Named,
+        target: TargetName,
         /// Send the events that the stream has stored since this time: RFC 3339, or how long ago, such as 24h
         #[arg(long, value_name = "TIME", value_parser = time, group = "which")]
         since: Option<Timestamp>,
-        /// Send the event with this id, whatever its state is
+        /// Send the event with this id, regardless of its state
         #[arg(long, value_name = "ID", group = "which")]
         event: Option<String>,
         /// Send all dead letters of the target
         #[arg(long, group = "which")]
         dead: bool,
-        /// Not needed, since receivers ignore ids that they know; accepted as for the other commands that repeat events
+        /// Has no effect, since receivers ignore duplicate ids; accepted for consistency with other commands that
+        /// resend
         #[arg(long = "yes", hide = true)]
         _yes: bool,
     },
-    /// Confirm that you changed the master key on purpose; until then, the deliverer and `waljet check` report the
+    /// Confirm that you changed the master key intentionally; until then, the deliverer and `waljet check` report the
     /// change
     AcceptKey {
         /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
-    /// Confirm that targets have lost events which were removed too early; until then, `waljet status` reports the loss
+    /// Acknowledge that targets missed events that were deleted before delivery; until then, `waljet status` reports
+    /// the loss
     AcceptGap {
         /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
-    /// Remove a target with its waiting events and dead letters
+    /// Remove a target, including its pending events and dead letters
     Remove {
         #[command(flatten)]
-        target: Named,
+        target: TargetName,
         /// Make the change; without this flag, the command is a dry run
         #[arg(long)]
         yes: bool,
@@ -118,13 +120,13 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct Named {
+struct TargetName {
     /// The name of the target
     #[arg(value_name = "NAME")]
     name: String,
 }
 
-impl Targets {
+impl TargetsArgs {
     pub(super) fn access(&self) -> Access {
         match &self.command {
             None | Some(Command::List | Command::Show { .. } | Command::Attempts { .. }) => Access::Reads,
@@ -135,63 +137,63 @@ impl Targets {
 }
 
 /// Runs the command.
-pub(crate) fn run(global: &Global, args: &Targets) -> Result<Exit, Failure> {
+pub(crate) fn run(global: &Global, args: &TargetsArgs) -> Result<Exit, Failure> {
     let config = global.load_quietly()?;
     let (targets, json) = (targets::Targets::new(&config), args.json);
     match args.command.as_ref().unwrap_or(&Command::List) {
-        Command::List => global.print(wait(targets.list())?, json, |all| list(all)),
-        Command::Show { target, limit } => global.print(wait(targets.show(&target.name, *limit))?, json, details),
+        Command::List => global.print(block_on(targets.list())?, json, |all| list(all)),
+        Command::Show { target, limit } => global.print(block_on(targets.show(&target.name, *limit))?, json, details),
         Command::Secret { target, rotate } => {
             let secret = if *rotate { targets.rotate(&target.name) } else { targets.secret(&target.name) };
-            global.print(wait(secret)?, json, |of| format!("{}\n", of.secret))
+            global.print(block_on(secret)?, json, |of| format!("{}\n", of.secret))
         }
-        Command::Test(target) => global.print(wait(targets.test(&target.name))?, json, attempt),
-        Command::Pause(target) => global.print(wait(targets.pause(&target.name))?, json, pause),
-        Command::Resume(target) => global.print(wait(targets.resume(&target.name))?, json, pause),
+        Command::Test(target) => global.print(block_on(targets.test(&target.name))?, json, attempt),
+        Command::Pause(target) => global.print(block_on(targets.pause(&target.name))?, json, pause),
+        Command::Resume(target) => global.print(block_on(targets.resume(&target.name))?, json, pause),
         Command::Attempts { target, event, limit, cursor } => {
             let query = AttemptQuery { event: event.clone(), limit: *limit, cursor: *cursor };
-            global.print(wait(targets.attempts(&target.name, query))?, json, |page| attempt_table(&page.attempts))
+            global.print(block_on(targets.attempts(&target.name, query))?, json, |page| attempt_table(&page.attempts))
         }
         Command::Credentials { target, from } => {
             let new = read_credentials(from.as_deref()).map_err(|fault| Failure::usage([fault]))?;
-            global.print(wait(targets.set_credentials(&target.name, &new))?, json, credentials)
+            global.print(block_on(targets.set_credentials(&target.name, &new))?, json, credentials)
         }
         Command::Resend { target, since: Some(since), .. } => {
-            global.print(wait(targets.resend(&target.name, *since))?, json, resend)
+            global.print(block_on(targets.resend(&target.name, *since))?, json, resend)
         }
         Command::Resend { target, event: Some(id), .. } => {
-            global.print(wait(targets.resend_event(&target.name, id, caller()))?, json, |of| {
+            global.print(block_on(targets.resend_event(&target.name, id, caller()))?, json, |of| {
                 format!("{} gets event {} again\n", plain_text(&of.name), plain_text(&of.event_id))
             })
         }
         Command::Resend { target, .. } => {
-            global.print(wait(targets.resend_dead(&target.name, caller()))?, json, |of| {
+            global.print(block_on(targets.resend_dead(&target.name, caller()))?, json, |of| {
                 format!("{} gets its {} dead letters again\n", plain_text(&of.name), of.dead_letters)
             })
         }
-        Command::AcceptKey { yes } => global.print(wait(targets.accept_key(effect(*yes)))?, json, key_acceptance),
-        Command::AcceptGap { yes } => global.print(wait(targets.accept_gap(effect(*yes)))?, json, |of| {
+        Command::AcceptKey { yes } => global.print(block_on(targets.accept_key(effect(*yes)))?, json, key_acceptance),
+        Command::AcceptGap { yes } => global.print(block_on(targets.accept_gap(effect(*yes)))?, json, |of| {
             let open = if of.events_lost { "not accepted yet" } else { "none" };
-            lines([("lost events", if of.accepted { "accepted" } else { open }.to_owned())])
+            labelled_lines([("lost events", if of.accepted { "accepted" } else { open }.to_owned())])
         }),
         Command::Remove { target, yes } => {
-            global.print(wait(targets.remove(&target.name, effect(*yes)))?, json, removal)
+            global.print(block_on(targets.remove(&target.name, effect(*yes)))?, json, removal)
         }
     }
 }
 
-/// Never from arguments, which other users of the machine can see.
+/// Reads credentials from a file or standard input, never from arguments, which other users of the machine can see.
 fn read_credentials(file: Option<&Path>) -> Result<NewCredentials, Fault> {
     let json = match file {
         Some(file) => waljet_tls::read_bytes(file),
         None => waljet_tls::read_limited(std::io::stdin(), waljet_tls::MAX_FILE_BYTES),
     };
-    let unread = |error| Fault::new(CREDENTIALS, "could not read the credentials").cause(error);
-    NewCredentials::from_json(waljet_tls::without_mark(&json.map_err(unread)?).map_err(unread)?)
+    let read_error = |error| Fault::new(CREDENTIALS, "could not read the credentials").cause(error);
+    NewCredentials::from_json(waljet_tls::without_mark(&json.map_err(read_error)?).map_err(read_error)?)
 }
 
 /// How many characters of a response fit in a table.
-const RESPONSE_IN_TABLE: usize = 60;
+const MAX_RESPONSE_CHARS: usize = 60;
 
 fn list(targets: &[Target]) -> String {
     list_of(["target", "host", "state", "delivered", "waiting", "dead letters", "last failure"], targets, |target| {
@@ -199,32 +201,43 @@ fn list(targets: &[Target]) -> String {
         let [delivered, waiting, dead] = [of.delivered, of.waiting, of.dead_letters].map(|count| count.to_string());
         let failure =
             of.last_status.map(|code| format!("status {code}")).or(of.last_reason.map(|reason| reason.to_string()));
-        let failure = failure.map(|what| format!("{} {what}", seconds(of.last_failure_at)));
-        [of.name.clone(), word(&target.host), state(target).to_owned(), delivered, waiting, dead, word(&failure)]
+        let failure = failure.map(|what| format!("{} {what}", time_text(of.last_failure_at)));
+        [
+            of.name.clone(),
+            value_text(&target.host),
+            state(target).to_owned(),
+            delivered,
+            waiting,
+            dead,
+            value_text(&failure),
+        ]
     })
 }
 
 fn details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
     let (options, of) = (&target.options, &target.status);
     let failure =
-        of.last_reason.map(|reason| format!("{}, {}", seconds(of.last_failure_at), reason.explain(of.last_status)));
-    let since = of.waiting_since.map(|since| format!(", the oldest since {}", seconds(Some(since))));
-    let rate = options.rate.as_ref().map_or_else(|| "none".to_owned(), word);
-    let text = lines([
+        of.last_reason.map(|reason| format!("{}, {}", time_text(of.last_failure_at), reason.explain(of.last_status)));
+    let since = of.waiting_since.map(|since| format!(", the oldest since {}", time_text(Some(since))));
+    let rate = options.rate.as_ref().map_or_else(|| "none".to_owned(), value_text);
+    let text = labelled_lines([
         ("target", of.name.clone()),
-        ("host", word(&target.host)),
+        ("host", value_text(&target.host)),
         ("events", options.events.join(", ")),
         ("tenant", options.tenant_id.clone().unwrap_or_else(|| "(all)".to_owned())),
-        ("requests", format!("order {}, concurrency {}, rate limit {rate}", word(&options.order), options.concurrency)),
-        ("signature", format!("{}, secret version {}", word(&options.signature), target.secret_version)),
+        (
+            "requests",
+            format!("order {}, concurrency {}, rate limit {rate}", value_text(&options.order), options.concurrency),
+        ),
+        ("signature", format!("{}, secret version {}", value_text(&options.signature), target.secret_version)),
         ("state", state(target).to_owned()),
         ("delivered", of.delivered.to_string()),
         ("waiting", format!("{}{}", of.waiting, since.unwrap_or_default())),
         ("dead letters", of.dead_letters.to_string()),
         ("expired", of.expired.to_string()),
-        ("last success", seconds(of.last_success_at)),
-        ("last failure", word(&failure)),
-        ("waits until", seconds(of.next_request_at)),
+        ("last success", time_text(of.last_success_at)),
+        ("last failure", value_text(&failure)),
+        ("waits until", time_text(of.next_request_at)),
     ]);
     if attempts.is_empty() {
         return text;
@@ -236,42 +249,42 @@ fn details(TargetDetails { target, attempts, .. }: &TargetDetails) -> String {
 fn attempt_table(attempts: &[AttemptReport]) -> String {
     table_of(["time", "event", "type", "try", "status", "latency", "reason", "response"], attempts, |of| {
         [
-            seconds(Some(of.at)),
+            time_text(Some(of.at)),
             of.event_id.to_string(),
             of.event_type.to_string(),
             of.attempt.to_string(),
-            word(&of.status),
+            value_text(&of.status),
             format!("{:.0} ms", of.latency_seconds * 1000.0),
-            word(&of.reason),
-            of.response.iter().flat_map(|text| text.trim().chars().take(RESPONSE_IN_TABLE)).collect(),
+            value_text(&of.reason),
+            of.response.iter().flat_map(|text| text.trim().chars().take(MAX_RESPONSE_CHARS)).collect(),
         ]
     })
 }
 
 fn credentials(TargetState { target, credentials }: &TargetState) -> String {
     let origin = if credentials.imported_secret { "imported" } else { "derived" };
-    lines([
+    labelled_lines([
         ("target", target.status.name.clone()),
         ("secret", format!("{origin}, version {}", target.secret_version)),
-        ("headers", word(&Some(credentials.headers.join(", ")).filter(|names| !names.is_empty()))),
+        ("headers", value_text(&Some(credentials.headers.join(", ")).filter(|names| !names.is_empty()))),
     ])
 }
 
 fn state(target: &Target) -> &str {
     match target.status.pause_cause.filter(|_| target.paused) {
         _ if target.options.url.is_none() => "not in this configuration",
-        Some(PauseCause::Gone) => "paused: it answered with 410",
+        Some(PauseCause::Gone) => "paused: it responded with 410",
         Some(PauseCause::Outage) => "paused: it failed for too long",
         None => &target.status.state,
     }
 }
 
 fn attempt(of: &Attempt) -> String {
-    lines([
+    labelled_lines([
         ("webhook-id", of.event_id.to_string()),
-        ("status", word(&of.status)),
+        ("status", value_text(&of.status)),
         ("latency", format!("{:.0} ms", of.latency_ms)),
-        ("response", word(&of.response.as_deref().map(str::trim))),
+        ("response", value_text(&of.response.as_deref().map(str::trim))),
     ])
 }
 
@@ -283,7 +296,7 @@ fn pause(Pause { name, waiting, .. }: &Pause) -> String {
 }
 
 fn resend(Resend { name, messages, partial, .. }: &Resend) -> String {
-    let partial = if *partial { "partial: messages are gone that may have had some of those events\n" } else { "" };
+    let partial = if *partial { "partial: some of these events may no longer be in the stream\n" } else { "" };
     format!("{} gets its events among the last {messages} messages of the stream again\n{partial}", plain_text(name))
 }
 
@@ -293,18 +306,18 @@ fn key_acceptance(of: &KeyAcceptance) -> String {
         KeyAcceptance { key_changed: true, .. } => "changed",
         _ => "not changed",
     };
-    lines([("master key", state.to_owned())])
+    labelled_lines([("master key", state.to_owned())])
 }
 
 fn removal(of: &Removal) -> String {
-    lines([
+    labelled_lines([
         (if of.removed { "removed" } else { "target" }, of.name.clone()),
         ("waiting", (of.waiting + of.unread.unwrap_or_default()).to_string()),
         ("dead letters", of.dead_letters.to_string()),
     ])
 }
 
-/// Writes a time without its microseconds.
-fn seconds(time: Option<Time>) -> String {
-    word(&time.and_then(|time| Some(format!("{}Z", time.to_string().split_once('.')?.0))))
+/// Formats a time without its microseconds.
+fn time_text(time: Option<Time>) -> String {
+    value_text(&time.and_then(|time| Some(format!("{}Z", time.to_string().split_once('.')?.0))))
 }

@@ -1,4 +1,4 @@
-//! `waljet test-consumer`: checks that a consumer has one effect for each event, in order, whatever fails.
+//! `waljet test-consumer`: injects failures, and checks that a consumer still processes each event once and in order.
 
 use std::ffi::OsString;
 
@@ -8,33 +8,33 @@ use waljet_job::{Exit, Failure};
 use waljet_ops::Outcome;
 
 use super::{Global, consumers, until_stopped};
-use crate::render::lines;
+use crate::render::labelled_lines;
 
 /// Test a consumer or a worker.
 #[derive(Debug, Args)]
 #[command(after_help = ENVIRONMENT)]
 pub(crate) struct TestConsumer {
-    /// A query that returns the event id of each effect, in the order of the effects, such as `SELECT event_id FROM
-    /// invoice ORDER BY n`
+    /// A query that returns the event id of each row that the consumer wrote, in the order written, such as `SELECT
+    /// event_id FROM invoice ORDER BY n`
     #[arg(long, value_name = "SQL")]
     effects: String,
-    /// The database of the consumer, as a URL [default: postgres.url]
+    /// The URL of the consumer's database [default: postgres.url]
     #[arg(long, value_name = "URL")]
     database: Option<String>,
-    /// How many events the test sends
+    /// The number of events to send
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     events: u32,
-    /// How many aggregates the events are about
+    /// The number of aggregates to spread the events over
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = value_parser!(u32).range(1..=1_000_000))]
     keys: u32,
-    /// How often the consumer is killed at each of three moments: at work, before it acknowledges, and after it
-    /// acknowledges. Its database connection is cut about as often
+    /// How many times to kill the consumer at each of three points: while processing, before acknowledging, and after
+    /// acknowledging. Its database connection is cut about as often
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u32).range(0..=1000))]
     kills: u32,
-    /// How many copies of your program run, if it is a worker
+    /// The number of instances to run, if your program is a worker
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(2..=32))]
     replicas: u32,
-    /// Repeat the faults and the order of aggregates of an earlier test, which printed this number
+    /// The random seed that an earlier test printed, to repeat its failures and its order of aggregates
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// The aggregate type of the events
@@ -55,17 +55,17 @@ pub(crate) struct TestConsumer {
 }
 
 /// Shown after the help of the command.
-const ENVIRONMENT: &str = "Use test servers, not those of production. The command finds them by the variables \
-NATS_URL, NATS_STREAM, DATABASE_URL, PGHOST, PGPORT, PGUSER, PGPASSWORD and PGDATABASE. Exit codes: 0 the consumer is \
-right, 3 it is not, 1 it could not be tested.";
+const ENVIRONMENT: &str = "Use test servers, never production servers. The command finds them through the variables \
+    NATS_URL, NATS_STREAM, DATABASE_URL, PGHOST, PGPORT, PGUSER, PGPASSWORD and PGDATABASE. Exit codes: 0 if the \
+    consumer passed, 3 if it failed, 1 if it could not be tested.";
 
-/// How many ids are shown of each kind.
-const SHOWN: usize = 3;
+/// The maximum number of event ids listed for each kind of difference.
+const MAX_LISTED_IDS: usize = 3;
 
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure> {
     let (config, mut consumers) = consumers::load(global, args.database.as_deref())?;
-    // Never a database of `consumers.databases`: those have the effects of real events.
+    // Never use a database from `consumers.databases`: those hold the effects of real events.
     let named = consumers.databases.pop().filter(|_| args.database.is_some());
     let program = std::env::current_exe().unwrap_or_else(|_| "waljet".into());
     let file = global.config.iter().flat_map(|file| ["--config".into(), file.into()]);
@@ -95,12 +95,13 @@ pub(crate) fn run(global: &Global, args: &TestConsumer) -> Result<Exit, Failure>
 fn text(report: &Report) -> String {
     let Report { events, keys, faults, seed, differences, .. } = report;
     let ids = |ids: &[String]| {
-        let (shown, more) = (ids[..ids.len().min(SHOWN)].join(", "), if ids.len() > SHOWN { ", …" } else { "" });
+        let (shown, more) =
+            (ids[..ids.len().min(MAX_LISTED_IDS)].join(", "), if ids.len() > MAX_LISTED_IDS { ", …" } else { "" });
         if ids.is_empty() { "0".to_owned() } else { format!("{}: {shown}{more}", ids.len()) }
     };
     let to = report.replicas.map(|replicas| format!(" to {replicas} workers")).unwrap_or_default();
     let (killed, stopped, failed) = (faults.killed, faults.stopped_seconds.unwrap_or(0), faults.database_failures);
-    let mut text = lines([
+    let mut text = labelled_lines([
         ("events", format!("{events} of {keys} aggregates, delivered {} times in all{to}", faults.delivered)),
         ("faults", format!("killed {killed} times, stopped for {stopped} s, the database failed {failed} times")),
         ("repeat", format!("--seed {seed}")),

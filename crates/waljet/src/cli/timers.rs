@@ -1,16 +1,16 @@
-//! `waljet timers`: lists the timers, and resumes those of a copy.
+//! `waljet timers`: lists pending timers, and resumes the timers that `waljet copy` paused.
 
 use clap::Subcommand;
 use waljet_job::{Exit, Failure};
 use waljet_ops::timers::{self, Filter, Listed, Listing};
 
-use super::{Global, wait};
-use crate::render::{lines, table_of, word};
+use super::{Global, block_on};
+use crate::render::{labelled_lines, table_of, value_text};
 
 /// Read or change the timers.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List the timers that wait, the next one first
+    /// List pending timers, earliest first
     List {
         /// Only timers of this event type, or of the types that match a pattern such as 'order.*'
         #[arg(long = "type", value_name = "TYPE")]
@@ -21,20 +21,20 @@ pub(crate) enum Command {
         /// Only timers of this tenant
         #[arg(long)]
         tenant: Option<String>,
-        /// Only timers that repeat
+        /// Only repeating timers
         #[arg(long)]
         repeating: bool,
-        /// Only timers whose time has passed
+        /// Only timers that are due
         #[arg(long)]
         due: bool,
-        /// List at most so many
+        /// The maximum number of timers to list
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Resume the timers that `waljet copy` has paused; timers that are already due fire at once
+    /// Resume the timers that `waljet copy` paused; timers that are already due fire immediately
     Resume {
         /// Only timers of this event type, or of the types that match a pattern such as 'order.*'
         #[arg(value_name = "TYPE")]
@@ -52,12 +52,13 @@ pub(crate) fn run(global: &Global, command: &Command) -> Result<Exit, Failure> {
         Command::List { pattern, aggregate, tenant, repeating, due, limit, json } => {
             let (pattern, aggregate, tenant) = (pattern.as_deref(), aggregate.as_deref(), tenant.as_deref());
             let filter = Filter { pattern, aggregate, tenant, repeating: *repeating, due: *due };
-            global.print(wait(timers::list(&config, filter, *limit as usize))?, *json, listing)
+            global.print(block_on(timers::list(&config, filter, *limit as usize))?, *json, listing)
         }
         Command::Resume { pattern, json } => {
-            let resumed = wait(timers::resume(&config.relay, pattern.as_deref()))?;
-            global
-                .print(resumed, *json, |of| lines([("type", of.pattern.clone()), ("resumed", of.resumed.to_string())]))
+            let resumed = block_on(timers::resume(&config.relay, pattern.as_deref()))?;
+            global.print(resumed, *json, |of| {
+                labelled_lines([("type", of.pattern.clone()), ("resumed", of.resumed.to_string())])
+            })
         }
     }
 }
@@ -76,7 +77,7 @@ fn listing(Listing { timers, .. }: &Listing) -> String {
             _ => "waiting",
         };
         [
-            or_dash(timer.due_at.map(|at| word(&at))),
+            or_dash(timer.due_at.map(|at| value_text(&at))),
             event_type.clone(),
             aggregate_id.clone(),
             or_dash(Some(timer.key.clone())),

@@ -16,7 +16,7 @@ use waljet_verify::run::{Against, Options, verify};
 use waljet_verify::schemas::Schemas;
 
 use super::{Global, duration, time};
-use crate::render::{lines, table_of, word};
+use crate::render::{labelled_lines, table_of, value_text};
 
 /// Compare the outbox tables with the stream.
 #[derive(Debug, Args)]
@@ -27,16 +27,16 @@ pub(crate) struct Verify {
     /// Only rows that were written before this time
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
-    /// Compare the rows with the output of another relay: stream:NAME, or the path of a JSON Lines file
+    /// Compare the rows with another relay's output: stream:NAME, or the path of a JSON Lines file
     #[arg(long, value_name = "OUTPUT")]
     against: Option<String>,
-    /// Also validate the stored payloads with the JSON Schemas in DIR/AGGREGATE_TYPE/EVENT_TYPE/VERSION.json
+    /// Validate the stored payloads too, against the JSON Schemas in DIR/AGGREGATE_TYPE/EVENT_TYPE/VERSION.json
     #[arg(long, value_name = "DIR")]
     schemas: Option<PathBuf>,
     /// How long to wait for events that the relay is still publishing
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = duration)]
     wait: Duration,
-    /// An event that has waited for the relay for longer than this counts as missing
+    /// Count an event as missing if it has been waiting for the relay longer than this
     #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = duration)]
     max_lag: Duration,
     /// List at most this many differences of each kind; all are counted
@@ -59,18 +59,18 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     let against = against(args.against.as_deref()).map_err(usage)?;
     let schemas = args.schemas.as_deref().map(Schemas::load).transpose().map_err(usage)?;
     let options = Options { since, until, wait, max_lag, limit };
-    let report = super::wait(verify(&config.relay, against, schemas, options, &global.terminal()))?;
+    let report = super::block_on(verify(&config.relay, against, schemas, options, &global.terminal()))?;
     let json = global.invocation().printing(|| report.json());
     global.print(Outcome::of(json).shows_fault(!report.is_ok()), args.json, |_| text(&report))
 }
 
-fn against(typed: Option<&str>) -> Result<Against, Fault> {
-    let Some(typed) = typed else { return Ok(Against::Own) };
+fn against(argument: Option<&str>) -> Result<Against, Fault> {
+    let Some(argument) = argument else { return Ok(Against::Own) };
     let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
-    match typed.strip_prefix("stream:") {
-        None => Dump::open(Path::new(typed)).map(Against::File),
+    match argument.strip_prefix("stream:") {
+        None => Dump::open(Path::new(argument)).map(Against::File),
         Some(name) if name.is_empty() || name.len() > 255 || name.contains(is_forbidden) => {
-            Err(halt(VERIFY, format!("{name:?} is not the name of a stream"))
+            Err(halt(VERIFY, format!("{name:?} is not a valid stream name"))
                 .hint("for example: --against stream:SHADOW"))
         }
         Some(name) => Ok(Against::Stream(name.to_owned())),
@@ -78,11 +78,11 @@ fn against(typed: Option<&str>) -> Result<Against, Fault> {
 }
 
 fn text(report: &Report) -> String {
-    let mut text = lines(report.summary().into_iter().filter(|(_, value)| !value.is_empty()));
+    let mut text = labelled_lines(report.summary().into_iter().filter(|(_, value)| !value.is_empty()));
     let listed = report.listed();
     if !listed.is_empty() {
         let row = |Finding { kind, id, sequence, detail }: &&Finding| {
-            [(*kind).to_owned(), id.clone(), word(sequence), detail.clone()]
+            [(*kind).to_owned(), id.clone(), value_text(sequence), detail.clone()]
         };
         text = format!("{text}\n{}", table_of(["difference", "event", "at", ""], &listed, row));
     }

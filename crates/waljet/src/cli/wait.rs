@@ -1,4 +1,4 @@
-//! `waljet wait`: returns when all events have had their effects.
+//! `waljet wait`: blocks until all committed events have been published, processed and delivered.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::render::plain_text;
 /// Wait for the effects of all events.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// After this time, list what still waits, and exit with 3
+    /// After this time, list what is still pending and exit with code 3
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
     timeout: Duration,
-    /// Do not wait for events that are committed meanwhile, not even for those that handlers publish. Use this while
-    /// your services keep publishing
+    /// Do not wait for events committed after the command starts, including those that handlers publish. Use this if
+    /// your services are still publishing
     #[arg(long)]
     no_follow: bool,
     /// Print JSON
@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
 /// Runs the command.
 pub(crate) fn run(global: &Global, args: &Arguments) -> Result<Exit, Failure> {
     let (config, request) = (global.load_quietly()?, Request { timeout: args.timeout, follows: !args.no_follow });
-    global.print(super::wait(wait::wait(&config, request, &global.terminal()))?, args.json, text)
+    global.print(super::block_on(wait::wait(&config, request, &global.terminal()))?, args.json, text)
 }
 
 fn text(waited: &Waited) -> String {

@@ -1,4 +1,4 @@
-//! Writes the hints in the lines of the log.
+//! Formats the `hint` field of log lines.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use waljet_fault::Invocation;
 
-/// A format whose hints have the flags of this process.
+/// A log format that adds this process's global flags, such as `--config`, to the commands in hints.
 pub(super) struct WithHints<F>(pub(super) F, pub(super) Invocation);
 
 impl<F: FormatEvent<Registry, N>, N: for<'a> FormatFields<'a> + 'static> FormatEvent<Registry, N> for WithHints<F> {

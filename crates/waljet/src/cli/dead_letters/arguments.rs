@@ -1,4 +1,4 @@
-//! The flags of `waljet dead-letters`, and the requests that they make.
+//! The flags of the `waljet dead-letters` subcommands, and their conversion into requests for `waljet_ops`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use crate::cli::{duration, effect, time};
 #[derive(Debug, Args)]
 pub(super) struct List {
     #[command(flatten)]
-    pub(super) which: Selection,
-    /// Only dead letters with this error code, and the events that wait behind them
+    pub(super) which: FilterArgs,
+    /// Only dead letters with this error code, and the events that they block
     #[arg(long, alias = "reason", value_name = "CODE")]
     pub(super) code: Option<String>,
-    /// Only events in this state: dead, parked (waits behind a dead letter), retry, stored (was published) or discarded
+    /// Only events in this state: dead, parked (blocked by a dead letter), retry, stored (published) or discarded
     #[arg(long, value_name = "STATE", value_parser = state)]
     pub(super) state: Option<DeadLetterState>,
-    /// Also list dead letters that were already published or discarded
+    /// Include dead letters that have already been published or discarded
     #[arg(long)]
     pub(super) all: bool,
-    /// Print at most this many
+    /// The maximum number of events to list
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub(super) limit: usize,
     /// Print JSON
@@ -40,13 +40,13 @@ pub(super) struct List {
 #[derive(Debug, Args)]
 pub(super) struct Retry {
     #[command(flatten)]
-    pub(super) which: Which,
-    /// Your reason, which is stored in the dead letter's history
+    pub(super) which: SelectionArgs,
+    /// The reason to record in the dead letter's history
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
     #[command(flatten)]
-    pub(super) who: Who,
-    /// Wait up to this long until the events are published; the exit code is 1 if an event is not published
+    pub(super) who: AuthorArgs,
+    /// Wait up to this long for the events to be published, and exit with code 1 if any is not
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(super) wait: Option<Duration>,
 }
@@ -55,21 +55,21 @@ pub(super) struct Retry {
 #[derive(Debug, Args)]
 pub(super) struct Discard {
     #[command(flatten)]
-    pub(super) which: Which,
-    /// Leave out the events that still have attempts. Without this flag, `--all` and the filters discard those, too
+    pub(super) which: SelectionArgs,
+    /// Exclude events that still have attempts left. Without this flag, `--all` and the filters discard those too
     #[arg(long)]
     pub(super) only_dead: bool,
-    /// Your reason, which is stored in the dead letter's history
+    /// The reason to record in the dead letter's history
     #[arg(long, value_name = "TEXT", required = true)]
     pub(super) reason: String,
     #[command(flatten)]
-    pub(super) who: Who,
+    pub(super) who: AuthorArgs,
 }
 
-/// Who does it.
+/// The person who makes a change, for the dead letter's history.
 #[derive(Debug, Args)]
-pub(super) struct Who {
-    /// Your name, which is stored in the dead letter's history [default: your login name]
+pub(super) struct AuthorArgs {
+    /// The name to record in the dead letter's history [default: your login name]
     #[arg(long, value_name = "NAME")]
     pub(super) by: Option<String>,
 }
@@ -80,11 +80,11 @@ pub(super) struct Show {
     /// The dead letter's number
     #[arg(value_name = "NUMBER", value_parser = number)]
     pub(super) number: u64,
-    /// Also print the payload and the values of headers and template columns, except the values that
-    /// `dead_letter.redact` hides
+    /// Include the payload and the values of headers and template columns, except for values that `dead_letter.redact`
+    /// hides
     #[arg(long)]
     pub(super) payload: bool,
-    /// Write the payload to this file, byte for byte and with nothing hidden
+    /// Write the exact payload to this file, without redaction
     #[arg(long, value_name = "FILE")]
     pub(super) save: Option<PathBuf>,
     /// Print JSON
@@ -103,31 +103,31 @@ pub(super) struct EditDeadLetter {
     #[arg(long, value_name = "FIELD=VALUE", value_parser = field)]
     pub(super) set: Vec<(String, Option<String>)>,
     /// Set a field to NULL
-    #[arg(long, value_name = "FIELD", value_parser = known)]
+    #[arg(long, value_name = "FIELD", value_parser = field_name)]
     pub(super) null: Vec<String>,
-    /// Take the payload from this file, byte for byte; - is standard input
+    /// Replace the payload with the exact contents of this file; - means standard input
     #[arg(long, value_name = "FILE")]
     pub(super) payload: Option<PathBuf>,
     /// Accept a new payload that is not JSON, although the old payload was JSON
     #[arg(long, requires = "payload")]
     pub(super) not_json: bool,
-    /// Set the payload to NULL: an empty message
+    /// Set the payload to NULL, which publishes an empty message
     #[arg(long, conflicts_with = "payload")]
     pub(super) no_payload: bool,
     /// Publish the event to this subject instead of the configured subject. An empty value restores the configured
     /// subject
     #[arg(long, value_name = "SUBJECT")]
     pub(super) subject: Option<String>,
-    /// Your reason, which is stored in the dead letter's history
+    /// The reason to record in the dead letter's history
     #[arg(long, value_name = "TEXT", required = true)]
     pub(super) reason: String,
     #[command(flatten)]
-    pub(super) who: Who,
+    pub(super) who: AuthorArgs,
 }
 
 /// Conditions that select dead letters.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Selection {
+pub(super) struct FilterArgs {
     /// Only the event with this id
     #[arg(long, value_name = "ID")]
     pub(super) id: Option<String>,
@@ -149,32 +149,32 @@ pub(super) struct Selection {
     pub(super) until: Option<Timestamp>,
 }
 
-/// Dead letters by their numbers, or by conditions.
+/// Selects dead letters either by number or by filter.
 #[derive(Debug, Args)]
-pub(super) struct Which {
+pub(super) struct SelectionArgs {
     /// The numbers of the dead letters, as `waljet dead-letters list` shows them
     #[arg(value_name = "NUMBER", value_parser = number)]
     pub(super) numbers: Vec<u64>,
     #[command(flatten)]
-    pub(super) like: Selection,
+    pub(super) like: FilterArgs,
     /// Only dead letters with this error code
     #[arg(long, value_name = "CODE")]
     pub(super) code: Option<String>,
-    /// All dead letters. This can include failed and postponed events that wait for their next try
+    /// Select all dead letters. This can include failed and postponed events that are waiting for their next attempt
     #[arg(long, conflicts_with = "numbers")]
     pub(super) all: bool,
-    /// Confirm the command. This is needed if you select dead letters with a filter or `--all` instead of their numbers
+    /// Confirm the change; required if you select dead letters with a filter or `--all` instead of by number
     #[arg(long)]
     pub(super) yes: bool,
 }
 
-impl Who {
+impl AuthorArgs {
     pub(super) fn caller(&self, reason: Option<&String>) -> Caller {
         Caller { name: self.by.clone().unwrap_or_else(|| crate::cli::caller().name), reason: reason.cloned() }
     }
 }
 
-impl Selection {
+impl FilterArgs {
     pub(super) fn filter(&self, code: Option<&String>) -> Filter {
         let Self { id, aggregate, event_type, tenant, since, until } = self.clone();
         Filter { id, aggregate, event_type, tenant, code: code.cloned(), since, until, only_dead: false }
@@ -189,14 +189,14 @@ impl List {
     }
 }
 
-impl Which {
+impl SelectionArgs {
     pub(super) fn selection(&self, only_dead: bool) -> Result<dead_letters::Selection, Failure> {
         let filter = Filter { only_dead, ..self.like.filter(self.code.as_ref()) };
         if !self.numbers.is_empty() {
             return Ok(dead_letters::Selection::Exactly(self.numbers.clone(), filter));
         }
         if !self.all && filter == Filter::default() {
-            let hint = "name their numbers, or select them by --code, --type or others, or add --all";
+            let hint = "specify their numbers, select them with a filter such as --code or --type, or add --all";
             return Err(Failure::usage([halt(DEAD_LETTER, "no dead letters are selected").hint(hint)]));
         }
         Ok(dead_letters::Selection::Matching(filter, effect(self.yes)))
@@ -225,7 +225,7 @@ fn state(text: &str) -> Result<DeadLetterState, String> {
     DeadLetterState::named(text).ok_or_else(|| "expected dead, parked, retry, stored or discarded".to_owned())
 }
 
-fn known(name: &str) -> Result<String, String> {
+fn field_name(name: &str) -> Result<String, String> {
     match name {
         _ if TEXT_FIELDS.contains(&name) => Ok(name.to_owned()),
         _ if name.strip_prefix(COLUMN_FIELD).is_some_and(|column| !column.is_empty()) => Ok(name.to_owned()),
@@ -235,14 +235,14 @@ fn known(name: &str) -> Result<String, String> {
 }
 
 fn field(text: &str) -> Result<(String, Option<String>), String> {
-    let (name, value) = text.split_once('=').ok_or("expected a field, = and the value")?;
-    Ok((known(name)?, Some(value.to_owned())))
+    let (name, value) = text.split_once('=').ok_or("expected FIELD=VALUE")?;
+    Ok((field_name(name)?, Some(value.to_owned())))
 }
 
-/// People often paste the id of an event, or an aggregate, in the place of a number.
+/// Parses a dead letter's number. Users often paste an event id or an aggregate instead, so the error explains that.
 fn number(text: &str) -> Result<u64, &'static str> {
     text.parse().map_err(|_| {
-        "expected the number of a dead letter; to find it, give this text to waljet trace, or to --id or --aggregate of \
-         waljet dead-letters list"
+        "expected the number of a dead letter; to look it up, pass this value to waljet trace, or to --id or \
+         --aggregate of waljet dead-letters list"
     })
 }

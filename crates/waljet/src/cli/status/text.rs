@@ -1,4 +1,4 @@
-//! The status as text, one line for each item.
+//! Formats the report of `waljet status` as text, with one labelled line for each item.
 
 use waljet_fault::Hint;
 use waljet_job::units::human_bytes;
@@ -10,24 +10,27 @@ use waljet_ops::running_relay::{
 use waljet_ops::status::{Answer, Status, StreamState};
 use waljet_pipeline::error::SLOT_ACTIVE;
 
-use crate::render::{Style, command, lines, printed, word};
+use crate::render::{Style, command, labelled_lines, printed, value_text};
 
-type Line = (&'static str, String);
+type StatusLine = (&'static str, String);
 
-const UNREAD: &str = "does not exist, or cannot be read";
+const UNREADABLE: &str = "does not exist, or cannot be read";
 
 pub(super) fn text(status: &Status, style: Style) -> String {
     let problem = |problem: &Problem| {
         let title = if problem.condition == Condition::Stuck { "STUCK" } else { "attention" };
         let errors =
             status.failures.iter().filter(|failures| failures.belong_to(problem)).flat_map(|of| of.failed.lines());
-        [(title, printed(&problem.line()))].into_iter().chain(errors.map(|line| ("", line))).collect::<Vec<Line>>()
+        [(title, printed(&problem.line()))]
+            .into_iter()
+            .chain(errors.map(|line| ("", line)))
+            .collect::<Vec<StatusLine>>()
     };
-    // The gap of a relay is the cause of most other problems, and has to be repaired before them.
+    // A gap at the relay causes most other problems and must be repaired first, so the relay's problems come first.
     let (of_relay, others): (Vec<_>, Vec<_>) = status.problems.iter().partition(|problem| problem.part == Part::Relay);
-    let mut rows: Vec<Line> = of_relay.into_iter().flat_map(problem).collect();
-    let mut of_others: Vec<Line> = others.into_iter().flat_map(problem).collect();
-    // A relay that does not publish is the first thing to repair, too.
+    let mut rows: Vec<StatusLine> = of_relay.into_iter().flat_map(problem).collect();
+    let mut of_others: Vec<StatusLine> = others.into_iter().flat_map(problem).collect();
+    // If the relay is not ready, the reason is also printed before the problems of other components.
     if !matches!(&status.answer, Answer::Relay(relay) if !relay.ready) {
         rows.append(&mut of_others);
     }
@@ -46,7 +49,7 @@ pub(super) fn text(status: &Status, style: Style) -> String {
             let (store, confirmed_lsn) =
                 polled.as_ref().map(|polled| (polled.store, polled.confirmed_lsn.clone())).unzip();
             rows.push(("source", format!("polling{lease}")));
-            rows.push(checkpoint(&word(&store), confirmed_lsn.flatten().as_ref(), None));
+            rows.push(checkpoint(&value_text(&store), confirmed_lsn.flatten().as_ref(), None));
             rows.extend(polled.as_ref().and_then(|polled| polled.gap.clone()).map(|gap| ("gap", gap)));
             rows.extend(stream(state.as_ref()));
         }
@@ -64,20 +67,20 @@ pub(super) fn text(status: &Status, style: Style) -> String {
         _ if line.starts_with("STUCK ") => style.red(line) + "\n",
         _ => format!("{line}\n"),
     };
-    lines(rows).lines().map(paint).collect()
+    labelled_lines(rows).lines().map(paint).collect()
 }
 
-/// Says whether events flow, with "reading" for the source and "publishing" for the sink.
-fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<Line> {
-    let reason = word(&details.reason);
-    let answer = match reason.split_once(": ") {
+/// Formats whether the relay is ready. Users see the source as "reading" and the sink as "publishing".
+fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<StatusLine> {
+    let reason = value_text(&details.reason);
+    let summary = match reason.split_once(": ") {
         _ if details.stands_by => "yes: it stands by, and another process does the work".to_owned(),
         _ if *ready => "yes".to_owned(),
         Some(("source", what)) => format!("no: reading: {what}"),
         Some(("sink", what)) => format!("no: publishing: {what}"),
         _ => format!("no: {reason}"),
     };
-    let mut rows = vec![("ready", answer)];
+    let mut rows = vec![("ready", summary)];
     rows.extend(details.hint.as_ref().map(|hint| ("hint", printed(hint))));
     for (end, fault) in [("reading", &details.source.fault), ("publishing", &details.sink.fault)] {
         let Some(Retries { code, attempts: attempts @ 1.., seconds, next_attempt_seconds, .. }) = fault else {
@@ -93,18 +96,26 @@ fn readiness(RunningRelay { ready, details, .. }: &RunningRelay) -> Vec<Line> {
     rows
 }
 
-fn details(relay: &RelayDetails) -> Vec<Line> {
+fn details(relay: &RelayDetails) -> Vec<StatusLine> {
     let RelayDetails { source, sink, window, events, postgres, nats, .. } = relay;
     let (lag, behind) =
-        (word(&relay.lag_bytes.map(human_bytes)), word(&relay.lag_seconds.map(|lag| format!("{lag:.1}"))));
+        (value_text(&relay.lag_bytes.map(human_bytes)), value_text(&relay.lag_seconds.map(|lag| format!("{lag:.1}"))));
     let (bytes, max_bytes) = (human_bytes(window.bytes), human_bytes(window.max_bytes));
     let mut rows = vec![
         ("version", relay.version.clone()),
-        ("postgres", format!("{}, server {}", source.state, word(&postgres.server_version))),
-        ("nats", format!("{}, server {} {}", sink.state, word(&nats.server), word(&nats.server_version))),
-        ("stream", format!("{}, mode {}, last sequence {}", nats.stream, word(&sink.mode), word(&sink.last_sequence))),
-        ("received", word(&source.received_lsn)),
-        ("confirmed", word(&source.confirmed_lsn)),
+        ("postgres", format!("{}, server {}", source.state, value_text(&postgres.server_version))),
+        ("nats", format!("{}, server {} {}", sink.state, value_text(&nats.server), value_text(&nats.server_version))),
+        (
+            "stream",
+            format!(
+                "{}, mode {}, last sequence {}",
+                nats.stream,
+                value_text(&sink.mode),
+                value_text(&sink.last_sequence)
+            ),
+        ),
+        ("received", value_text(&source.received_lsn)),
+        ("confirmed", value_text(&source.confirmed_lsn)),
         ("lag", format!("{lag}, {behind} s, oldest unacknowledged {:.1} s", window.oldest_unacked_seconds)),
         ("in flight", format!("{} of {} events, {bytes} of {max_bytes}", window.events, window.max_events)),
         (
@@ -116,7 +127,7 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
     let Checkpoint { store, confirmed_lsn, fault } = &relay.checkpoint;
     rows.push(checkpoint(store, confirmed_lsn.as_ref(), fault.as_ref()));
     rows.extend(relay.journal.map(|mode| ("journal", mode.describe().to_owned())));
-    // A standby has not read them, so its count says nothing.
+    // A standby has not loaded the dead letters, so its count would be meaningless.
     if source.fault.as_ref().is_none_or(|fault| fault.code != SLOT_ACTIVE.name()) {
         rows.extend(dead_letters(&relay.dead_letter_store));
     }
@@ -133,20 +144,22 @@ fn details(relay: &RelayDetails) -> Vec<Line> {
         ("visibility", format!("the relay does not wait until transactions are visible: {why}"))
     }));
     let with_hint = |title, what: String, hint: &Hint| (title, format!("{what}; {}", hint.printed()));
-    rows.extend(relay.clean_up_waits_for.iter().map(|hold| with_hint("cleanup", hold.describe(), &hold.hint())));
+    rows.extend(
+        relay.clean_up_waits_for.iter().map(|blocker| with_hint("cleanup", blocker.describe(), &blocker.hint())),
+    );
     rows.extend(relay.store_is_held_by.iter().map(|holder| with_hint("store", holder.describe(), &holder.hint())));
     rows.extend(relay.late_reader.iter().map(|reader| with_hint("store", reader.describe(), &reader.hint)));
     rows
 }
 
-fn consumer(Consumer { name, lag_seconds, waiting, dead_letters }: &Consumer) -> Line {
-    let lag = word(&lag_seconds.map(|lag| format!("{lag:.1} s")));
+fn consumer(Consumer { name, lag_seconds, waiting, dead_letters }: &Consumer) -> StatusLine {
+    let lag = value_text(&lag_seconds.map(|lag| format!("{lag:.1} s")));
     let dead_letters = counted(*dead_letters, "dead letter");
     ("consumer", format!("{name}: lag {lag}, {waiting} waiting in its database, {dead_letters}"))
 }
 
-/// Says how much of the stream was read back, and what could not be found out.
-fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<Line> {
+/// Formats the statistics of read-backs, in which the relay reads the stream to learn which events are already stored.
+fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<StatusLine> {
     let read = format!("{} messages in {} read-backs and {:.1} s", all.messages, all.count, all.seconds);
     let unknown = last.as_ref().and_then(|last| last.missing.as_ref()).filter(|_| all.unsure > 0).map(|missing| {
         ("not known", format!("{missing}; {} events were sent without knowing whether they are stored", all.unsure))
@@ -154,7 +167,7 @@ fn read_back(SinkEnd { read_back: last, read_backs: all, .. }: &SinkEnd) -> Vec<
     [("read back", format!("{read}, {} events found", all.found))].into_iter().chain(unknown).collect()
 }
 
-fn checkpoint(store: &str, confirmed_lsn: Option<&String>, fault: Option<&Retries>) -> Line {
+fn checkpoint(store: &str, confirmed_lsn: Option<&String>, fault: Option<&Retries>) -> StatusLine {
     let text = match (fault, confirmed_lsn) {
         (Some(fault), Some(lsn)) => format!("{store}, position {lsn}: {}", fault.message),
         (None, Some(lsn)) => format!("{store}, position {lsn}"),
@@ -164,7 +177,7 @@ fn checkpoint(store: &str, confirmed_lsn: Option<&String>, fault: Option<&Retrie
     ("checkpoint", text)
 }
 
-fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> Vec<Line> {
+fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> Vec<StatusLine> {
     let more = if dead + parked > 0 { format!(": {}", command("dead-letters list")) } else { String::new() };
     let parked = match parked {
         0 => String::new(),
@@ -177,23 +190,23 @@ fn dead_letters(DeadLetters { dead, parked, reasons, fault }: &DeadLetters) -> V
     rows
 }
 
-fn slot(slot: Option<&Slot>) -> Line {
-    let Some(slot) = slot else { return ("slot", UNREAD.to_owned()) };
+fn slot(slot: Option<&Slot>) -> StatusLine {
+    let Some(slot) = slot else { return ("slot", UNREADABLE.to_owned()) };
     let reader =
         slot.active_pid.map_or_else(|| "nobody reads it".to_owned(), |pid| format!("read by pid {pid} in PostgreSQL"));
     let left = slot.safe_wal_size.map(|left| human_bytes(left.try_into().unwrap_or(0)));
     let safe = left.map_or_else(|| "no limit".to_owned(), |left| format!("{left} left"));
     let [confirmed, kept, status] =
-        [&slot.confirmed_flush, &slot.retained_bytes.map(human_bytes), &slot.wal_status].map(word);
+        [&slot.confirmed_flush, &slot.retained_bytes.map(human_bytes), &slot.wal_status].map(value_text);
     ("slot", format!("{}, {reader}, confirmed {confirmed}, WAL kept {kept} ({safe}), wal_status {status}", slot.name))
 }
 
-fn stream(stream: Option<&StreamState>) -> Vec<Line> {
-    let Some(stream) = stream else { return vec![("stream", UNREAD.to_owned())] };
+fn stream(stream: Option<&StreamState>) -> Vec<StatusLine> {
+    let Some(stream) = stream else { return vec![("stream", UNREADABLE.to_owned())] };
     vec![
         ("nats", format!("server {} {}", stream.server, stream.server_version)),
         ("stream", format!("{}, last event at sequence {}", stream.name, stream.last_sequence)),
-        ("last event", word(&stream.last_position)),
+        ("last event", value_text(&stream.last_position)),
     ]
 }
 

@@ -16,14 +16,14 @@ use waljet_ops::running_relay::RunningRelay;
 use waljet_ops::status::{Answer, Status, relay_status, status};
 
 use super::text;
-use crate::render::{Style, data, fault_text, word};
+use crate::render::{Style, fault_text, print_data, value_text};
 
-/// The shortest pause if no relay answers, because then each refresh opens new connections to the servers.
-const PAUSE_WITHOUT_RELAY: Duration = Duration::from_secs(5);
+/// The minimum interval between refreshes that query PostgreSQL and NATS directly, since each opens new connections.
+const SERVER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How each refresh is shown.
 enum Screen {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
     /// The whole status, redrawn.
     Terminal(ProgressBar),
@@ -48,18 +48,18 @@ impl Screen {
 }
 
 /// Refreshes until Ctrl-C, which counts as success.
-pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: Shutdown) -> Result<Exit, Failure> {
+pub(super) async fn watch(config: &Config, args: &super::StatusArgs, mut shutdown: Shutdown) -> Result<Exit, Failure> {
     let (screen, interval) = (Screen::new(args.json), args.interval);
     let mut before = None;
     let mut others: Option<(Instant, Vec<Problem>, Vec<GivenUp>)> = None;
     loop {
         let refresh = async {
-            // Other parts need new connections to the servers, so they are read less often.
-            let is_whole = others.as_ref().is_none_or(|(at, ..)| at.elapsed() >= PAUSE_WITHOUT_RELAY);
-            let read = if is_whole { status(config) } else { relay_status(config) };
+            // The state of consumers and webhooks needs new server connections, so it is refreshed less often.
+            let is_full_refresh = others.as_ref().is_none_or(|(at, ..)| at.elapsed() >= SERVER_POLL_INTERVAL);
+            let read = if is_full_refresh { status(config) } else { relay_status(config) };
             let Outcome { report: mut status, faults, .. } = read.await?;
             match &others {
-                Some((_, problems, given_up)) if !is_whole => {
+                Some((_, problems, given_up)) if !is_full_refresh => {
                     status.problems.retain(|problem| problem.part == Part::Relay);
                     status.problems.extend(problems.iter().filter(|problem| problem.part != Part::Relay).cloned());
                     status.given_up.clone_from(given_up);
@@ -69,8 +69,8 @@ pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: S
             let settled = settled(&status).map(|settled| (settled, Instant::now()));
             let rate = rate(before, settled);
             config.relay.invocation.printing(|| match &screen {
-                Screen::Json => data(&format!("{}\n", json!(status))),
-                Screen::Lines => data(&format!("{:.0} {}\n", jiff::Timestamp::now(), line(&status, rate))),
+                Screen::Json => print_data(&format!("{}\n", json!(status))),
+                Screen::Lines => print_data(&format!("{:.0} {}\n", jiff::Timestamp::now(), line(&status, rate))),
                 Screen::Terminal(screen) => {
                     let style = Style::of(&io::stdout());
                     let faults: String = faults.iter().map(|fault| fault_text(fault, style)).collect();
@@ -84,7 +84,7 @@ pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: S
                 }
             })?;
             before = settled;
-            tokio::time::sleep(if settled.is_some() { interval } else { interval.max(PAUSE_WITHOUT_RELAY) }).await;
+            tokio::time::sleep(if settled.is_some() { interval } else { interval.max(SERVER_POLL_INTERVAL) }).await;
             Ok::<_, Failure>(())
         };
         tokio::select! {
@@ -94,14 +94,14 @@ pub(super) async fn watch(config: &Config, args: &super::Status, mut shutdown: S
         }
     }
     if let Screen::Terminal(screen) = screen {
-        // The last state stays. It is not drawn again: the terminal's ^C may have moved the cursor.
+        // Leave the last status on screen without redrawing it: the terminal's ^C may have moved the cursor.
         screen.set_draw_target(ProgressDrawTarget::hidden());
-        data("\n")?;
+        print_data("\n")?;
     }
     Ok(Exit::Done)
 }
 
-/// Returns how many events a running relay has stored or found stored; `None` if no relay runs.
+/// Returns how many events the running relay has published or found already in the stream; `None` if no relay runs.
 fn settled(status: &Status) -> Option<u64> {
     let Answer::Relay(relay) = &status.answer else { return None };
     Some(relay.details.events.settled())
@@ -125,8 +125,10 @@ fn line(status: &Status, rate: Option<f64>) -> String {
     };
     let RunningRelay { ready, details, .. } = &**relay;
     let ready = if *ready { "ready" } else { "not ready" };
-    let (lag, behind) =
-        (word(&details.lag_bytes.map(human_bytes)), word(&details.lag_seconds.map(|lag| format!("{lag:.1} s"))));
+    let (lag, behind) = (
+        value_text(&details.lag_bytes.map(human_bytes)),
+        value_text(&details.lag_seconds.map(|lag| format!("{lag:.1} s"))),
+    );
     let rate = rate.map(|rate| format!(", {rate:.0} a second")).unwrap_or_default();
     let problems: String = status.problems.iter().map(|problem| format!("; {}", problem.line().printed())).collect();
     let why = details.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();

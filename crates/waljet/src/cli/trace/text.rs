@@ -1,4 +1,4 @@
-//! What `waljet trace` prints for a person.
+//! Formats the results of `waljet trace` as human-readable text.
 
 use waljet_fault::shell_option;
 use waljet_ops::HOW_TO_ASK;
@@ -8,19 +8,19 @@ use waljet_ops::trace::{
     Trace,
 };
 
-use crate::render::{command, lines, printed, word};
+use crate::render::{command, labelled_lines, printed, value_text};
 
-/// Names, each with its text.
+/// Output lines, each a label and its text.
 type Rows = Vec<(&'static str, String)>;
 
-/// Writes the way of one event.
+/// Formats the path of one event, from the outbox to each consumer and target.
 pub(super) fn of_event(trace: &Trace) -> String {
     let Trace { event, timer, table, stream, copies, relay, searched, unread, warnings, .. } = trace;
     let row = match (table.committed, table.written_at) {
-        (Some(true), Some(time)) => format!("{}, written {}", table.name, word(&time)),
+        (Some(true), Some(time)) => format!("{}, written {}", table.name, value_text(&time)),
         (Some(true), None) => format!("{}, there", table.name),
-        (Some(false), _) => format!("{}, no committed row of this id, or it was cleaned up", table.name),
-        (None, _) => format!("not read: {}; hint: {}", word(&table.fault), word(&table.hint)),
+        (Some(false), _) => format!("{}, no committed row with this id, or it was cleaned up", table.name),
+        (None, _) => format!("not read: {}; hint: {}", value_text(&table.fault), value_text(&table.hint)),
     };
     let mut rows = vec![("event", event.names.id.clone())];
     rows.extend(event.names.event_type.as_ref().map(|_| ("type", type_and_owner(&event.names))));
@@ -32,58 +32,58 @@ pub(super) fn of_event(trace: &Trace) -> String {
         rows.push(("table", row));
     }
     if let Some(sequence) = stream.sequence {
-        rows.push(("stream", format!("{}, sequence {sequence}, subject {}", stream.name, word(&stream.subject))));
-        rows.push(("committed", format!("{}, at {}", word(&stream.commit_time), word(&stream.position))));
-        rows.push(("stored", word(&stream.stored_at)));
+        rows.push(("stream", format!("{}, sequence {sequence}, subject {}", stream.name, value_text(&stream.subject))));
+        rows.push(("committed", format!("{}, at {}", value_text(&stream.commit_time), value_text(&stream.position))));
+        rows.push(("stored", value_text(&stream.stored_at)));
     }
     for ReplayedCopy { run, sequence, stored_at } in copies {
-        rows.push(("copy", format!("of replay {run}, sequence {sequence}, stored {}", word(stored_at))));
+        rows.push(("copy", format!("of replay {run}, sequence {sequence}, stored {}", value_text(stored_at))));
     }
     rows.extend(event.dead_letter.iter().flat_map(of_letter));
     rows.extend(relay.iter().flat_map(of_relay));
     rows.extend(of_effects(&event.effects));
     rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
-    rows.extend(searched.as_ref().map(how_far));
-    rows.extend((event.state == State::Unknown).then(how_to_ask));
-    lines(rows)
+    rows.extend(searched.as_ref().map(search_extent));
+    rows.extend((event.state == State::Unknown).then(search_hint));
+    labelled_lines(rows)
 }
 
-/// Writes a paragraph for each event and timer, and one about the search.
+/// Formats a paragraph for each event and timer of an aggregate, followed by one about the search.
 pub(super) fn of_aggregate(aggregate: &str, listing: &Listing) -> String {
     let Listing { events, timers, relay, searched, unread, warnings } = listing;
-    // Without a slash, the events may be of several aggregates.
+    // An id without a type may match several aggregates, so name the aggregate if it differs from the query.
     let title = |names: &Names| {
         let other = names.aggregate.as_ref().filter(|own| *own != aggregate).map(|own| format!(" of {own}"));
-        format!("{}{}, id {}", word(&names.event_type), other.unwrap_or_default(), names.id)
+        format!("{}{}, id {}", value_text(&names.event_type), other.unwrap_or_default(), names.id)
     };
-    let gap = || ("", String::new());
+    let blank_line = || ("", String::new());
     let mut rows = Rows::new();
     for event in events {
-        rows.push(("event", format!("{}, at {}", title(&event.names), word(&event.at))));
+        rows.push(("event", format!("{}, at {}", title(&event.names), value_text(&event.at))));
         rows.extend((event.state != State::Stored).then(|| state(event)));
         rows.extend(event.dead_letter.iter().flat_map(of_letter));
         rows.extend(of_effects(&event.effects));
-        rows.push(gap());
+        rows.push(blank_line());
     }
     for ListedTimer { names, timer } in timers {
         rows.push(("timer", title(names)));
         rows.extend(of_timer(timer));
-        rows.push(gap());
+        rows.push(blank_line());
     }
     if rows.is_empty() {
         rows.push(("found", format!("no event and no timer of {aggregate}; its events may have expired")));
-        rows.push(how_to_ask());
+        rows.push(search_hint());
     }
     rows.extend(relay.iter().flat_map(of_relay));
     rows.extend(unread.iter().chain(warnings).map(|why| ("attention", printed(why))));
-    rows.extend(searched.as_ref().map(how_far));
+    rows.extend(searched.as_ref().map(search_extent));
     if let Some(before) = searched.as_ref().and_then(|searched| searched.before) {
         rows.push(("further", command(format!("trace {} --before {before}", shell_option("--aggregate", aggregate)))));
     }
-    lines(rows)
+    labelled_lines(rows)
 }
 
-fn how_to_ask() -> (&'static str, String) {
+fn search_hint() -> (&'static str, String) {
     ("hint", format!("{HOW_TO_ASK}; the events of a type: {}", command("tail --type TYPE")))
 }
 
@@ -94,41 +94,41 @@ fn type_and_owner(Names { event_type, aggregate, tenant_id, .. }: &Names) -> Str
 }
 
 fn state(Summary { state, meaning, .. }: &Summary) -> (&'static str, String) {
-    ("state", format!("{}: {meaning}", word(state)))
+    ("state", format!("{}: {meaning}", value_text(state)))
 }
 
 fn of_timer(Timer { due_at, every, zone, refusal, paused, .. }: &Timer) -> Rows {
-    let mut rows = vec![("due", word(due_at))];
+    let mut rows = vec![("due", value_text(due_at))];
     rows.extend(every.as_ref().zip(zone.as_ref()).map(|(every, zone)| ("every", format!("{every} in {zone}"))));
-    rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay tries it again"))));
+    rows.extend(refusal.as_ref().map(|error| ("refused", format!("{error}; the relay will retry it"))));
     rows.extend(paused.then(|| ("paused", format!("this database is a copy; hint: {}", command("timers resume")))));
     rows
 }
 
 fn of_letter(Letter { letter, state, reason, error }: &Letter) -> Rows {
-    let what = format!("{letter}, {}: {error} [{reason}]", word(state));
+    let what = format!("{letter}, {}: {error} [{reason}]", value_text(state));
     vec![("dead letter", what), ("hint", command(format!("dead-letters show {letter}")))]
 }
 
 fn of_relay(RelayAnswer { reason, readiness, .. }: &RelayAnswer) -> Rows {
-    let answer = match readiness {
+    let summary = match readiness {
         Some(readiness) if readiness.ready => "ready: the event will be published soon".to_owned(),
-        _ => format!("not ready: {}", reason.as_deref().unwrap_or("it does not say why")),
+        _ => format!("not ready: {}", reason.as_deref().unwrap_or("no reason was reported")),
     };
     let hint = readiness.as_ref().and_then(|readiness| readiness.hint.as_ref().map(printed));
-    [("relay", answer)].into_iter().chain(hint.map(|hint| ("hint", hint))).collect()
+    [("relay", summary)].into_iter().chain(hint.map(|hint| ("hint", hint))).collect()
 }
 
 fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwanted }: &Effects) -> Rows {
     let mut rows = Rows::new();
     for (part, steps) in [("consumer", consumers), ("target", targets)] {
         for step in steps {
-            rows.push((part, format!("{}: {}: {}", step.name, word(&step.state), step.what)));
+            rows.push((part, format!("{}: {}: {}", step.name, value_text(&step.state), step.what)));
             rows.extend(step.hint.as_ref().map(|hint| ("hint", printed(hint))));
         }
     }
     let line = |PassedOver { part, name, why, .. }: &PassedOver| {
-        ("not for", format!("{} {name}: {}", word(part), why.printed()))
+        ("not for", format!("{} {name}: {}", value_text(part), why.printed()))
     };
     if let Some(unwanted) = unwanted {
         rows.push(("unwanted", unwanted.clone()));
@@ -140,13 +140,13 @@ fn of_effects(Effects { consumers, targets, passed_over, more_passed_over, unwan
     rows
 }
 
-fn how_far(Searched { back_to, messages, of, before, whole_outbox }: &Searched) -> (&'static str, String) {
+fn search_extent(Searched { back_to, messages, of, before, whole_outbox }: &Searched) -> (&'static str, String) {
     let part = if before.is_some() {
         format!("the newest {messages} of the stream's {of} messages")
     } else {
         "the whole stream".to_owned()
     };
-    let back_to = back_to.map(|time| format!(", back to {}", word(&time))).unwrap_or_default();
+    let back_to = back_to.map(|time| format!(", back to {}", value_text(&time))).unwrap_or_default();
     let outbox =
         if *whole_outbox && before.is_some() { "the whole outbox, which is as old as the stream, and " } else { "" };
     ("searched", format!("{outbox}{part}{back_to}"))
