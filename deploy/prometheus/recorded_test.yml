@@ -37,10 +37,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: waljet, database: 'db:5432/shop', slot: waljet, stream: OUTBOX }
             exp_annotations:
-              summary: No events are published from slot waljet of db:5432/shop
+              summary: No events are being published from slot waljet of db:5432/shop
               description: >-
-                /readyz and waljet status show the reason and how to fix it. Its code is nats-unreachable (a:9464).
-                PostgreSQL keeps WAL meanwhile.
+                /readyz and waljet status show the reason and how to fix it. The error code is nats-unreachable (a:9464).
+                PostgreSQL retains WAL until the relay resumes.
               runbook: docs/reference/alerts.md#waljetnotready
       - eval_time: 4m55s
         alertname: WaljetNotReady

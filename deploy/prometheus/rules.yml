@@ -3,8 +3,8 @@
 #   promtool check rules rules.yml
 #   promtool test rules rules_test.yml recorded_test.yml
 #
-# A slot can have several relays: one works, the others wait. So the first group combines the series of the relays into one series
-# for each slot, and alerts are about slots. It expects the labels job and instance, which every scrape sets.
+# A slot can have several relays: one is active, and the others are standbys. The first group therefore combines the relays' series
+# into one series per slot, and alerts refer to slots. It expects the job and instance labels, which every scrape sets.
 
 groups:
   - name: waljet slots
@@ -14,7 +14,7 @@ groups:
           max without (instance, pod) (
             waljet_ready * on (job, instance) group_left (database, slot, stream) waljet_relay_info
           )
-      # A relay that has lost the slot to another one does not know what that one stores.
+      # Take the minimum, because a relay that lost the slot does not know what the new active relay has published.
       - record: slot:waljet_lag_seconds:min
         expr: >-
           min without (instance, pod) (
@@ -39,11 +39,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No events are published from slot {{ $labels.slot }} of {{ $labels.database }}
+          summary: No events are being published from slot {{ $labels.slot }} of {{ $labels.database }}
           description: >-
-            /readyz and waljet status show the reason and how to fix it. Its code is
+            /readyz and waljet status show the reason and how to fix it. The error code is
             {{ range $at, $relay := printf "waljet_not_ready{job=%q}" $labels.job | query }}{{ if $at }}, {{ end }}{{ $relay.Labels.reason }}
-            ({{ $relay.Labels.instance }}){{ end }}. PostgreSQL keeps WAL meanwhile.
+            ({{ $relay.Labels.instance }}){{ end }}. PostgreSQL retains WAL until the relay resumes.
           runbook: docs/reference/alerts.md#waljetnotready
 
       - alert: WaljetGone
@@ -55,11 +55,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No relay runs for slot {{ $labels.slot }} of {{ $labels.database }}
+          summary: No relay is running for slot {{ $labels.slot }} of {{ $labels.database }}
           description: >-
-            Prometheus reaches no relay of this slot. Start one: waljet run. PostgreSQL keeps WAL until then; if the slot is not
-            wanted any more, drop it: waljet slot drop --yes. It may hold the only copy of unsent events, and may
-            belong to another program.
+            Prometheus cannot reach any relay for this slot. Start one with waljet run; PostgreSQL retains WAL until you do. If you no
+            longer need the slot, drop it with waljet slot drop --yes, but check first: the slot may hold the only copy of unpublished
+            events, or belong to another program.
           runbook: docs/reference/alerts.md#waljetgone
 
       - alert: WaljetStalled
@@ -69,10 +69,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Events wait, and stream {{ $labels.stream }} stores none
+          summary: Events are pending, but stream {{ $labels.stream }} is not storing any
           description: >-
-            {{ $value }} events of slot {{ $labels.slot }} are received, and none was stored for a minute and a half. Check the
-            broker: waljet status, then nats stream info {{ $labels.stream }}.
+            The relay has received {{ $value }} events from slot {{ $labels.slot }}, but NATS has stored none for 90 seconds. Check NATS
+            with waljet status, then with nats stream info {{ $labels.stream }}.
           runbook: docs/reference/alerts.md#waljetstalled
 
       - alert: WaljetLate
@@ -83,8 +83,8 @@ groups:
         annotations:
           summary: Events reach stream {{ $labels.stream }} {{ $value | humanizeDuration }} late
           description: >-
-            What was committed since then in {{ $labels.database }} may not be stored yet. If the relay is ready, it is publishing a
-            backlog: compare waljet_events_total with what is committed. If it is not ready, waljet status says why.
+            Events committed in {{ $labels.database }} during that time may not be in the stream. If the relay is ready, it is publishing
+            a backlog: compare the rate of waljet_events_total with your commit rate. If it is not ready, waljet status says why.
           runbook: docs/reference/alerts.md#waljetlate
 
       - alert: WaljetSlotNearLimit
@@ -100,9 +100,9 @@ groups:
         annotations:
           summary: Slot {{ $labels.slot }} of {{ $labels.database }} is about to lose events
           description: >-
-            Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size are left. Beyond it PostgreSQL removes WAL that holds
-            events which are not stored. Raise it now: ALTER SYSTEM SET max_slot_wal_keep_size = '...'; SELECT pg_reload_conf();
-            then find out why the slot does not advance: waljet slot show --sample 10s.
+            Only {{ $value | humanizePercentage }} of max_slot_wal_keep_size is left. At the limit, PostgreSQL removes WAL that contains
+            unpublished events. Raise the limit now: ALTER SYSTEM SET max_slot_wal_keep_size = '...'; SELECT pg_reload_conf();
+            then find out why the slot is not advancing: waljet slot show --sample 10s.
           runbook: docs/reference/alerts.md#waljetslotnearlimit
 
       - alert: WaljetStreamLacksEvents
@@ -113,10 +113,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'stream {{ $labels.stream }} lacks {{ $value }} events of {{ $labels.database }}'
+          summary: 'Stream {{ $labels.stream }} is missing {{ $value }} events from {{ $labels.database }}'
           description: >-
-            NATS may have lost them in a power cut. Workers and webhooks that have not read them wait, and so does the cleanup.
-            waljet status prints the commands that bring them back.
+            NATS may have lost the events in a power failure. Outbox cleanup is blocked, and so are workers and webhooks that have not
+            read them. waljet status prints the commands that restore the events.
           runbook: docs/reference/alerts.md#waljetstreamlacksevents
 
       - alert: WaljetCleanupHeld
@@ -125,9 +125,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The cleanup waits for {{ $labels.kind }} {{ $labels.name }}
+          summary: Outbox cleanup is blocked by {{ $labels.kind }} {{ $labels.name }}
           description: >-
-            It still needs events that are older than retention.keep, so the outbox grows. waljet status says why.
+            This consumer or webhook target still needs events older than retention.keep, so the outbox table keeps growing. waljet status
+            says why it is behind.
           runbook: docs/reference/alerts.md#waljetcleanupheld
 
       - alert: WaljetDeadLetters
@@ -139,10 +140,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} events of {{ $labels.database }} cannot be published'
+          summary: '{{ $value }} events from {{ $labels.database }} cannot be published'
           description: >-
-            They wait for a person, and later events of their aggregates are waiting, too. waljet dead-letters list shows them with
-            the reason; then waljet dead-letters edit, retry or discard.
+            These events are dead letters that need an operator, and they block later events of the same aggregates. Run
+            waljet dead-letters list to see the reasons, then waljet dead-letters edit, retry or discard.
           runbook: docs/reference/alerts.md#waljetdeadletters
 
       - alert: WaljetTimersOverdue
@@ -155,7 +156,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Timers of {{ $labels.database }} do not fire
+          summary: Timers in {{ $labels.database }} are not firing
           description: >-
             A timer has been due for over a minute, or the relay cannot read the timers. waljet status and waljet check say why.
           runbook: docs/reference/alerts.md#waljettimersoverdue
@@ -169,9 +170,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The outbox of {{ $labels.database }} refuses {{ $value }} timers
+          summary: The outbox table of {{ $labels.database }} rejects the events of {{ $value }} timers
           description: >-
-            The relay tries them again each minute. waljet status names one, and waljet trace ID shows its error.
+            The relay retries these timers every minute. waljet status names one of them, and waljet trace ID shows its error.
           runbook: docs/reference/alerts.md#waljettimersrefused
 
       - alert: WaljetReconnects
@@ -184,8 +185,8 @@ groups:
         annotations:
           summary: The relay of slot {{ $labels.slot }} keeps losing its connection to {{ $labels.end }}
           description: >-
-            {{ $value | humanize }} connections were lost in 15 minutes. The relay's log says why each of them ended (level warn). Look for
-            timeouts of proxies and firewalls, a server that restarts, or two relays with the same slot in different clusters.
+            {{ $value | humanize }} connections were lost in 15 minutes. The relay logs the reason for each as a warning. Look for proxy or
+            firewall timeouts, a server that keeps restarting, or two relays with the same slot in different clusters.
           runbook: docs/reference/alerts.md#waljetreconnects
 
       - alert: WaljetStandbyNotReady
@@ -198,10 +199,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A second relay of slot {{ $labels.slot }} could not take over
+          summary: A standby relay for slot {{ $labels.slot }} would not be able to take over
           description: >-
-            One relay works. {{ $value }} more are running, but have a problem other than the slot being in use: waljet status there says
-            what it is.
+            The active relay is healthy, but {{ $value }} standby relays have a problem other than the slot being in use. Run waljet status
+            on each standby to see the problem.
           runbook: docs/reference/alerts.md#waljetstandbynotready
 
       - alert: WaljetMayHaveDoubled
@@ -212,10 +213,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Stream {{ $labels.stream }} may hold {{ $value | humanize }} events twice
+          summary: Stream {{ $labels.stream }} may contain duplicates of {{ $value | humanize }} events
           description: >-
-            The stream no longer showed which events it had received, because messages were removed from it, and the relay sent these again.
-            Consumers that record Nats-Msg-Id notice copies; for the others, keep messages for longer than an outage lasts.
+            Messages had been removed from the stream, so the relay could not tell whether these events were already stored, and resent them.
+            Consumers that record Nats-Msg-Id can detect the duplicates. For other consumers, retain messages for longer than an outage lasts.
           runbook: docs/reference/alerts.md#waljetmayhavedoubled
 
       - alert: WaljetVerifyFailed
@@ -232,7 +233,7 @@ groups:
           severity: warning
         annotations:
           summary: The nightly comparison of outbox and stream has failed
-          description: waljet verify found a difference, or could not compare. The log of the unit or the Job has its report.
+          description: waljet verify found a difference, or could not run the comparison. Its report is in the log of the systemd unit or the Job.
           runbook: docs/reference/alerts.md#waljetverifyfailed
 
       - alert: WaljetVerifyNotRun
@@ -243,7 +244,7 @@ groups:
           severity: warning
         annotations:
           summary: Outbox and stream were last compared {{ $value | humanizeDuration }} ago
-          description: The timer is stopped, or the CronJob is suspended.
+          description: The systemd timer for waljet verify is stopped, or its CronJob is suspended.
           runbook: docs/reference/alerts.md#waljetverifynotrun
 
   # For the relay's own database and those of consumers.databases. Several relays may report the same consumer.
@@ -257,7 +258,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} is not running
           description: >-
-            No process works for it. Start its service. If it is not needed any more: waljet consumers remove NAME.
+            No process is running this consumer. Start its service. If you no longer need the consumer, run waljet consumers remove NAME.
           runbook: docs/reference/alerts.md#waljetconsumerstopped
 
       - alert: WaljetDurableConsumerStuck
@@ -266,9 +267,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Durable consumer {{ $labels.consumer }} does not move
+          summary: Durable consumer {{ $labels.consumer }} is making no progress
           description: >-
-            A message comes again and again, or nobody reads it. waljet consumers says which.
+            Either a message keeps being redelivered, or no client is reading from the consumer. waljet consumers says which.
           runbook: docs/reference/alerts.md#waljetdurableconsumerstuck
 
       - alert: WaljetConsumerLate
@@ -279,7 +280,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} is {{ $value | humanizeDuration }} late
           description: >-
-            Why its events wait:{{ range printf "max by (cause) (waljet_consumer_wait_cause{consumer=%q, database=%q})"
+            Why its events are waiting:{{ range printf "max by (cause) (waljet_consumer_wait_cause{consumer=%q, database=%q})"
             $labels.consumer $labels.database | query | sortByLabel "cause" }} {{ .Labels.cause }};
             {{- else }} its handlers may be too slow;{{ end }}
             see waljet consumers.
@@ -295,7 +296,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has {{ $value }} dead letters
           description: >-
-            Later events of their aggregates may be waiting. See waljet dead-letters list --consumer NAME.
+            Later events of the same aggregates may be blocked. See waljet dead-letters list --consumer NAME.
           runbook: docs/reference/alerts.md#waljetconsumerdeadletters
 
       - alert: WaljetConsumerGap
@@ -306,7 +307,8 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} may have missed events
           description: >-
-            Its events have expired, or the stream was recreated or restored. The error of its service says how to continue.
+            Events expired before the consumer read them, or the stream was recreated or restored. The error in the log of the consumer's
+            service says how to continue.
           runbook: docs/reference/alerts.md#waljetconsumergap
 
       - alert: WaljetConsumersUnreadable
@@ -317,7 +319,7 @@ groups:
         annotations:
           summary: No relay can read the consumers of {{ $labels.database }}
           description: >-
-            Their other alerts may not fire. waljet consumers prints the reason.
+            Other alerts about these consumers may not fire. waljet consumers prints the reason.
           runbook: docs/reference/alerts.md#waljetconsumersunreadable
 
   # These need a scrape of waljet dispatch.
@@ -334,9 +336,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No dispatcher serves {{ or $labels.consumer "all consumers" }}
+          summary: No dispatcher is serving {{ or $labels.consumer "any consumer" }}
           description: >-
-            Workers get no events. /readyz and the log of waljet dispatch say why.
+            Workers are not receiving events. /readyz and the log of waljet dispatch say why.
           runbook: docs/reference/alerts.md#waljetdispatcherstopped
 
       - alert: WaljetDispatcherDatabaseDown
@@ -347,7 +349,7 @@ groups:
         annotations:
           summary: No dispatcher can read database {{ $labels.database }}
           description: >-
-            Its workers get no events; those of other databases do. /status and the log of waljet dispatch say why.
+            Workers of this database are not receiving events; other databases are not affected. /status and the log of waljet dispatch say why.
           runbook: docs/reference/alerts.md#waljetdispatcherdatabasedown
 
       - alert: WaljetStandbyDispatcherNotReady
@@ -357,9 +359,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The dispatcher of {{ $labels.instance }} could not take over
+          summary: The standby dispatcher at {{ $labels.instance }} would not be able to take over
           description: >-
-            Another one works. /readyz and the log of this process say what it lacks.
+            Another dispatcher is healthy. /readyz and the log of the standby say what is wrong.
           runbook: docs/reference/alerts.md#waljetstandbydispatchernotready
 
       - alert: WaljetNoWorkers
@@ -370,7 +372,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has no worker
           description: >-
-            All its events are waiting. Start its workers. If it is not needed any more: waljet consumers remove NAME.
+            All of its events are waiting. Start its workers. If you no longer need the consumer, run waljet consumers remove NAME.
           runbook: docs/reference/alerts.md#waljetnoworkers
 
       - alert: WaljetWorkersFail
@@ -381,9 +383,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Every task of consumer {{ $labels.consumer }} fails
+          summary: Every task of consumer {{ $labels.consumer }} is failing
           description: >-
-            No event takes effect. The log of its workers says why, such as a wrong password or a missing privilege.
+            No events are being processed successfully. The workers' log has the reason, such as a wrong password or a missing privilege.
           runbook: docs/reference/alerts.md#waljetworkersfail
 
       - alert: WaljetTypeWithoutWorker
@@ -396,7 +398,7 @@ groups:
         annotations:
           summary: No worker of consumer {{ $labels.consumer }} has a handler for {{ $labels.type }}
           description: >-
-            Such events wait, with the later ones of their aggregates. Deploy a handler, or:
+            Events of this type are waiting, and they block later events of the same aggregates. Deploy a handler, or run
             waljet consumers drop-type NAME TYPE.
           runbook: docs/reference/alerts.md#waljettypewithoutworker
 
@@ -408,7 +410,8 @@ groups:
         annotations:
           summary: The handler of consumer {{ $labels.consumer }} for {{ $labels.handler }} is down
           description: >-
-            It fails for every aggregate, so its events wait. waljet dead-letters list --consumer NAME shows the errors.
+            The handler fails for every aggregate, so its circuit breaker is open and its events are waiting.
+            waljet dead-letters list --consumer NAME shows the errors.
           runbook: docs/reference/alerts.md#waljethandlerdown
 
       - alert: WaljetHandlersFailOften
@@ -420,9 +423,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The handlers of consumer {{ $labels.consumer }} fail often
+          summary: The handlers of consumer {{ $labels.consumer }} are failing frequently
           description: >-
-            The log of its workers has the errors. If a provider refuses calls, give the handler a rate.
+            The errors are in the workers' log. If an external service is rejecting calls, set a rate limit on the handler.
           runbook: docs/reference/alerts.md#waljethandlersfailoften
 
       - alert: WaljetNewDeadLetters
@@ -433,7 +436,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} of {{ $labels.database }} has new dead letters
           description: >-
-            Later events of their aggregates may be waiting. See waljet dead-letters list --consumer NAME.
+            Later events of the same aggregates may be blocked. See waljet dead-letters list --consumer NAME.
           runbook: docs/reference/alerts.md#waljetnewdeadletters
 
       - alert: WaljetTasksReturned
@@ -442,9 +445,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The workers of consumer {{ $labels.consumer }} return their tasks
+          summary: The workers of consumer {{ $labels.consumer }} are returning their tasks unprocessed
           description: >-
-            They cannot begin, so no event takes effect. waljet consumers has the reason.
+            The workers cannot start their tasks, so no events are being processed. waljet consumers shows the reason.
           runbook: docs/reference/alerts.md#waljettasksreturned
 
       - alert: WaljetConsumerPaused
@@ -455,7 +458,7 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} is still paused for {{ $labels.type }}
           description: >-
-            Its events wait until somebody runs waljet consumers resume NAME.
+            The paused events wait until you run waljet consumers resume NAME.
           runbook: docs/reference/alerts.md#waljetconsumerpaused
 
       - alert: WaljetMoveLimitReached
@@ -464,9 +467,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: One handler of consumer {{ $labels.consumer }} holds back the others
+          summary: One handler of consumer {{ $labels.consumer }} is blocking the others
           description: >-
-            Its database holds dispatch.max_moved_events waiting events. waljet consumers says why they wait.
+            The number of waiting events in the consumer's database has reached dispatch.max_moved_events. waljet consumers says why they
+            are waiting.
           runbook: docs/reference/alerts.md#waljetmovelimitreached
 
   # These need a scrape of waljet deliver.
@@ -480,7 +484,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No process delivers webhooks
+          summary: No process is delivering webhooks
           description: >-
             The events of all targets are waiting. /readyz and the log of waljet deliver say why.
           runbook: docs/reference/alerts.md#waljetdelivererstopped
@@ -492,9 +496,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The deliverer of {{ $labels.instance }} could not take over
+          summary: The standby deliverer at {{ $labels.instance }} would not be able to take over
           description: >-
-            Another one delivers. /readyz and the log of this process say what it lacks.
+            Another deliverer is sending webhooks. /readyz and the log of the standby say what is wrong.
           runbook: docs/reference/alerts.md#waljetstandbydeliverernotready
 
       - alert: WaljetTargetUnhealthy
@@ -503,9 +507,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Target {{ $labels.target }} gets no events
+          summary: Webhook target {{ $labels.target }} is not receiving events
           description: >-
-            Its events are waiting. waljet targets show NAME lists the last attempts.
+            Its events are waiting. waljet targets show NAME lists the most recent delivery attempts.
           runbook: docs/reference/alerts.md#waljettargetunhealthy
 
       - alert: WaljetTargetBehind
@@ -516,9 +520,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: An event of target {{ $labels.target }} has waited for {{ $value | humanizeDuration }}
+          summary: An event for webhook target {{ $labels.target }} has been waiting for {{ $value | humanizeDuration }}
           description: >-
-            The target accepts events, but too slowly or not all of them. See waljet targets show NAME.
+            The target accepts events, but it is too slow or rejects some of them. See waljet targets show NAME.
           runbook: docs/reference/alerts.md#waljettargetbehind
 
       - alert: WaljetTargetDeadLetters
@@ -527,9 +531,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Target {{ $labels.target }} has {{ $value }} dead letters
+          summary: Webhook target {{ $labels.target }} has {{ $value }} dead letters
           description: >-
-            Later events of their aggregates are waiting. See waljet dead-letters list --target NAME.
+            Later events of the same aggregates are blocked. See waljet dead-letters list --target NAME.
           runbook: docs/reference/alerts.md#waljettargetdeadletters
 
       - alert: WaljetTargetEventsExpire
@@ -538,9 +542,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Events of target {{ $labels.target }} leave the stream within a day
+          summary: Undelivered events for webhook target {{ $labels.target }} will expire from the stream within a day
           description: >-
-            They cannot be delivered after that. Fix the target, or let the stream keep messages for longer.
+            Expired events cannot be delivered. Fix the target, or increase the stream's retention.
           runbook: docs/reference/alerts.md#waljettargeteventsexpire
 
       - alert: WaljetTargetEventsLost
@@ -549,7 +553,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Target {{ $labels.target }} has missed events
+          summary: Webhook target {{ $labels.target }} has missed events
           description: >-
-            They have left the stream before they were delivered. waljet docs errors target-events-expired says what to do.
+            The events expired from the stream before they were delivered. waljet docs errors target-events-expired says what to do.
           runbook: docs/reference/alerts.md#waljettargeteventslost

@@ -160,11 +160,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: waljet, database: 'db:5432/shop', slot: waljet, stream: OUTBOX }
             exp_annotations:
-              summary: No relay runs for slot waljet of db:5432/shop
+              summary: No relay is running for slot waljet of db:5432/shop
               description: >-
-                Prometheus reaches no relay of this slot. Start one: waljet run. PostgreSQL keeps WAL until then; if the slot is not
-                wanted any more, drop it: waljet slot drop --yes. It may hold the only copy of unsent events, and may
-                belong to another program.
+                Prometheus cannot reach any relay for this slot. Start one with waljet run; PostgreSQL retains WAL until you do. If you no
+                longer need the slot, drop it with waljet slot drop --yes, but check first: the slot may hold the only copy of unpublished
+                events, or belong to another program.
               runbook: docs/reference/alerts.md#waljetgone
 
   - name: no relay at all
@@ -418,12 +418,12 @@ tests:
           - exp_labels: { severity: warning, consumer: mail, database: shop }
             exp_annotations:
               summary: Consumer mail of shop is 8m 0s late
-              description: 'Why its events wait: limited; retrying; see waljet consumers.'
+              description: 'Why its events are waiting: limited; retrying; see waljet consumers.'
               runbook: docs/reference/alerts.md#waljetconsumerlate
           - exp_labels: { severity: warning, consumer: stock, database: shop }
             exp_annotations:
               summary: Consumer stock of shop is 8m 0s late
-              description: 'Why its events wait: its handlers may be too slow; see waljet consumers.'
+              description: 'Why its events are waiting: its handlers may be too slow; see waljet consumers.'
               runbook: docs/reference/alerts.md#waljetconsumerlate
 
   - name: a durable consumer gets a message twice, and is later stuck for good
