@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use waljet_event::{Lsn, Timestamp};
 use waljet_pgoutput::{
-    Begin, Column, Commit, Insert, Message, Oid, PrimaryKeepalive, Relation, ReplicaIdentity, ReplicationMessage,
-    Value, Xid,
+    Begin, Column, ColumnValue, Commit, Insert, Oid, PgOutputMessage, PrimaryKeepalive, Relation, ReplicaIdentity,
+    ReplicationMessage, Xid,
 };
 
 /// The columns of the outbox table, with the length that each value has in a typical row.
@@ -27,10 +27,10 @@ const COLUMNS: [(&str, u32, usize); 11] = [
 ];
 
 /// Sets of messages that are measured together.
-fn cases() -> Vec<(&'static str, Vec<Message>)> {
+fn cases() -> Vec<(&'static str, Vec<PgOutputMessage>)> {
     let value = |(_, _, length): (&str, u32, usize)| match length {
-        0 => Value::Null,
-        length => Value::Text(&[b'x'; 300][..length]),
+        0 => ColumnValue::Null,
+        length => ColumnValue::Text(&[b'x'; 300][..length]),
     };
     let insert = Insert { relation: Oid(16_385), new: COLUMNS.into_iter().map(value).collect() };
     let column = |(name, type_oid, _): (&'static str, u32, usize)| Column {
@@ -50,9 +50,9 @@ fn cases() -> Vec<(&'static str, Vec<Message>)> {
     let begin = Begin { final_lsn: lsn, commit_time: time, xid: Xid(753) };
     let commit = Commit { flags: 0, commit_lsn: lsn, end_lsn: Lsn(lsn.0 + 48), commit_time: time };
     vec![
-        ("insert", vec![Message::Insert(insert)]),
-        ("relation", vec![Message::Relation(relation)]),
-        ("begin and commit", vec![Message::Begin(begin), Message::Commit(commit)]),
+        ("insert", vec![PgOutputMessage::Insert(insert)]),
+        ("relation", vec![PgOutputMessage::Relation(relation)]),
+        ("begin and commit", vec![PgOutputMessage::Begin(begin), PgOutputMessage::Commit(commit)]),
     ]
 }
 
@@ -67,7 +67,7 @@ fn messages(criterion: &mut Criterion) {
         group.bench_function("decode", |bencher| {
             bencher.iter(|| {
                 for data in &data {
-                    black_box(Message::decode(black_box(data).clone())).ok();
+                    black_box(PgOutputMessage::decode(black_box(data).clone())).ok();
                 }
             });
         });

@@ -1,6 +1,7 @@
-//! The data of an [`XLogData`](crate::XLogData) to a [`Message`], for protocol version 1.
+//! Decodes the data of an [`XLogData`](crate::XLogData) into a [`PgOutputMessage`], for `pgoutput` protocol version 1.
+//! Decoding is zero-copy, and never panics on malformed input.
 //!
-//! Each message is the byte of its kind and then these fields:
+//! Each message starts with one byte for its kind, followed by these fields (sizes in bytes):
 //!
 //! ```text
 //! Begin     B  final_lsn:8 commit_time:8 xid:4
@@ -27,14 +28,14 @@ use bytes::Bytes;
 
 use crate::error::DecodeError;
 use crate::message::{COLUMN_KEY, MESSAGE_TRANSACTIONAL, TRUNCATE_CASCADE, TRUNCATE_RESTART_IDENTITY};
-use crate::reader::Reader;
+use crate::reader::FieldReader;
 use crate::tuple::ValueRange;
 use crate::{
-    Begin, Column, Commit, Delete, Insert, Kind, LogicalMessage, Message, Oid, OldTuple, Origin, Relation,
-    ReplicaIdentity, Truncate, Tuple, Type, Update,
+    Begin, Column, Commit, Delete, Insert, LogicalMessage, MessageKind, Oid, OldTuple, PgOutputMessage, Relation,
+    ReplicaIdentity, ReplicationOrigin, Truncate, Tuple, Type, Update,
 };
 
-impl Message {
+impl PgOutputMessage {
     /// Decodes one whole message.
     ///
     /// Names, rows and content are slices of `data` and keep it alive.
@@ -49,22 +50,22 @@ impl Message {
     /// ```
     /// use bytes::Bytes;
     /// use waljet_event::Lsn;
-    /// use waljet_pgoutput::{Message, Xid};
+    /// use waljet_pgoutput::{PgOutputMessage, Xid};
     ///
     /// let data = Bytes::from_static(b"B\0\0\0\x16\xb3\x74\xd8\x48\0\x02\xa3\0\0\0\0\0\0\0\x02\xf1");
-    /// let Message::Begin(begin) = Message::decode(data)? else { unreachable!() };
+    /// let PgOutputMessage::Begin(begin) = PgOutputMessage::decode(data)? else { unreachable!() };
     /// assert_eq!(begin.final_lsn, "16/B374D848".parse::<Lsn>()?);
     /// assert_eq!(begin.xid, Xid(753));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn decode(data: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new("pgoutput", data);
+        let mut reader = FieldReader::new("pgoutput", data);
         let byte = reader.u8("kind")?;
-        let Some(kind) = Kind::from_byte(byte) else {
+        let Some(kind) = MessageKind::from_byte(byte) else {
             return Err(reader.unknown("kind", "a message kind of protocol version 1", byte));
         };
         reader.name(kind.name());
-        let message = body(kind, &mut reader)?;
+        let message = decode_body(kind, &mut reader)?;
         reader.finish()?;
         Ok(message)
     }
@@ -72,22 +73,22 @@ impl Message {
 
 /// Reads the fields after the kind.
 #[inline(always)]
-pub(crate) fn body(kind: Kind, reader: &mut Reader) -> Result<Message, DecodeError> {
+pub(crate) fn decode_body(kind: MessageKind, reader: &mut FieldReader) -> Result<PgOutputMessage, DecodeError> {
     Ok(match kind {
-        Kind::Insert => Message::Insert(insert(reader)?),
-        Kind::Begin => Message::Begin(begin(reader)?),
-        Kind::Commit => Message::Commit(commit(reader)?),
-        Kind::Origin => Message::Origin(origin(reader)?),
-        Kind::Relation => Message::Relation(relation(reader)?),
-        Kind::Type => Message::Type(typ(reader)?),
-        Kind::Update => Message::Update(update(reader)?),
-        Kind::Delete => Message::Delete(delete(reader)?),
-        Kind::Truncate => Message::Truncate(truncate(reader)?),
-        Kind::Message => Message::Message(logical_message(reader)?),
+        MessageKind::Insert => PgOutputMessage::Insert(decode_insert(reader)?),
+        MessageKind::Begin => PgOutputMessage::Begin(decode_begin(reader)?),
+        MessageKind::Commit => PgOutputMessage::Commit(decode_commit(reader)?),
+        MessageKind::Origin => PgOutputMessage::Origin(decode_origin(reader)?),
+        MessageKind::Relation => PgOutputMessage::Relation(decode_relation(reader)?),
+        MessageKind::Type => PgOutputMessage::Type(decode_type(reader)?),
+        MessageKind::Update => PgOutputMessage::Update(decode_update(reader)?),
+        MessageKind::Delete => PgOutputMessage::Delete(decode_delete(reader)?),
+        MessageKind::Truncate => PgOutputMessage::Truncate(decode_truncate(reader)?),
+        MessageKind::Message => PgOutputMessage::Message(decode_logical_message(reader)?),
     })
 }
 
-fn begin(reader: &mut Reader) -> Result<Begin, DecodeError> {
+fn decode_begin(reader: &mut FieldReader) -> Result<Begin, DecodeError> {
     Ok(Begin {
         final_lsn: reader.lsn("final lsn")?,
         commit_time: reader.timestamp("commit time")?,
@@ -95,7 +96,7 @@ fn begin(reader: &mut Reader) -> Result<Begin, DecodeError> {
     })
 }
 
-pub(crate) fn commit(reader: &mut Reader) -> Result<Commit, DecodeError> {
+pub(crate) fn decode_commit(reader: &mut FieldReader) -> Result<Commit, DecodeError> {
     Ok(Commit {
         flags: reader.u8("flags")?,
         commit_lsn: reader.lsn("commit lsn")?,
@@ -104,21 +105,21 @@ pub(crate) fn commit(reader: &mut Reader) -> Result<Commit, DecodeError> {
     })
 }
 
-pub(crate) fn origin(reader: &mut Reader) -> Result<Origin, DecodeError> {
-    Ok(Origin { commit_lsn: reader.lsn("commit lsn")?, name: reader.string("name")? })
+pub(crate) fn decode_origin(reader: &mut FieldReader) -> Result<ReplicationOrigin, DecodeError> {
+    Ok(ReplicationOrigin { commit_lsn: reader.lsn("commit lsn")?, name: reader.string("name")? })
 }
 
-fn relation(reader: &mut Reader) -> Result<Relation, DecodeError> {
+fn decode_relation(reader: &mut FieldReader) -> Result<Relation, DecodeError> {
     Ok(Relation {
         oid: reader.oid("oid")?,
         schema: reader.string("schema")?,
         name: reader.string("name")?,
-        replica_identity: replica_identity(reader)?,
-        columns: columns(reader)?,
+        replica_identity: decode_replica_identity(reader)?,
+        columns: decode_columns(reader)?,
     })
 }
 
-fn replica_identity(reader: &mut Reader) -> Result<ReplicaIdentity, DecodeError> {
+fn decode_replica_identity(reader: &mut FieldReader) -> Result<ReplicaIdentity, DecodeError> {
     match reader.u8("replica identity")? {
         b'd' => Ok(ReplicaIdentity::Default),
         b'n' => Ok(ReplicaIdentity::Nothing),
@@ -128,12 +129,12 @@ fn replica_identity(reader: &mut Reader) -> Result<ReplicaIdentity, DecodeError>
     }
 }
 
-fn columns(reader: &mut Reader) -> Result<Vec<Column>, DecodeError> {
-    /// Flags, the zero byte after the name, type and modifier.
-    const LEAST: usize = 1 + 1 + 4 + 4;
+fn decode_columns(reader: &mut FieldReader) -> Result<Vec<Column>, DecodeError> {
+    /// The minimum size of a column: flags, the name's terminator, type and modifier.
+    const MIN_SIZE: usize = 1 + 1 + 4 + 4;
 
     let count = reader.u16("column count")?;
-    let mut columns = reader.vec("columns", usize::from(count), LEAST)?;
+    let mut columns = reader.vec("columns", usize::from(count), MIN_SIZE)?;
     for _ in 0..count {
         columns.push(Column {
             key: reader.u8("column flags")? & COLUMN_KEY != 0,
@@ -145,38 +146,38 @@ fn columns(reader: &mut Reader) -> Result<Vec<Column>, DecodeError> {
     Ok(columns)
 }
 
-fn typ(reader: &mut Reader) -> Result<Type, DecodeError> {
+fn decode_type(reader: &mut FieldReader) -> Result<Type, DecodeError> {
     Ok(Type { oid: reader.oid("oid")?, schema: reader.string("schema")?, name: reader.string("name")? })
 }
 
 #[inline(always)]
-fn insert(reader: &mut Reader) -> Result<Insert, DecodeError> {
+fn decode_insert(reader: &mut FieldReader) -> Result<Insert, DecodeError> {
     let relation = reader.oid("relation")?;
     match reader.u8("tuple kind")? {
-        b'N' => Ok(Insert { relation, new: tuple(reader)? }),
+        b'N' => Ok(Insert { relation, new: decode_tuple(reader)? }),
         found => Err(reader.unknown("tuple kind", "N", found)),
     }
 }
 
-fn update(reader: &mut Reader) -> Result<Update, DecodeError> {
+fn decode_update(reader: &mut FieldReader) -> Result<Update, DecodeError> {
     let relation = reader.oid("relation")?;
     let old = match reader.u8("first tuple kind")? {
-        b'K' => Some(OldTuple::Key(tuple(reader)?)),
-        b'O' => Some(OldTuple::Full(tuple(reader)?)),
-        b'N' => return Ok(Update { relation, old: None, new: tuple(reader)? }),
+        b'K' => Some(OldTuple::Key(decode_tuple(reader)?)),
+        b'O' => Some(OldTuple::Full(decode_tuple(reader)?)),
+        b'N' => return Ok(Update { relation, old: None, new: decode_tuple(reader)? }),
         found => return Err(reader.unknown("first tuple kind", "K, O or N", found)),
     };
     match reader.u8("second tuple kind")? {
-        b'N' => Ok(Update { relation, old, new: tuple(reader)? }),
+        b'N' => Ok(Update { relation, old, new: decode_tuple(reader)? }),
         found => Err(reader.unknown("second tuple kind", "N", found)),
     }
 }
 
-fn delete(reader: &mut Reader) -> Result<Delete, DecodeError> {
+fn decode_delete(reader: &mut FieldReader) -> Result<Delete, DecodeError> {
     let relation = reader.oid("relation")?;
     let old = match reader.u8("tuple kind")? {
-        b'K' => OldTuple::Key(tuple(reader)?),
-        b'O' => OldTuple::Full(tuple(reader)?),
+        b'K' => OldTuple::Key(decode_tuple(reader)?),
+        b'O' => OldTuple::Full(decode_tuple(reader)?),
         found => return Err(reader.unknown("tuple kind", "K or O", found)),
     };
     Ok(Delete { relation, old })
@@ -184,12 +185,12 @@ fn delete(reader: &mut Reader) -> Result<Delete, DecodeError> {
 
 /// Reads a row. Decoding spends most of its time here.
 #[inline]
-fn tuple(reader: &mut Reader) -> Result<Tuple, DecodeError> {
-    /// The byte of the kind. A null has no more.
-    const LEAST: usize = 1;
+fn decode_tuple(reader: &mut FieldReader) -> Result<Tuple, DecodeError> {
+    /// The minimum size of a value: a null has only its kind byte.
+    const MIN_SIZE: usize = 1;
 
     let count = reader.u16("value count")?;
-    let mut ranges = reader.vec("values", usize::from(count), LEAST)?;
+    let mut ranges = reader.vec("values", usize::from(count), MIN_SIZE)?;
     for _ in 0..count {
         ranges.push(match reader.u8("value kind")? {
             b't' => ValueRange::Text(reader.skip("text value")?),
@@ -202,7 +203,7 @@ fn tuple(reader: &mut Reader) -> Result<Tuple, DecodeError> {
     Ok(Tuple::new(reader.data().clone(), ranges))
 }
 
-fn truncate(reader: &mut Reader) -> Result<Truncate, DecodeError> {
+fn decode_truncate(reader: &mut FieldReader) -> Result<Truncate, DecodeError> {
     let count = reader.size("relation count")?;
     let options = reader.u8("options")?;
     let mut relations = reader.vec("relations", count, size_of::<Oid>())?;
@@ -216,7 +217,7 @@ fn truncate(reader: &mut Reader) -> Result<Truncate, DecodeError> {
     })
 }
 
-fn logical_message(reader: &mut Reader) -> Result<LogicalMessage, DecodeError> {
+fn decode_logical_message(reader: &mut FieldReader) -> Result<LogicalMessage, DecodeError> {
     Ok(LogicalMessage {
         transactional: reader.u8("flags")? & MESSAGE_TRANSACTIONAL != 0,
         lsn: reader.lsn("lsn")?,

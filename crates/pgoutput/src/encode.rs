@@ -1,4 +1,4 @@
-//! A [`Message`] to its bytes. This is the inverse of [`decode`](crate::decode), which lists the layouts.
+//! Encodes a [`PgOutputMessage`] into bytes. This is the inverse of [`decode`](crate::decode), which lists the layouts.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use waljet_event::Timestamp;
@@ -6,11 +6,11 @@ use waljet_event::Timestamp;
 use crate::error::{EncodeError, EncodeFault};
 use crate::message::{COLUMN_KEY, MESSAGE_TRANSACTIONAL, TRUNCATE_CASCADE, TRUNCATE_RESTART_IDENTITY};
 use crate::{
-    Begin, Commit, Delete, Insert, LogicalMessage, Message, OldTuple, Origin, Relation, ReplicaIdentity, Truncate,
-    Tuple, Type, Update, Value,
+    Begin, ColumnValue, Commit, Delete, Insert, LogicalMessage, OldTuple, PgOutputMessage, Relation, ReplicaIdentity,
+    ReplicationOrigin, Truncate, Tuple, Type, Update,
 };
 
-impl Message {
+impl PgOutputMessage {
     /// Appends the message's bytes to `out`.
     ///
     /// # Errors
@@ -42,19 +42,19 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn message(&mut self, message: &Message) -> Result<(), EncodeError> {
+    fn message(&mut self, message: &PgOutputMessage) -> Result<(), EncodeError> {
         self.out.put_u8(message.kind().byte());
         match message {
-            Message::Begin(begin) => self.begin(begin),
-            Message::Commit(commit) => self.commit(commit),
-            Message::Origin(origin) => return self.origin(origin),
-            Message::Relation(relation) => return self.relation(relation),
-            Message::Type(typ) => return self.typ(typ),
-            Message::Insert(insert) => return self.insert(insert),
-            Message::Update(update) => return self.update(update),
-            Message::Delete(delete) => return self.delete(delete),
-            Message::Truncate(truncate) => return self.truncate(truncate),
-            Message::Message(message) => return self.logical_message(message),
+            PgOutputMessage::Begin(begin) => self.begin(begin),
+            PgOutputMessage::Commit(commit) => self.commit(commit),
+            PgOutputMessage::Origin(origin) => return self.origin(origin),
+            PgOutputMessage::Relation(relation) => return self.relation(relation),
+            PgOutputMessage::Type(typ) => return self.typ(typ),
+            PgOutputMessage::Insert(insert) => return self.insert(insert),
+            PgOutputMessage::Update(update) => return self.update(update),
+            PgOutputMessage::Delete(delete) => return self.delete(delete),
+            PgOutputMessage::Truncate(truncate) => return self.truncate(truncate),
+            PgOutputMessage::Message(message) => return self.logical_message(message),
         }
         Ok(())
     }
@@ -72,7 +72,7 @@ impl Writer<'_> {
         self.timestamp(commit.commit_time);
     }
 
-    fn origin(&mut self, origin: &Origin) -> Result<(), EncodeError> {
+    fn origin(&mut self, origin: &ReplicationOrigin) -> Result<(), EncodeError> {
         self.out.put_u64(origin.commit_lsn.0);
         self.string("name", &origin.name)
     }
@@ -133,13 +133,13 @@ impl Writer<'_> {
         self.count("value count", tuple.len())?;
         for value in tuple.iter() {
             match value {
-                Value::Null => self.out.put_u8(b'n'),
-                Value::UnchangedToast => self.out.put_u8(b'u'),
-                Value::Text(text) => {
+                ColumnValue::Null => self.out.put_u8(b'n'),
+                ColumnValue::UnchangedToast => self.out.put_u8(b'u'),
+                ColumnValue::Text(text) => {
                     self.out.put_u8(b't');
                     self.sized("text value", text)?;
                 }
-                Value::Binary(binary) => {
+                ColumnValue::Binary(binary) => {
                     self.out.put_u8(b'b');
                     self.sized("binary value", binary)?;
                 }
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
     use crate::Oid;
 
-    fn refused(message: &Message, field: &'static str, fault: EncodeFault) {
+    fn refused(message: &PgOutputMessage, field: &'static str, fault: EncodeFault) {
         let mut out = BytesMut::from(&b"before"[..]);
         let error = EncodeError { message: message.kind().name(), field, fault };
         assert_eq!(message.encode(&mut out), Err(error));
@@ -220,14 +220,14 @@ mod tests {
     #[test]
     fn a_name_with_a_zero_byte_is_refused_and_nothing_is_appended() {
         let name = Bytes::from_static(b"ab\0c");
-        let message = Message::Type(Type { oid: Oid(1), schema: Bytes::new(), name });
+        let message = PgOutputMessage::Type(Type { oid: Oid(1), schema: Bytes::new(), name });
         refused(&message, "name", EncodeFault::ZeroByte { found: 2 });
     }
 
     #[test]
     fn a_row_with_more_columns_than_an_int16_counts_is_refused() {
-        let new = std::iter::repeat_n(Value::Null, 65_536).collect();
-        let message = Message::Insert(Insert { relation: Oid(1), new });
+        let new = std::iter::repeat_n(ColumnValue::Null, 65_536).collect();
+        let message = PgOutputMessage::Insert(Insert { relation: Oid(1), new });
         refused(&message, "value count", EncodeFault::TooMany { limit: 65_535, found: 65_536 });
     }
 }

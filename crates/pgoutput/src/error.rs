@@ -1,7 +1,7 @@
-//! What is wrong with bytes that cannot be decoded, or with a message that cannot be encoded.
+//! The errors of decoding and encoding.
 //!
-//! Both can be logged: they contain lengths and offsets, but no content. The one exception is a byte that should select
-//! a form and has an unknown value.
+//! Both are safe to log: they contain lengths and offsets, but no row data. The only byte that they quote is a tag byte
+//! with an unknown value.
 
 /// The bytes are not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum DecodeFault {
         /// The number of bytes that are left.
         found: usize,
     },
-    /// A byte that selects a form has an unknown value.
+    /// A tag byte has an unknown value.
     #[error("expected {expected}, found byte {found:#04x}")]
     Unknown {
         /// The known values.

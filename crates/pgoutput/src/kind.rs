@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-/// The kind of a [`Message`](crate::Message), with the byte that the message starts with.
+/// The kind of a [`PgOutputMessage`](crate::PgOutputMessage), with the byte that the message starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum Kind {
+pub enum MessageKind {
     /// [`Begin`](crate::Begin).
     Begin = b'B',
     /// [`Commit`](crate::Commit).
     Commit = b'C',
-    /// [`Origin`](crate::Origin).
+    /// [`ReplicationOrigin`](crate::ReplicationOrigin).
     Origin = b'O',
     /// [`Relation`](crate::Relation).
     Relation = b'R',
@@ -28,7 +28,7 @@ pub enum Kind {
     Message = b'M',
 }
 
-impl Kind {
+impl MessageKind {
     /// All kinds, in the order of the manual.
     pub const ALL: [Self; 10] = [
         Self::Begin,
@@ -85,7 +85,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for MessageKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -97,9 +97,9 @@ mod tests {
 
     #[test]
     fn every_kind_is_found_by_its_byte_and_no_other_byte_is_a_kind() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::from_byte(kind.byte()), Some(kind));
+        for kind in MessageKind::ALL {
+            assert_eq!(MessageKind::from_byte(kind.byte()), Some(kind));
         }
-        assert_eq!((0..=u8::MAX).filter_map(Kind::from_byte).count(), Kind::ALL.len());
+        assert_eq!((0..=u8::MAX).filter_map(MessageKind::from_byte).count(), MessageKind::ALL.len());
     }
 }

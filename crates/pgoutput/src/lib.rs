@@ -4,9 +4,9 @@
 //! the order in which the bytes of one change pass through them:
 //!
 //! 1. [`replication`]: the payload of one `CopyData` message is an [`XLogData`] or a [`PrimaryKeepalive`]. The client
-//!    answers with a [`StandbyStatusUpdate`].
-//! 2. [`decode`]: the data of an `XLogData` is one `pgoutput` [`Message`] of protocol version 1. Its first byte is its
-//!    [`Kind`]. Version 2 adds the messages of [`streamed`].
+//!    replies with a [`StandbyStatusUpdate`].
+//! 2. [`decode`]: the data of an `XLogData` is one [`PgOutputMessage`] of protocol version 1. Its first byte is its
+//!    [`MessageKind`]. Version 2 adds the messages of [`streamed`].
 //! 3. [`message`] and [`tuple`](mod@tuple): the content of such a message. A row is a slice of the received buffer,
 //!    with the range of each value.
 //! 4. [`encode`]: the inverse of decoding.
@@ -16,6 +16,7 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod decode;
 pub mod encode;
 pub mod error;
@@ -27,11 +28,14 @@ pub mod streamed;
 pub mod tuple;
 
 pub use error::{DecodeError, DecodeFault, EncodeError, EncodeFault};
-pub use kind::Kind;
+pub use kind::MessageKind;
 pub use message::{
-    Begin, Column, Commit, Delete, Insert, LogicalMessage, Message, Oid, OldTuple, Origin, Relation, ReplicaIdentity,
-    Truncate, Type, Update, Xid,
+    Begin, Column, Commit, Delete, Insert, LogicalMessage, Oid, OldTuple, PgOutputMessage, Relation, ReplicaIdentity,
+    ReplicationOrigin, Truncate, Type, Update, Xid,
 };
 pub use replication::{PrimaryKeepalive, ReplicationMessage, StandbyStatusUpdate, XLogData};
 pub use streamed::{BlockMessage, StreamMessage};
-pub use tuple::{Tuple, Value};
+pub use tuple::{ColumnValue, Tuple};
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

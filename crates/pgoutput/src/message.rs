@@ -8,7 +8,10 @@ use std::fmt;
 use bytes::Bytes;
 use waljet_event::{Lsn, Timestamp};
 
-use crate::{Kind, Tuple};
+use crate::{MessageKind, Tuple};
+
+#[doc(hidden)]
+pub use crate::compat::message::*;
 
 /// Bit 0 of a column's flags.
 pub(crate) const COLUMN_KEY: u8 = 1;
@@ -41,13 +44,13 @@ impl fmt::Display for Xid {
 
 /// One `pgoutput` message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Message {
+pub enum PgOutputMessage {
     /// A committed transaction begins.
     Begin(Begin),
     /// The current transaction is complete.
     Commit(Commit),
     /// The server that a transaction first came from, if it was replicated to this one.
-    Origin(Origin),
+    Origin(ReplicationOrigin),
     /// The columns of a table. Sent before its first row, and again after the table was altered.
     Relation(Relation),
     /// A type that is not built in. Sent before the relation that uses it.
@@ -64,21 +67,21 @@ pub enum Message {
     Message(LogicalMessage),
 }
 
-impl Message {
+impl PgOutputMessage {
     /// Returns which kind of message it is.
     #[must_use]
-    pub const fn kind(&self) -> Kind {
+    pub const fn kind(&self) -> MessageKind {
         match self {
-            Self::Begin(_) => Kind::Begin,
-            Self::Commit(_) => Kind::Commit,
-            Self::Origin(_) => Kind::Origin,
-            Self::Relation(_) => Kind::Relation,
-            Self::Type(_) => Kind::Type,
-            Self::Insert(_) => Kind::Insert,
-            Self::Update(_) => Kind::Update,
-            Self::Delete(_) => Kind::Delete,
-            Self::Truncate(_) => Kind::Truncate,
-            Self::Message(_) => Kind::Message,
+            Self::Begin(_) => MessageKind::Begin,
+            Self::Commit(_) => MessageKind::Commit,
+            Self::Origin(_) => MessageKind::Origin,
+            Self::Relation(_) => MessageKind::Relation,
+            Self::Type(_) => MessageKind::Type,
+            Self::Insert(_) => MessageKind::Insert,
+            Self::Update(_) => MessageKind::Update,
+            Self::Delete(_) => MessageKind::Delete,
+            Self::Truncate(_) => MessageKind::Truncate,
+            Self::Message(_) => MessageKind::Message,
         }
     }
 }
@@ -109,7 +112,7 @@ pub struct Commit {
 
 /// The replication origin of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct ReplicationOrigin {
     /// The commit's position on the origin server.
     pub commit_lsn: Lsn,
     /// The origin's name.

@@ -1,10 +1,10 @@
-//! The checked reader. No other code takes fields out of received bytes.
+//! A bounds-checked reader for protocol fields. All decoding goes through it.
 //!
-//! | manual      | here                  | bytes                                              |
-//! |-------------|-----------------------|----------------------------------------------------|
-//! | `Int`*n*    | `u8`, `u16`, `u64`, … | big-endian                                         |
-//! | `String`    | [`Reader::string`]    | the bytes, then a zero byte                        |
-//! | `Byte`*n*   | [`Reader::sized`]     | `Int32` with the length, then that many bytes      |
+//! | manual | here | bytes |
+//! | --- | --- | --- |
+//! | `Int`*n* | `u8`, `u16`, `u64`, … | big-endian |
+//! | `String` | [`FieldReader::string`] | the bytes, then a zero byte |
+//! | `Byte`*n* | [`FieldReader::sized`] | `Int32` with the length, then that many bytes |
 //!
 //! Each method gets the name of the field, so that an error can say which field was read. No method can panic: it
 //! compares the length before it reads.
@@ -18,7 +18,7 @@ use crate::error::{DecodeError, DecodeFault};
 use crate::{Oid, Xid};
 
 /// Reads the fields of one message, one after the other.
-pub(crate) struct Reader {
+pub(crate) struct FieldReader {
     /// The message's name, for errors.
     message: &'static str,
     buffer: Bytes,
@@ -26,7 +26,7 @@ pub(crate) struct Reader {
     at: usize,
 }
 
-impl Reader {
+impl FieldReader {
     /// Starts at the first byte of `buffer`.
     pub(crate) fn new(message: &'static str, buffer: Bytes) -> Self {
         Self { message, buffer, at: 0 }
@@ -103,7 +103,7 @@ impl Reader {
 
     /// Reads a length, then that many bytes.
     pub(crate) fn sized(&mut self, field: &'static str) -> Result<Bytes, DecodeError> {
-        self.skip(field).map(|place| self.buffer.slice(place))
+        self.skip(field).map(|location| self.buffer.slice(location))
     }
 
     /// Reads a length and skips that many bytes. Returns their range in [`data`](Self::data).
@@ -196,8 +196,8 @@ impl Reader {
 mod tests {
     use super::*;
 
-    fn reader(bytes: &'static [u8]) -> Reader {
-        Reader::new("Test", Bytes::from_static(bytes))
+    fn reader(bytes: &'static [u8]) -> FieldReader {
+        FieldReader::new("Test", Bytes::from_static(bytes))
     }
 
     fn error(field: &'static str, offset: usize, fault: DecodeFault) -> DecodeError {

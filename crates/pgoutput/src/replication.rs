@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use waljet_event::{Lsn, Timestamp};
 
 use crate::error::DecodeError;
-use crate::reader::Reader;
+use crate::reader::FieldReader;
 
 /// A message of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,11 +28,11 @@ pub enum ReplicationMessage {
 pub struct XLogData {
     /// The position of the data in the WAL. It is 0 for some messages of `pgoutput`, for example Relation.
     pub wal_start: Lsn,
-    /// The same position again: logical decoding sends no other value here.
+    /// The server's end of WAL. Logical decoding always sends the same value as `wal_start`.
     pub wal_end: Lsn,
     /// The server's clock when it sent this.
     pub server_time: Timestamp,
-    /// The message, for [`Message::decode`](crate::Message::decode). A slice of the received buffer.
+    /// The message, for [`PgOutputMessage::decode`](crate::PgOutputMessage::decode). A slice of the received buffer.
     pub data: Bytes,
 }
 
@@ -47,7 +47,7 @@ pub struct PrimaryKeepalive {
     pub reply_requested: bool,
 }
 
-/// The client's answer.
+/// The client's progress report to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StandbyStatusUpdate {
     /// Everything up to here was received.
@@ -59,7 +59,7 @@ pub struct StandbyStatusUpdate {
     pub applied: Lsn,
     /// The client's clock.
     pub client_time: Timestamp,
-    /// Whether the server should answer at once with a [`PrimaryKeepalive`].
+    /// Whether the server should reply at once with a [`PrimaryKeepalive`].
     pub reply_requested: bool,
 }
 
@@ -70,7 +70,7 @@ impl ReplicationMessage {
     ///
     /// The bytes are not exactly one such message.
     pub fn decode(payload: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new("CopyData", payload);
+        let mut reader = FieldReader::new("CopyData", payload);
         match reader.u8("kind")? {
             b'w' => {
                 reader.name("XLogData");
@@ -123,7 +123,7 @@ impl StandbyStatusUpdate {
     ///
     /// The bytes are not exactly one such message.
     pub fn decode(payload: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new("Standby status update", payload);
+        let mut reader = FieldReader::new("Standby status update", payload);
         match reader.u8("kind")? {
             b'r' => {}
             found => return Err(reader.unknown("kind", "r", found)),

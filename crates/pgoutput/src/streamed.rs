@@ -12,10 +12,10 @@
 
 use bytes::Bytes;
 
-use crate::decode::{body, commit, origin};
+use crate::decode::{decode_body, decode_commit, decode_origin};
 use crate::error::DecodeError;
-use crate::reader::Reader;
-use crate::{Commit, Kind, Message, Origin, Xid};
+use crate::reader::FieldReader;
+use crate::{Commit, MessageKind, PgOutputMessage, ReplicationOrigin, Xid};
 
 /// A message about a streamed transaction, between blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,9 +43,9 @@ pub enum StreamMessage {
 pub enum BlockMessage {
     /// A message that is **not committed**, with its subtransaction. A logical message always names the top-level
     /// transaction instead.
-    Change(Xid, Message),
+    Change(Xid, PgOutputMessage),
     /// The server that the transaction first came from.
-    Origin(Origin),
+    Origin(ReplicationOrigin),
     /// The block ends.
     Stop,
 }
@@ -64,10 +64,10 @@ impl StreamMessage {
     ///
     /// The bytes are not exactly one of these messages.
     pub fn decode(data: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new("Stream", data);
+        let mut reader = FieldReader::new("Stream", data);
         let message = match reader.u8("kind")? {
             b'S' => Self::Start { xid: reader.xid("xid")?, is_first: reader.bool("first block")? },
-            b'c' => Self::Commit(reader.xid("xid")?, commit(&mut reader)?),
+            b'c' => Self::Commit(reader.xid("xid")?, decode_commit(&mut reader)?),
             b'A' => Self::Abort { xid: reader.xid("xid")?, subxid: reader.xid("subtransaction")? },
             found => return Err(reader.unknown("kind", "S, c or A", found)),
         };
@@ -82,13 +82,15 @@ impl BlockMessage {
     ///
     /// The bytes are not exactly one message that a block may contain.
     pub fn decode(data: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new("streamed", data);
+        let mut reader = FieldReader::new("streamed", data);
         let byte = reader.u8("kind")?;
-        let message = match Kind::from_byte(byte) {
+        let message = match MessageKind::from_byte(byte) {
             None if byte == b'E' => Self::Stop,
-            None | Some(Kind::Begin | Kind::Commit) => return Err(reader.unknown("kind", "a change or E", byte)),
-            Some(Kind::Origin) => Self::Origin(origin(&mut reader)?),
-            Some(kind) => Self::Change(reader.xid("xid")?, body(kind, &mut reader)?),
+            None | Some(MessageKind::Begin | MessageKind::Commit) => {
+                return Err(reader.unknown("kind", "a change or E", byte));
+            }
+            Some(MessageKind::Origin) => Self::Origin(decode_origin(&mut reader)?),
+            Some(kind) => Self::Change(reader.xid("xid")?, decode_body(kind, &mut reader)?),
         };
         reader.finish().map(|()| message)
     }
@@ -99,7 +101,7 @@ mod tests {
     use waljet_event::{Lsn, Timestamp};
 
     use super::*;
-    use crate::{Insert, Oid, Tuple, Value};
+    use crate::{ColumnValue, Insert, Oid, Tuple};
 
     /// Checks that exactly these bytes are the message: no byte less, and none more.
     fn assert_layout<M: PartialEq + std::fmt::Debug>(
@@ -125,9 +127,9 @@ mod tests {
     #[test]
     fn in_a_block_all_but_origin_and_stop_name_their_transaction() {
         let decode = BlockMessage::decode;
-        let insert = Message::Insert(Insert { relation: Oid(9), new: Tuple::from_iter([Value::Null]) });
+        let insert = PgOutputMessage::Insert(Insert { relation: Oid(9), new: Tuple::from_iter([ColumnValue::Null]) });
         assert_layout(decode, b"I\0\0\0\x07\0\0\0\x09N\0\x01n", BlockMessage::Change(Xid(7), insert));
-        let origin = Origin { commit_lsn: Lsn::ZERO, name: "a".into() };
+        let origin = ReplicationOrigin { commit_lsn: Lsn::ZERO, name: "a".into() };
         assert_layout(decode, b"O\0\0\0\0\0\0\0\0a\0", BlockMessage::Origin(origin));
         assert_layout(decode, b"E", BlockMessage::Stop);
         for kind in *b"BCScA" {

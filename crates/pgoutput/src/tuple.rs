@@ -5,6 +5,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+#[doc(hidden)]
+pub use crate::compat::tuple::*;
+
 /// The values of one row, in the column order of the last [`Relation`](crate::Relation) message.
 ///
 /// It consists of the received bytes and the range of each value in them. No value is copied.
@@ -16,7 +19,7 @@ pub struct Tuple {
 
 /// One column's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Value<'a> {
+pub enum ColumnValue<'a> {
     /// SQL NULL.
     Null,
     /// A TOASTed value that did not change. PostgreSQL does not send it again.
@@ -45,7 +48,7 @@ impl Tuple {
     /// Returns the value of the column with this index, counted from 0 among the published columns.
     #[must_use]
     #[inline]
-    pub fn get(&self, index: usize) -> Option<Value<'_>> {
+    pub fn get(&self, index: usize) -> Option<ColumnValue<'_>> {
         self.ranges.get(index).map(|range| self.value(range))
     }
 
@@ -62,7 +65,7 @@ impl Tuple {
     }
 
     /// Returns the values in column order.
-    pub fn iter(&self) -> impl Iterator<Item = Value<'_>> {
+    pub fn iter(&self) -> impl Iterator<Item = ColumnValue<'_>> {
         self.ranges.iter().map(|range| self.value(range))
     }
 
@@ -73,14 +76,14 @@ impl Tuple {
     }
 
     #[inline]
-    fn value(&self, range: &ValueRange) -> Value<'_> {
+    fn value(&self, range: &ValueRange) -> ColumnValue<'_> {
         // Each range is inside the data.
         let bytes = |range: &Range<usize>| self.data.get(range.clone()).unwrap_or_default();
         match range {
-            ValueRange::Null => Value::Null,
-            ValueRange::UnchangedToast => Value::UnchangedToast,
-            ValueRange::Text(range) => Value::Text(bytes(range)),
-            ValueRange::Binary(range) => Value::Binary(bytes(range)),
+            ValueRange::Null => ColumnValue::Null,
+            ValueRange::UnchangedToast => ColumnValue::UnchangedToast,
+            ValueRange::Text(range) => ColumnValue::Text(bytes(range)),
+            ValueRange::Binary(range) => ColumnValue::Binary(bytes(range)),
         }
     }
 }
@@ -99,9 +102,9 @@ impl PartialEq for Tuple {
 
 impl Eq for Tuple {}
 
-impl<'a> FromIterator<Value<'a>> for Tuple {
+impl<'a> FromIterator<ColumnValue<'a>> for Tuple {
     /// Copies the values.
-    fn from_iter<I: IntoIterator<Item = Value<'a>>>(values: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = ColumnValue<'a>>>(values: I) -> Self {
         let mut data = Vec::new();
         let mut copy = |bytes| {
             let at = data.len();
@@ -109,17 +112,17 @@ impl<'a> FromIterator<Value<'a>> for Tuple {
             at..data.len()
         };
         let range = |value| match value {
-            Value::Null => ValueRange::Null,
-            Value::UnchangedToast => ValueRange::UnchangedToast,
-            Value::Text(text) => ValueRange::Text(copy(text)),
-            Value::Binary(binary) => ValueRange::Binary(copy(binary)),
+            ColumnValue::Null => ValueRange::Null,
+            ColumnValue::UnchangedToast => ValueRange::UnchangedToast,
+            ColumnValue::Text(text) => ValueRange::Text(copy(text)),
+            ColumnValue::Binary(binary) => ValueRange::Binary(copy(binary)),
         };
         let ranges = values.into_iter().map(range).collect();
         Self { data: data.into(), ranges }
     }
 }
 
-impl<'a> Value<'a> {
+impl<'a> ColumnValue<'a> {
     /// Returns the bytes of the text or binary form, or `None` if there are none.
     #[must_use]
     pub const fn as_bytes(self) -> Option<&'a [u8]> {
@@ -151,24 +154,29 @@ mod tests {
 
     #[test]
     fn only_sent_values_have_bytes() {
-        let tuple = Tuple::from_iter([Value::Null, Value::UnchangedToast, Value::Text(b"1"), Value::Binary(b"2")]);
+        let tuple = Tuple::from_iter([
+            ColumnValue::Null,
+            ColumnValue::UnchangedToast,
+            ColumnValue::Text(b"1"),
+            ColumnValue::Binary(b"2"),
+        ]);
         let all = [None, None, Some(&b"1"[..]), Some(b"2")];
-        assert_eq!(tuple.iter().map(Value::as_bytes).collect::<Vec<_>>(), all);
+        assert_eq!(tuple.iter().map(ColumnValue::as_bytes).collect::<Vec<_>>(), all);
         let text = [None, None, Some(&b"1"[..]), None];
-        assert_eq!(tuple.iter().map(Value::as_text).collect::<Vec<_>>(), text);
-        assert_eq!(tuple.iter().map(Value::is_null).collect::<Vec<_>>(), [true, false, false, false]);
+        assert_eq!(tuple.iter().map(ColumnValue::as_text).collect::<Vec<_>>(), text);
+        assert_eq!(tuple.iter().map(ColumnValue::is_null).collect::<Vec<_>>(), [true, false, false, false]);
     }
 
     #[test]
     fn a_column_past_the_last_is_none() {
-        let tuple = Tuple::from_iter([Value::Null]);
-        assert_eq!(tuple.get(0), Some(Value::Null));
+        let tuple = Tuple::from_iter([ColumnValue::Null]);
+        assert_eq!(tuple.get(0), Some(ColumnValue::Null));
         assert_eq!(tuple.get(1), None);
     }
 
     #[test]
     fn rows_with_equal_values_are_equal() {
-        let row = |first, second| Tuple::from_iter([Value::Text(first), Value::Text(second)]);
+        let row = |first, second| Tuple::from_iter([ColumnValue::Text(first), ColumnValue::Text(second)]);
         assert_eq!(row(b"ab", b"c"), row(b"ab", b"c"));
         assert_ne!(row(b"ab", b"c"), row(b"a", b"bc"));
     }

@@ -10,7 +10,9 @@ use std::fs;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
-use waljet_pgoutput::{Kind, Message, Oid, Relation, ReplicationMessage, Tuple, Type, Update, Value};
+use waljet_pgoutput::{
+    ColumnValue, MessageKind, Oid, PgOutputMessage, Relation, ReplicationMessage, Tuple, Type, Update,
+};
 
 /// The payloads of one connection.
 struct Capture {
@@ -34,21 +36,21 @@ impl Capture {
     }
 
     /// Decodes all payloads.
-    fn messages(&self) -> Vec<Message> {
+    fn messages(&self) -> Vec<PgOutputMessage> {
         let mut messages = Vec::new();
         for (number, (name, payload)) in self.payloads.iter().enumerate() {
-            let place = format!("payload {number} of {}", self.file);
-            let replication = ReplicationMessage::decode(payload.clone()).expect(&place);
+            let location = format!("payload {number} of {}", self.file);
+            let replication = ReplicationMessage::decode(payload.clone()).expect(&location);
             let mut encoded = BytesMut::new();
             replication.encode(&mut encoded);
-            assert_eq!(encoded, payload, "{place}");
+            assert_eq!(encoded, payload, "{location}");
             let ReplicationMessage::XLogData(xlog_data) = replication else {
-                assert_eq!(name, "Primary keepalive", "{place}");
+                assert_eq!(name, "Primary keepalive", "{location}");
                 continue;
             };
-            let message = Message::decode(xlog_data.data.clone()).expect(&place);
-            assert_eq!(message.kind().name(), name, "{place}");
-            assert_eq!(message.to_bytes().unwrap(), xlog_data.data, "{place}");
+            let message = PgOutputMessage::decode(xlog_data.data.clone()).expect(&location);
+            assert_eq!(message.kind().name(), name, "{location}");
+            assert_eq!(message.to_bytes().unwrap(), xlog_data.data, "{location}");
             messages.push(message);
         }
         messages
@@ -61,7 +63,7 @@ fn bytes(hex: &str) -> Bytes {
 }
 
 /// Decodes the one file whose name contains `part`.
-fn messages_of(part: &str) -> Vec<Message> {
+fn messages_of(part: &str) -> Vec<PgOutputMessage> {
     Capture::all().iter().find(|capture| capture.file.contains(part)).unwrap().messages()
 }
 
@@ -71,18 +73,19 @@ fn every_message_of_a_server_encodes_to_the_same_bytes() {
     for capture in Capture::all() {
         kinds.extend(capture.messages().iter().map(|message| message.kind().byte()));
     }
-    assert_eq!(kinds, Kind::ALL.map(Kind::byte).into(), "some kind is in no capture");
+    assert_eq!(kinds, MessageKind::ALL.map(MessageKind::byte).into(), "some kind is in no capture");
 }
 
 #[test]
 fn a_type_that_is_not_built_in_comes_before_the_relation_that_uses_it() {
     let messages = messages_of("postgres-15-version-1");
-    let is_mood = |message: &Message| matches!(message, Message::Type(Type { name, .. }) if name == "mood");
+    let is_mood =
+        |message: &PgOutputMessage| matches!(message, PgOutputMessage::Type(Type { name, .. }) if name == "mood");
     let typ = messages.iter().position(is_mood).unwrap();
-    let Message::Type(Type { oid, schema, .. }) = &messages[typ] else { unreachable!() };
+    let PgOutputMessage::Type(Type { oid, schema, .. }) = &messages[typ] else { unreachable!() };
     assert_eq!(schema, "public");
-    let uses = |message: &Message| {
-        matches!(message, Message::Relation(Relation { columns, .. })
+    let uses = |message: &PgOutputMessage| {
+        matches!(message, PgOutputMessage::Relation(Relation { columns, .. })
             if columns.iter().any(|column| column.name == "mood" && column.type_oid == *oid))
     };
     assert!(typ < messages.iter().position(uses).unwrap());
@@ -92,7 +95,7 @@ fn a_type_that_is_not_built_in_comes_before_the_relation_that_uses_it() {
 fn a_domain_has_the_name_of_its_base_type_in_a_schema_that_is_omitted() {
     let messages = messages_of("postgres-15-version-1");
     let mut types = messages.iter().filter_map(|message| match message {
-        Message::Type(typ) if typ.name == "text" => Some(typ),
+        PgOutputMessage::Type(typ) if typ.name == "text" => Some(typ),
         _ => None,
     });
     let typ = types.next().unwrap();
@@ -105,16 +108,16 @@ fn a_domain_has_the_name_of_its_base_type_in_a_schema_that_is_omitted() {
 fn a_toasted_value_that_did_not_change_differs_from_null() {
     let messages = messages_of("postgres-15-version-1");
     let first_update = messages.iter().find_map(|message| match message {
-        Message::Update(Update { new, .. }) => Some(new),
+        PgOutputMessage::Update(Update { new, .. }) => Some(new),
         _ => None,
     });
     let expected = [
-        Value::Text(b"1"),
-        Value::Text(b"uno"),
-        Value::Text(b"happy"),
-        Value::UnchangedToast,
-        Value::Text(b"1.50"),
-        Value::Text(b"\\x00ff"),
+        ColumnValue::Text(b"1"),
+        ColumnValue::Text(b"uno"),
+        ColumnValue::Text(b"happy"),
+        ColumnValue::UnchangedToast,
+        ColumnValue::Text(b"1.50"),
+        ColumnValue::Text(b"\\x00ff"),
     ];
     assert_eq!(first_update.unwrap(), &Tuple::from_iter(expected));
 }
@@ -123,9 +126,9 @@ fn a_toasted_value_that_did_not_change_differs_from_null() {
 fn an_enum_keeps_its_label_in_binary_form() {
     let messages = messages_of("postgres-18-version-1-binary");
     let first_update = messages.iter().find_map(|message| match message {
-        Message::Update(update) => Some(&update.new),
+        PgOutputMessage::Update(update) => Some(&update.new),
         _ => None,
     });
-    assert_eq!(first_update.unwrap().get(0), Some(Value::Binary(&[0, 0, 0, 1])));
-    assert_eq!(first_update.unwrap().get(2), Some(Value::Binary(b"happy")));
+    assert_eq!(first_update.unwrap().get(0), Some(ColumnValue::Binary(&[0, 0, 0, 1])));
+    assert_eq!(first_update.unwrap().get(2), Some(ColumnValue::Binary(b"happy")));
 }

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use waljet_event::{Lsn, Timestamp};
 use waljet_pgoutput::{
-    Begin, Column, Commit, DecodeFault, Delete, Insert, LogicalMessage, Message, Oid, OldTuple, Origin, Relation,
-    ReplicaIdentity, Truncate, Tuple, Type, Update, Value, Xid,
+    Begin, Column, ColumnValue, Commit, DecodeFault, Delete, Insert, LogicalMessage, Oid, OldTuple, PgOutputMessage,
+    Relation, ReplicaIdentity, ReplicationOrigin, Truncate, Tuple, Type, Update, Xid,
 };
 
 /// A position, `12/3456789A`, and its bytes.
@@ -20,36 +20,36 @@ const XID: (Xid, [u8; 4]) = (Xid(0x8000_0301), [0x80, 0, 3, 1]);
 /// A table's identifier, and its bytes.
 const OID: (Oid, [u8; 4]) = (Oid(0x4001), [0, 0, 0x40, 1]);
 
-fn decode(parts: &[&[u8]]) -> Message {
-    Message::decode(parts.concat().into()).unwrap()
+fn decode(parts: &[&[u8]]) -> PgOutputMessage {
+    PgOutputMessage::decode(parts.concat().into()).unwrap()
 }
 
 /// Returns the field that a refused message is refused for, its offset, and the reason.
 fn fault(data: &'static [u8]) -> (&'static str, usize, DecodeFault) {
-    let error = Message::decode(Bytes::from_static(data)).unwrap_err();
+    let error = PgOutputMessage::decode(Bytes::from_static(data)).unwrap_err();
     (error.field, error.offset, error.fault)
 }
 
-fn text(text: &str) -> Value<'_> {
-    Value::Text(text.as_bytes())
+fn text(text: &str) -> ColumnValue<'_> {
+    ColumnValue::Text(text.as_bytes())
 }
 
 #[test]
 fn begin() {
     let expected = Begin { final_lsn: LSN.0, commit_time: TIME.0, xid: XID.0 };
-    assert_eq!(decode(&[b"B", &LSN.1, &TIME.1, &XID.1]), Message::Begin(expected));
+    assert_eq!(decode(&[b"B", &LSN.1, &TIME.1, &XID.1]), PgOutputMessage::Begin(expected));
 }
 
 #[test]
 fn commit() {
     let expected = Commit { flags: 7, commit_lsn: LSN.0, end_lsn: END.0, commit_time: TIME.0 };
-    assert_eq!(decode(&[b"C\x07", &LSN.1, &END.1, &TIME.1]), Message::Commit(expected));
+    assert_eq!(decode(&[b"C\x07", &LSN.1, &END.1, &TIME.1]), PgOutputMessage::Commit(expected));
 }
 
 #[test]
 fn origin() {
-    let expected = Origin { commit_lsn: LSN.0, name: "elsewhere".into() };
-    assert_eq!(decode(&[b"O", &LSN.1, b"elsewhere\0"]), Message::Origin(expected));
+    let expected = ReplicationOrigin { commit_lsn: LSN.0, name: "elsewhere".into() };
+    assert_eq!(decode(&[b"O", &LSN.1, b"elsewhere\0"]), PgOutputMessage::Origin(expected));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn relation() {
         replica_identity: ReplicaIdentity::Index,
         columns: vec![column(true, "id", 2950, -1), column(false, "name", 1043, 68)],
     };
-    assert_eq!(decode(&[b"R", &body.concat()]), Message::Relation(expected));
+    assert_eq!(decode(&[b"R", &body.concat()]), PgOutputMessage::Relation(expected));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn every_replica_identity() {
         (b'i', ReplicaIdentity::Index),
     ] {
         let message = decode(&[b"R\0\0\0\x01\0t\0", &[byte], b"\0\0"]);
-        let Message::Relation(relation) = message else { unreachable!("{message:?}") };
+        let PgOutputMessage::Relation(relation) = message else { unreachable!("{message:?}") };
         assert_eq!(relation.replica_identity, expected);
         assert_eq!(relation.schema_name(), b"pg_catalog");
     }
@@ -94,22 +94,22 @@ fn every_replica_identity() {
 #[test]
 fn typ() {
     let expected = Type { oid: OID.0, schema: "public".into(), name: Bytes::from_static(b"mood\xff") };
-    assert_eq!(decode(&[b"Y", &OID.1, b"public\0mood\xff\0"]), Message::Type(expected));
+    assert_eq!(decode(&[b"Y", &OID.1, b"public\0mood\xff\0"]), PgOutputMessage::Type(expected));
 }
 
 #[test]
 fn insert() {
     let tuple = b"N\0\x05nut\0\0\0\x02hit\0\0\0\0b\0\0\0\x03\0\x01\x02";
-    let binary = Value::Binary(&[0, 1, 2]);
-    let new = Tuple::from_iter([Value::Null, Value::UnchangedToast, text("hi"), text(""), binary]);
-    assert_eq!(decode(&[b"I", &OID.1, tuple]), Message::Insert(Insert { relation: OID.0, new }));
+    let binary = ColumnValue::Binary(&[0, 1, 2]);
+    let new = Tuple::from_iter([ColumnValue::Null, ColumnValue::UnchangedToast, text("hi"), text(""), binary]);
+    assert_eq!(decode(&[b"I", &OID.1, tuple]), PgOutputMessage::Insert(Insert { relation: OID.0, new }));
 }
 
 #[test]
 fn update_with_and_without_the_row_before() {
-    let new = Tuple::from_iter([text("b"), Value::Null]);
-    let old = Tuple::from_iter([text("a"), Value::Null]);
-    let update = |old| Message::Update(Update { relation: OID.0, old, new: new.clone() });
+    let new = Tuple::from_iter([text("b"), ColumnValue::Null]);
+    let old = Tuple::from_iter([text("a"), ColumnValue::Null]);
+    let update = |old| PgOutputMessage::Update(Update { relation: OID.0, old, new: new.clone() });
     let (old_bytes, new_bytes) = (b"\0\x02t\0\0\0\x01an", b"N\0\x02t\0\0\0\x01bn");
     assert_eq!(decode(&[b"U", &OID.1, new_bytes]), update(None));
     let key = Some(OldTuple::Key(old.clone()));
@@ -120,7 +120,7 @@ fn update_with_and_without_the_row_before() {
 #[test]
 fn delete() {
     let tuple = Tuple::from_iter([text("a")]);
-    let delete = |old| Message::Delete(Delete { relation: OID.0, old });
+    let delete = |old| PgOutputMessage::Delete(Delete { relation: OID.0, old });
     let key = OldTuple::Key(tuple.clone());
     assert_eq!(decode(&[b"D", &OID.1, b"K\0\x01t\0\0\0\x01a"]), delete(key));
     assert_eq!(decode(&[b"D", &OID.1, b"O\0\x01t\0\0\0\x01a"]), delete(OldTuple::Full(tuple)));
@@ -132,7 +132,7 @@ fn truncate() {
     {
         let expected = Truncate { cascade, restart_identity, relations: vec![OID.0, Oid(5)] };
         let body = [b"\0\0\0\x02", &[options][..], &OID.1, b"\0\0\0\x05"].concat();
-        assert_eq!(decode(&[b"T", &body]), Message::Truncate(expected));
+        assert_eq!(decode(&[b"T", &body]), PgOutputMessage::Truncate(expected));
     }
 }
 
@@ -142,14 +142,14 @@ fn logical_message() {
         let (prefix, content) = ("outbox".into(), Bytes::from_static(b"\0\xff"));
         let expected = LogicalMessage { transactional, lsn: LSN.0, prefix, content };
         let body = [&[flags][..], &LSN.1, b"outbox\0\0\0\0\x02\0\xff"].concat();
-        assert_eq!(decode(&[b"M", &body]), Message::Message(expected));
+        assert_eq!(decode(&[b"M", &body]), PgOutputMessage::Message(expected));
     }
 }
 
 #[test]
 fn a_message_that_only_later_versions_have_is_refused() {
     for kind in b"SEcAbPKrp" {
-        let error = Message::decode(vec![*kind].into()).unwrap_err();
+        let error = PgOutputMessage::decode(vec![*kind].into()).unwrap_err();
         let expected = format!(
             "pgoutput message: kind at byte 0: expected a message kind of protocol version 1, found byte {kind:#04x}"
         );
@@ -160,10 +160,10 @@ fn a_message_that_only_later_versions_have_is_refused() {
 #[test]
 fn bits_without_a_meaning_are_ignored() {
     let message = decode(&[b"T\0\0\0\0\xfe"]);
-    let Message::Truncate(truncate) = message else { unreachable!("{message:?}") };
+    let PgOutputMessage::Truncate(truncate) = message else { unreachable!("{message:?}") };
     assert_eq!((truncate.cascade, truncate.restart_identity), (false, true));
     let message = decode(&[b"M\xfe", &LSN.1, b"\0\0\0\0\0"]);
-    let Message::Message(message) = message else { unreachable!("{message:?}") };
+    let PgOutputMessage::Message(message) = message else { unreachable!("{message:?}") };
     assert!(!message.transactional);
 }
 

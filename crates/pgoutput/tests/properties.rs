@@ -7,8 +7,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use waljet_event::{Lsn, Timestamp};
 use waljet_pgoutput::{
-    Begin, Column, Commit, Delete, Insert, LogicalMessage, Message, Oid, OldTuple, Origin, PrimaryKeepalive, Relation,
-    ReplicaIdentity, ReplicationMessage, StandbyStatusUpdate, Truncate, Tuple, Type, Update, Value, XLogData, Xid,
+    Begin, Column, ColumnValue, Commit, Delete, Insert, LogicalMessage, Oid, OldTuple, PgOutputMessage,
+    PrimaryKeepalive, Relation, ReplicaIdentity, ReplicationMessage, ReplicationOrigin, StandbyStatusUpdate, Truncate,
+    Tuple, Type, Update, XLogData, Xid,
 };
 
 fn lsn() -> impl Strategy<Value = Lsn> {
@@ -37,12 +38,12 @@ fn content() -> impl Strategy<Value = Bytes> {
 }
 
 fn tuple() -> impl Strategy<Value = Tuple> {
-    fn value((kind, content): &(u8, Bytes)) -> Value<'_> {
+    fn value((kind, content): &(u8, Bytes)) -> ColumnValue<'_> {
         match kind {
-            0 => Value::Null,
-            1 => Value::UnchangedToast,
-            2 => Value::Text(content),
-            _ => Value::Binary(content),
+            0 => ColumnValue::Null,
+            1 => ColumnValue::UnchangedToast,
+            2 => ColumnValue::Text(content),
+            _ => ColumnValue::Binary(content),
         }
     }
     vec((0..4u8, content()), 0..12).prop_map(|values| values.iter().map(value).collect())
@@ -52,7 +53,7 @@ fn old_tuple() -> impl Strategy<Value = OldTuple> {
     prop_oneof![tuple().prop_map(OldTuple::Key), tuple().prop_map(OldTuple::Full)]
 }
 
-fn relation() -> impl Strategy<Value = Message> {
+fn relation() -> impl Strategy<Value = PgOutputMessage> {
     let column = (any::<bool>(), name(), oid(), any::<i32>()).prop_map(|(key, name, type_oid, type_modifier)| Column {
         key,
         name,
@@ -67,44 +68,41 @@ fn relation() -> impl Strategy<Value = Message> {
     ]);
     (oid(), name(), name(), replica_identity, vec(column, 0..6)).prop_map(
         |(oid, schema, name, replica_identity, columns)| {
-            Message::Relation(Relation { oid, schema, name, replica_identity, columns })
+            PgOutputMessage::Relation(Relation { oid, schema, name, replica_identity, columns })
         },
     )
 }
 
-fn message() -> impl Strategy<Value = Message> {
+fn message() -> impl Strategy<Value = PgOutputMessage> {
     prop_oneof![
-        (lsn(), time(), xid()).prop_map(|(final_lsn, commit_time, xid)| Message::Begin(Begin {
+        (lsn(), time(), xid()).prop_map(|(final_lsn, commit_time, xid)| PgOutputMessage::Begin(Begin {
             final_lsn,
             commit_time,
             xid
         })),
         (any::<u8>(), lsn(), lsn(), time()).prop_map(|(flags, commit_lsn, end_lsn, commit_time)| {
-            Message::Commit(Commit { flags, commit_lsn, end_lsn, commit_time })
+            PgOutputMessage::Commit(Commit { flags, commit_lsn, end_lsn, commit_time })
         }),
-        (lsn(), name()).prop_map(|(commit_lsn, name)| Message::Origin(Origin { commit_lsn, name })),
+        (lsn(), name()).prop_map(|(commit_lsn, name)| PgOutputMessage::Origin(ReplicationOrigin { commit_lsn, name })),
         relation(),
-        (oid(), name(), name()).prop_map(|(oid, schema, name)| Message::Type(Type { oid, schema, name })),
-        (oid(), tuple()).prop_map(|(relation, new)| Message::Insert(Insert { relation, new })),
-        (oid(), prop::option::of(old_tuple()), tuple()).prop_map(|(relation, old, new)| Message::Update(Update {
-            relation,
-            old,
-            new
-        })),
-        (oid(), old_tuple()).prop_map(|(relation, old)| Message::Delete(Delete { relation, old })),
+        (oid(), name(), name()).prop_map(|(oid, schema, name)| PgOutputMessage::Type(Type { oid, schema, name })),
+        (oid(), tuple()).prop_map(|(relation, new)| PgOutputMessage::Insert(Insert { relation, new })),
+        (oid(), prop::option::of(old_tuple()), tuple())
+            .prop_map(|(relation, old, new)| PgOutputMessage::Update(Update { relation, old, new })),
+        (oid(), old_tuple()).prop_map(|(relation, old)| PgOutputMessage::Delete(Delete { relation, old })),
         (any::<bool>(), any::<bool>(), vec(oid(), 0..5)).prop_map(|(cascade, restart_identity, relations)| {
-            Message::Truncate(Truncate { cascade, restart_identity, relations })
+            PgOutputMessage::Truncate(Truncate { cascade, restart_identity, relations })
         }),
         (any::<bool>(), lsn(), name(), content()).prop_map(|(transactional, lsn, prefix, content)| {
-            Message::Message(LogicalMessage { transactional, lsn, prefix, content })
+            PgOutputMessage::Message(LogicalMessage { transactional, lsn, prefix, content })
         }),
     ]
 }
 
 /// Returns all names, values and content of a message.
-fn slices(message: &Message) -> Vec<&[u8]> {
+fn slices(message: &PgOutputMessage) -> Vec<&[u8]> {
     fn tuple(tuple: &Tuple) -> Vec<&[u8]> {
-        tuple.iter().filter_map(Value::as_bytes).collect()
+        tuple.iter().filter_map(ColumnValue::as_bytes).collect()
     }
     fn old_tuple(old: &OldTuple) -> Vec<&[u8]> {
         match old {
@@ -112,16 +110,16 @@ fn slices(message: &Message) -> Vec<&[u8]> {
         }
     }
     match message {
-        Message::Origin(Origin { name, .. }) => vec![name],
-        Message::Relation(Relation { schema, name, columns, .. }) => {
+        PgOutputMessage::Origin(ReplicationOrigin { name, .. }) => vec![name],
+        PgOutputMessage::Relation(Relation { schema, name, columns, .. }) => {
             columns.iter().map(|column| &*column.name).chain([&**schema, &**name]).collect()
         }
-        Message::Type(Type { schema, name, .. }) => vec![schema, name],
-        Message::Insert(Insert { new, .. }) => tuple(new),
-        Message::Update(Update { old, new, .. }) => old.iter().flat_map(old_tuple).chain(tuple(new)).collect(),
-        Message::Delete(Delete { old, .. }) => old_tuple(old),
-        Message::Message(LogicalMessage { prefix, content, .. }) => vec![prefix, content],
-        Message::Begin(_) | Message::Commit(_) | Message::Truncate(_) => vec![],
+        PgOutputMessage::Type(Type { schema, name, .. }) => vec![schema, name],
+        PgOutputMessage::Insert(Insert { new, .. }) => tuple(new),
+        PgOutputMessage::Update(Update { old, new, .. }) => old.iter().flat_map(old_tuple).chain(tuple(new)).collect(),
+        PgOutputMessage::Delete(Delete { old, .. }) => old_tuple(old),
+        PgOutputMessage::Message(LogicalMessage { prefix, content, .. }) => vec![prefix, content],
+        PgOutputMessage::Begin(_) | PgOutputMessage::Commit(_) | PgOutputMessage::Truncate(_) => vec![],
     }
 }
 
@@ -140,25 +138,25 @@ proptest! {
     #[test]
     fn decoding_what_was_encoded_gives_the_message_back(message in message()) {
         let data = message.to_bytes().unwrap();
-        prop_assert_eq!(Message::decode(data), Ok(message));
+        prop_assert_eq!(PgOutputMessage::decode(data), Ok(message));
     }
 
     #[test]
     fn a_message_that_is_cut_or_followed_by_a_byte_is_refused(message in message()) {
         let data = message.to_bytes().unwrap();
         for end in 0..data.len() {
-            let error = Message::decode(data.slice(..end)).unwrap_err();
+            let error = PgOutputMessage::decode(data.slice(..end)).unwrap_err();
             prop_assert!(error.offset <= end);
         }
         let longer = Bytes::from([&data[..], b"\0"].concat());
-        prop_assert!(Message::decode(longer).is_err());
+        prop_assert!(PgOutputMessage::decode(longer).is_err());
     }
 
     #[test]
     fn names_and_values_are_slices_of_what_was_received(message in message()) {
         let data = message.to_bytes().unwrap();
         let range = data.as_ptr_range();
-        let decoded = Message::decode(data).unwrap();
+        let decoded = PgOutputMessage::decode(data).unwrap();
         // An empty slice has no bytes that could have been copied.
         for slice in slices(&decoded).into_iter().filter(|slice| !slice.is_empty()) {
             let found = slice.as_ptr_range();
@@ -168,7 +166,7 @@ proptest! {
 
     #[test]
     fn any_bytes_give_a_message_or_an_error(data in vec(any::<u8>(), 0..200)) {
-        let _ = Message::decode(data.clone().into());
+        let _ = PgOutputMessage::decode(data.clone().into());
         let _ = ReplicationMessage::decode(data.clone().into());
         let _ = StandbyStatusUpdate::decode(data.into());
     }
@@ -183,9 +181,9 @@ proptest! {
             let index = index.index(data.len());
             data[index] = byte;
         }
-        if let Ok(decoded) = Message::decode(data.into()) {
+        if let Ok(decoded) = PgOutputMessage::decode(data.into()) {
             let again = decoded.to_bytes().unwrap();
-            prop_assert_eq!(Message::decode(again), Ok(decoded));
+            prop_assert_eq!(PgOutputMessage::decode(again), Ok(decoded));
         }
     }
 
