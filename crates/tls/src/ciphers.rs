@@ -1,4 +1,4 @@
-//! The order in which ciphers are offered. nats-server takes from it whether the client's processor is fast at AES.
+//! Orders the offered cipher suites. nats-server infers from the order whether the client has hardware AES support.
 
 use rustls::CipherSuite;
 use rustls::crypto::{CryptoProvider, ring};
@@ -30,7 +30,7 @@ fn has_aes() -> bool {
     std::arch::is_aarch64_feature_detected!("aes")
 }
 
-/// ring uses such instructions on no other processor.
+/// ring uses AES instructions on no other architecture.
 #[cfg(not(any(target_arch = "x86", target_arch = "x86_64", target_arch = "aarch64")))]
 fn has_aes() -> bool {
     false

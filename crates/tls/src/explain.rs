@@ -11,14 +11,14 @@ use waljet_fault::{Action, Fault};
 
 use crate::FailureExplainer;
 
-/// What is wrong, and how to fix it.
-type Reason = (String, String);
+/// An error message and its hint.
+type MessageAndHint = (String, String);
 
 impl FailureExplainer {
     /// Creates the fault of a failed session with `host`, if the reason is related to TLS. The caller adds the error as
     /// its cause.
     ///
-    /// A server that refuses the client's certificate may report that only after the session has begun. So errors soon
+    /// A server that rejects the client's certificate may report that only after the session has begun. So errors soon
     /// after the beginning must be checked here, too.
     #[must_use]
     pub fn explain(&self, host: &str, error: &(dyn Error + 'static)) -> Option<Fault> {
@@ -42,12 +42,12 @@ impl FailureExplainer {
         }
     }
 
-    fn reason(&self, host: &str, error: &rustls::Error) -> Reason {
+    fn reason(&self, host: &str, error: &rustls::Error) -> MessageAndHint {
         match error {
             rustls::Error::InvalidCertificate(error) => self.certificate(host, error),
             rustls::Error::AlertReceived(alert) => self.alert(host, *alert),
             rustls::Error::InvalidMessage(_) => (
-                format!("{host} did not answer with TLS"),
+                format!("{host} did not respond with TLS"),
                 "check that the port supports TLS, and whether TLS must start before the first message".to_owned(),
             ),
             _ => (format!("could not negotiate TLS with {host}"), VERSIONS.to_owned()),
@@ -55,7 +55,7 @@ impl FailureExplainer {
     }
 
     /// Returns what is wrong with the server's certificate.
-    fn certificate(&self, host: &str, error: &CertificateError) -> Reason {
+    fn certificate(&self, host: &str, error: &CertificateError) -> MessageAndHint {
         let setting = self.names.authorities;
         let renew = || format!("renew the server's certificate, or set the clock of this machine; it is {}", now());
         match error {
@@ -102,8 +102,8 @@ impl FailureExplainer {
         }
     }
 
-    /// Returns why the server refused the session.
-    fn alert(&self, host: &str, alert: AlertDescription) -> Reason {
+    /// Returns why the server rejected the session.
+    fn alert(&self, host: &str, alert: AlertDescription) -> MessageAndHint {
         let is_about_certificate = match alert {
             AlertDescription::CertificateRequired
             | AlertDescription::CertificateRevoked
@@ -120,12 +120,12 @@ impl FailureExplainer {
         if is_about_certificate {
             return self.refusal(host);
         }
-        (format!("{host} refused the TLS versions and algorithms of this client"), VERSIONS.to_owned())
+        (format!("{host} rejected the TLS versions and algorithms of this client"), VERSIONS.to_owned())
     }
 
-    /// Returns the probable reason if the server had asked for a certificate: its own message may have been lost with
-    /// the connection.
-    fn refusal(&self, host: &str) -> Reason {
+    /// Returns the likely cause of a failure after the server requested a client certificate. The server's own alert
+    /// may have been lost with the connection.
+    fn refusal(&self, host: &str) -> MessageAndHint {
         let (certificate, key) = self.names.identity;
         match &self.certificate {
             Some(path) => (

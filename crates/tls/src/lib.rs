@@ -1,16 +1,18 @@
-//! TLS for the connections to the database and the broker: which authorities to trust, the client's identity, and the
-//! meaning of a refusal.
+//! TLS for the connections to PostgreSQL and NATS: trusted certificate authorities, client certificates, and
+//! explanations of handshake failures.
 //!
 //! This is a separate crate because the source must not depend on the sink, the pipeline must depend on neither sockets
-//! nor TLS, and both connections must follow the same rules. [`Session`] contains the settings, [`Session::prepare`]
-//! reads the files, and [`FailureExplainer::explain`] converts a failure into a fault with a hint.
+//! nor TLS, and both connections must follow the same rules. [`TlsSettings`] contains the settings,
+//! [`TlsSettings::prepare`] reads the files, and [`FailureExplainer::explain`] converts a failure into a fault with a
+//! hint.
 
 #![forbid(unsafe_code)]
 
 mod ciphers;
+mod compat;
 mod explain;
-mod lasting;
 mod public_key;
+mod reloading;
 mod text;
 mod verify;
 mod weakness;
@@ -30,24 +32,27 @@ pub use verify::Verify;
 use waljet_fault::{Code, Fault};
 pub use weakness::Weakness;
 
-/// The settings of a session. Its files are read again for each session, so that renewed ones are used without a
-/// restart.
+#[doc(hidden)]
+pub use crate::compat::root::*;
+
+/// The TLS settings of a connection. The files are read again for each connection, so renewed certificates take effect
+/// without a restart.
 #[derive(Clone, Copy, Debug)]
-pub struct Session<'a> {
+pub struct TlsSettings<'a> {
     /// How strictly the server is verified.
     pub verify: Verify,
     /// The authorities that may sign the server's certificate, PEM; `None` for those that the machine trusts.
     pub authorities: Option<&'a Path>,
     /// The client's certificate chain and its unencrypted key, PEM.
     pub identity: Option<(&'a Path, &'a Path)>,
-    /// The names of the settings.
-    pub names: &'static Names,
+    /// The configuration keys to mention in hints.
+    pub names: &'static SettingNames,
 }
 
-/// The names of a session's settings for hints, and the code of its faults.
+/// The configuration keys that hints mention, and the error code of TLS faults.
 #[derive(Debug)]
-pub struct Names {
-    /// The code.
+pub struct SettingNames {
+    /// The error code.
     pub code: Code,
     /// The setting that names the authorities.
     pub authorities: &'static str,
@@ -57,9 +62,9 @@ pub struct Names {
     pub any_name: Option<&'static str>,
 }
 
-/// A prepared session.
+/// A rustls configuration that is ready for a handshake.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreparedTls {
     /// The configuration for rustls.
     pub config: ClientConfig,
     /// Explains failures of the session.
@@ -70,25 +75,25 @@ pub struct Prepared {
 /// a certificate.
 #[derive(Clone, Debug)]
 pub struct FailureExplainer {
-    names: &'static Names,
+    names: &'static SettingNames,
     authorities: Option<String>,
     certificate: Option<String>,
     asked: Arc<AtomicBool>,
 }
 
-impl Session<'_> {
+impl TlsSettings<'_> {
     /// Reads the files.
     ///
     /// # Errors
     ///
     /// A file cannot be read, or has the wrong content.
-    pub fn prepare(&self) -> Result<Prepared, Fault> {
+    pub fn prepare(&self) -> Result<PreparedTls, Fault> {
         self.prepare_for(&[])
     }
 
     /// Like [`prepare`](Self::prepare), for a cluster whose servers announce each other by address: the certificate of
     /// such a server may contain one of these names instead of its address.
-    pub fn prepare_for(&self, hosts: &[&str]) -> Result<Prepared, Fault> {
+    pub fn prepare_for(&self, hosts: &[&str]) -> Result<PreparedTls, Fault> {
         let provider = Arc::new(ciphers::provider());
         let asked = Arc::new(AtomicBool::new(false));
         let key = match self.identity {
@@ -100,7 +105,7 @@ impl Session<'_> {
             .map_err(|error| self.fault("could not choose TLS versions").cause(error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verify::Verifier::new(self, provider, hosts)?))
-            .with_client_cert_resolver(Arc::new(Presenter { key, asked: Arc::clone(&asked) }));
+            .with_client_cert_resolver(Arc::new(ClientCertResolver { key, asked: Arc::clone(&asked) }));
         let shown = |path: &Path| path.display().to_string();
         let explainer = FailureExplainer {
             names: self.names,
@@ -108,14 +113,14 @@ impl Session<'_> {
             certificate: self.identity.map(|(certificate, _)| shown(certificate)),
             asked,
         };
-        Ok(Prepared { config, explainer })
+        Ok(PreparedTls { config, explainer })
     }
 
     fn identity(&self, certificate: &Path, key: &Path) -> Result<CertifiedKey, Fault> {
         let (certificates, (of_certificate, of_key)) = (self.certificates(certificate)?, self.names.identity);
         let unread = || {
             let what = format!("could not read a private key from {}", key.display());
-            self.fault(what).hint(format!("{of_key} names a PEM file with a key that is not encrypted"))
+            self.fault(what).hint(format!("{of_key} must name a PEM file with an unencrypted key"))
         };
         let pem = read_lines(key).map_err(|error| unread().cause(error))?;
         let der = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| unread().cause(error))?;
@@ -140,12 +145,12 @@ impl Session<'_> {
 
 /// Sends the client's certificate, and notes that the server asked for one.
 #[derive(Debug)]
-struct Presenter {
+struct ClientCertResolver {
     key: Option<Arc<CertifiedKey>>,
     asked: Arc<AtomicBool>,
 }
 
-impl ResolvesClientCert for Presenter {
+impl ResolvesClientCert for ClientCertResolver {
     fn resolve(&self, _authorities: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.asked.store(true, Ordering::Relaxed);
         self.key.clone()

@@ -1,4 +1,4 @@
-//! Reads only the public key of a certificate.
+//! Extracts the public key from a DER certificate, without validating the rest.
 //!
 //! ```text
 //! Certificate    ::= SEQUENCE { tbsCertificate, signatureAlgorithm, signature }
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! If no verification is configured, any certificate is accepted, as in libpq: one of version 1, with unknown
-//! extensions, or long expired. The server must still prove that it has the key. So a password that is bound to the
-//! certificate is bound to the server.
+//! extensions, or long expired. The server must still prove that it has the private key, so that channel binding ties a
+//! password to that server.
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::{CertificateError, DigitallySignedStruct, Error};

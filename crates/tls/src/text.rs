@@ -1,4 +1,4 @@
-//! Reads the files that people give to the program: up to a limit, and in the forms in which editors save them.
+//! Reads user-supplied files, with a size limit, and with support for the byte-order marks that editors add.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -11,7 +11,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use waljet_fault::Fault;
 
-use crate::Session;
+use crate::TlsSettings;
 use crate::public_key::verify_possession;
 
 /// How strictly a server is verified.
@@ -19,9 +19,9 @@ use crate::public_key::verify_possession;
 pub enum Verify {
     /// Not at all: the session is only encrypted.
     Nothing,
-    /// Its certificate must be signed by an authority, and be valid now.
+    /// The certificate must be signed by a trusted authority, and be currently valid (like `verify-ca` in libpq).
     Authority,
-    /// The same, and it must contain the host's name.
+    /// Like `Authority`, and the certificate must also match the host name (like `verify-full` in libpq).
     Name,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    pub(crate) fn new(session: &Session<'_>, provider: Arc<CryptoProvider>, hosts: &[&str]) -> Result<Self, Fault> {
+    pub(crate) fn new(session: &TlsSettings<'_>, provider: Arc<CryptoProvider>, hosts: &[&str]) -> Result<Self, Fault> {
         let given = match session.authorities.filter(|_| session.verify != Verify::Nothing) {
             None => None,
             Some(path) => {
@@ -76,38 +76,38 @@ impl Verifier {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
         let Some((roots, given)) = &self.given else {
-            return verify_server_cert_signed_by_trust_anchor(&parsed, &of_machine(), intermediates, now, algorithms);
+            return verify_server_cert_signed_by_trust_anchor(&parsed, &system_roots(), intermediates, now, algorithms);
         };
         match verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms) {
-            Err(error) if may_sign(&error) && given.contains(certificate) => Ok(()),
+            Err(error) if is_ca_used_as_leaf(&error) && given.contains(certificate) => Ok(()),
             verified => verified,
         }
     }
 }
 
-/// Returns the authorities that the machine trusts. Reading them takes milliseconds, and webhooks open many
-/// connections. So they are read only when they are needed, and kept for a short time.
-fn of_machine() -> Arc<RootCertStore> {
-    const KEPT: Duration = Duration::from_secs(10);
+/// Returns the system's trusted root certificates. Loading them takes milliseconds, and webhooks open many connections,
+/// so they are loaded lazily and cached briefly.
+fn system_roots() -> Arc<RootCertStore> {
+    const CACHE_TTL: Duration = Duration::from_secs(10);
     static LAST: Mutex<Option<(Arc<RootCertStore>, Instant)>> = Mutex::new(None);
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
-    last.take_if(|(_, read)| read.elapsed() >= KEPT);
-    Arc::clone(&last.get_or_insert_with(|| (Arc::new(read_of_machine()), Instant::now())).0)
+    last.take_if(|(_, read)| read.elapsed() >= CACHE_TTL);
+    Arc::clone(&last.get_or_insert_with(|| (Arc::new(load_system_roots()), Instant::now())).0)
 }
 
-fn read_of_machine() -> RootCertStore {
+fn load_system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    // Small containers have none.
+    // Minimal container images have no root certificates.
     if roots.is_empty() {
         roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
     roots
 }
 
-/// Returns whether the only problem with a certificate is that it may sign others, as a certificate of `openssl req
-/// -x509` may. If it was configured as an authority itself, it is as trustworthy as one that this authority signed.
-fn may_sign(error: &Error) -> bool {
+/// Returns whether the only problem is that the server presents a CA certificate, as created by `openssl req -x509`. If
+/// that certificate is itself a configured authority, it is as trustworthy as any certificate that it signs.
+fn is_ca_used_as_leaf(error: &Error) -> bool {
     let Error::InvalidCertificate(CertificateError::Other(other)) = error else { return false };
     other.0.to_string() == "CaUsedAsEndEntity"
 }

@@ -1,7 +1,8 @@
-//! Connections that are less protected than their settings suggest.
+//! Records connections that are less secure than their settings suggest.
 //!
-//! They are not refused, because installations rely on them. Most show only in a handshake, and a process makes many of
-//! those. So it keeps one list, with which the log names each weakness once, and `waljet check` names them all.
+//! Such connections are allowed, because existing installations rely on them. Most weaknesses show only during a
+//! handshake, and a process performs many handshakes. So a process-wide set lets the log report each weakness once, and
+//! lets `waljet check` list them all.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -20,12 +21,12 @@ pub struct Weakness {
 }
 
 impl Weakness {
-    /// Adds it to the list of this process. Returns whether it is new.
+    /// Adds the weakness to the process-wide set. Returns whether it is new.
     pub fn record(&self) -> bool {
         RECORDED.lock().unwrap_or_else(PoisonError::into_inner).insert(self.clone())
     }
 
-    /// Returns all that the connections of this process have had.
+    /// Returns all weaknesses that this process has recorded.
     pub fn recorded() -> BTreeSet<Self> {
         RECORDED.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

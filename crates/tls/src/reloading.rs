@@ -1,4 +1,4 @@
-//! TLS for a client that connects again by itself, and keeps its configuration for that.
+//! Certificate hot reloading, for a client that reconnects by itself and reuses one rustls configuration.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,16 +13,17 @@ use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 use waljet_fault::Fault;
 
 use crate::verify::Verifier;
-use crate::{Names, Prepared, Session, Verify};
+use crate::{PreparedTls, SettingNames, TlsSettings, Verify};
 
-impl Session<'_> {
+impl TlsSettings<'_> {
     /// Like [`prepare_for`](Self::prepare_for), but the result reads the files again in each handshake.
     ///
-    /// It sets `verified` whenever it accepts a certificate, for a client that does not tell whether it uses TLS.
-    pub fn prepare_lasting(&self, hosts: &[&str], verified: Arc<AtomicBool>) -> Result<Prepared, Fault> {
-        let Prepared { mut config, explainer } = self.prepare_for(hosts)?;
+    /// The result sets `verified` whenever it accepts a server certificate. This helps with a client library that does
+    /// not report whether it uses TLS.
+    pub fn prepare_reloading(&self, hosts: &[&str], verified: Arc<AtomicBool>) -> Result<PreparedTls, Fault> {
+        let PreparedTls { mut config, explainer } = self.prepare_for(hosts)?;
         let provider = Arc::clone(config.crypto_provider());
-        let files = Arc::new(Files {
+        let files = Arc::new(ReloadingFiles {
             verify: self.verify,
             authorities: self.authorities.map(PathBuf::from),
             identity: self.identity.map(|(certificate, key)| (certificate.into(), key.into())),
@@ -37,17 +38,17 @@ impl Session<'_> {
         config.client_auth_cert_resolver = files;
         // A resumed session would keep the certificates of an earlier one.
         config.resumption = Resumption::disabled();
-        Ok(Prepared { config, explainer })
+        Ok(PreparedTls { config, explainer })
     }
 }
 
-/// The settings of a session, for each later handshake.
+/// A certificate verifier and resolver that reads its files again for every handshake.
 #[derive(Debug)]
-struct Files {
+struct ReloadingFiles {
     verify: Verify,
     authorities: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
-    names: &'static Names,
+    names: &'static SettingNames,
     hosts: Vec<String>,
     provider: Arc<CryptoProvider>,
     /// Verifies the signatures of handshakes, which do not depend on a file.
@@ -56,14 +57,15 @@ struct Files {
     verified: Arc<AtomicBool>,
 }
 
-impl Files {
-    fn session(&self) -> Session<'_> {
-        Session { verify: self.verify, authorities: self.authorities.as_deref(), identity: None, names: self.names }
+impl ReloadingFiles {
+    fn session(&self) -> TlsSettings<'_> {
+        TlsSettings { verify: self.verify, authorities: self.authorities.as_deref(), identity: None, names: self.names }
     }
 }
 
-impl ResolvesClientCert for Files {
-    /// While the files cannot be used, the server gets no certificate. It refuses that, and the client tries again.
+impl ResolvesClientCert for ReloadingFiles {
+    /// Returns no certificate while the files are unusable. The server then rejects the handshake, and the client
+    /// retries.
     fn resolve(&self, _authorities: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.asked.store(true, Ordering::Relaxed);
         let (certificate, key) = self.identity.as_ref()?;
@@ -75,7 +77,7 @@ impl ResolvesClientCert for Files {
     }
 }
 
-impl ServerCertVerifier for Files {
+impl ServerCertVerifier for ReloadingFiles {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
