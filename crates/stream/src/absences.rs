@@ -1,4 +1,5 @@
-//! What the relay's journal says about the sequences that a stream lacks. NATS cannot say why one is empty.
+//! Why sequences of a stream are empty, according to the relay's journal. NATS itself cannot tell a deliberate deletion
+//! from data loss.
 
 use std::fmt::Debug;
 use std::future::ready;
@@ -9,41 +10,41 @@ use waljet_fault::Fault;
 
 use crate::{Copies, RefillNote};
 
-/// The journal of a relay.
+/// Read access to a relay's journal: its record in PostgreSQL of which event was published at which sequence.
 pub trait Journal: Debug + Send + Sync {
-    /// Reads what is known about the stream that was first created at the time `history`, if anything is. A reader
-    /// asks only after it has found an empty sequence.
+    /// Reads why sequences are empty in the stream that was originally created at the time `history`. Returns `None` if
+    /// the journal does not know that stream. A reader calls this only after it has found an empty sequence.
     fn absences<'a>(&'a self, stream: &'a str, history: &'a str) -> BoxFuture<'a, Result<Option<Absences>, Fault>>;
 
-    /// Returns the note that a stream would have, if its relay is configured to write none. `last` is its last sequence.
-    /// A reader asks at each look at the stream, so the answer has to be cached.
+    /// Returns the refill note for a stream whose relay is configured not to write notes into NATS. `last` is the
+    /// stream's last sequence. Readers call this on every poll of the stream, so the result must be cached.
     fn note<'a>(&'a self, _stream: &'a str, _created: &'a str, _last: u64) -> BoxFuture<'a, Option<RefillNote>> {
         Box::pin(ready(None))
     }
 }
 
-/// Why sequences are empty. All ranges are in rising order.
+/// The empty sequences of a stream, by cause. All ranges are in ascending order.
 #[derive(Clone, Debug, Default)]
 pub struct Absences {
-    /// No message before this sequence comes back.
+    /// The floor (a low watermark): messages below this sequence are never restored.
     pub floor: u64,
-    /// Neither do these.
+    /// Messages that were deleted on purpose, and are never restored.
     pub deleted: Vec<RangeInclusive<u64>>,
-    /// These are lost, and come back if the operator repairs the stream.
+    /// Holes: messages that NATS has lost. They are restored if an operator repairs the stream.
     pub holes: Vec<RangeInclusive<u64>>,
-    /// These had only copies.
+    /// Sequences that held only the copies of replays.
     pub copies: Copies,
 }
 
 impl Absences {
-    /// Returns the first of these empty sequences whose event may come back.
+    /// Returns the first sequence in the empty range `from..=to` whose event may still be restored.
     pub(crate) fn first_awaited(&self, (from, to): (u64, u64)) -> Option<u64> {
         let from = from.max(self.floor);
         Some(around(&self.deleted, from).map_or(from, |deleted| deleted.end() + 1)).filter(|first| *first <= to)
     }
 }
 
-/// Returns the range that has a sequence.
+/// Returns the range that contains `sequence`.
 pub(crate) fn around(ranges: &[RangeInclusive<u64>], sequence: u64) -> Option<&RangeInclusive<u64>> {
     ranges.get(ranges.partition_point(|range| *range.end() < sequence)).filter(|range| range.contains(&sequence))
 }

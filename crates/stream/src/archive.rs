@@ -1,4 +1,5 @@
-//! The second source of messages: the journal and the outbox, which can give the event at any kept sequence.
+//! The archive: a fallback source for messages that NATS has evicted. It rebuilds the event at any retained sequence
+//! from the journal and the outbox table in PostgreSQL.
 //!
 //! ```text
 //!  1 ········ floor ───────────────── first of the store ─────── end of the journal ─────── last of the store
@@ -19,18 +20,18 @@ use waljet_fault::Fault;
 use crate::read_ahead::ReadAhead;
 use crate::{Absences, Message, StreamPosition};
 
-/// The kept events of a stream whose store in NATS is only a cache of the newest ones.
+/// The retained events of a stream whose store in NATS only caches the newest ones.
 ///
-/// The store may evict its oldest messages at any moment, up to the archive's end. The archive must know of a deletion
-/// before its sequence is evicted. No call changes anything, and each can be cancelled.
+/// The store may evict its oldest messages at any time, up to the end of the archive. Invariant: the archive learns of
+/// a deletion before that sequence is evicted. All methods are read-only and cancel safe.
 pub trait Archive: Debug + Send + Sync {
     /// Returns the name of the stream.
     fn stream(&self) -> &str;
 
-    /// Reads which sequences it has. `None` if no relay has begun the journal yet.
+    /// Reads which sequences the archive covers. `None` if no relay has started the journal yet.
     fn extent(&self) -> BoxFuture<'_, Result<Option<Extent>, Fault>>;
 
-    /// Reads the beginning of a range, as far as its limits of count and size allow.
+    /// Reads the beginning of `range`, up to the archive's limits on count and size.
     fn read(&self, range: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>>;
 
     /// Like [`read`](Self::read), for a reader that ignores the payloads.
@@ -38,7 +39,8 @@ pub trait Archive: Debug + Send + Sync {
         self.read(range)
     }
 
-    /// Like [`read`](Self::read), without the rows. Each message has [only its id](crate::reader::Detail::Ids).
+    /// Like [`read`](Self::read), but without reading outbox rows. Each message has [only its
+    /// id](crate::reader::Detail::Ids).
     fn ids(&self, range: RangeInclusive<u64>) -> BoxFuture<'_, Result<Excerpt, Fault>>;
 
     /// Finds the first event at or after a sequence, whether or not its row exists.
@@ -59,33 +61,35 @@ pub(crate) async fn first_id(archive: &(impl Archive + ?Sized), sequence: u64) -
     }
 }
 
-/// The sequences of an archive.
+/// The sequences that an archive covers.
 #[derive(Clone, Debug, Default)]
 pub struct Extent {
     /// When the first stream with these sequences was created, as NATS writes it.
     pub history: String,
     /// The last sequence.
     pub end: u64,
-    /// The first sequence, and the empty ones after it.
+    /// The first retained sequence, and the empty sequences after it.
     pub absences: Absences,
 }
 
-/// What an archive has at consecutive sequences.
+/// The contents of an archive for a run of consecutive sequences.
 #[derive(Clone, Debug, Default)]
 pub struct Excerpt {
-    /// The messages as a refill would store them, in order. A deleted one is never among them.
+    /// The messages in order, in the form in which a refill would store them. Deleted messages are never included.
     pub messages: Vec<Message>,
-    /// The ranges without a message that the [`Extent`] does not explain. Usually, their rows are gone.
+    /// Ranges that have no message for a reason not listed in the [`Extent`], usually because the outbox rows were
+    /// deleted.
     pub lost: Vec<(u64, u64)>,
-    /// The last of the sequences. It is before the range that was asked for if the archive ends there.
+    /// The last sequence that this excerpt covers. It is below the requested range if the archive ends before that
+    /// range.
     pub last: u64,
 }
 
-/// An archive, and what its readers remember so that they need not ask again.
+/// An archive, with the caches that its readers share.
 #[derive(Debug)]
 pub(crate) struct SharedArchive {
     pub(crate) archive: Arc<dyn Archive>,
-    /// The floor is at least this.
+    /// A cached lower bound of the archive's floor.
     pub(crate) floor: AtomicU64,
     /// The last [lost](Excerpt::lost) sequence that a search has found.
     pub(crate) last_lost: AtomicU64,

@@ -1,4 +1,4 @@
-//! The stream: what it looks like, and single messages.
+//! [`Broker`], a handle to one stream: reads the stream's state and individual messages, from NATS or from the archive.
 
 mod bounds;
 mod evicted;
@@ -23,42 +23,44 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::{Fault, hint};
 
 pub use self::bounds::Bounds;
-pub(crate) use self::evicted::Evicted;
-use self::store::{EmptyStore, Store};
+pub(crate) use self::evicted::EvictedReader;
+use self::store::{EmptyStore, StreamStore};
 use crate::archive::SharedArchive;
 use crate::gap::Seen;
-use crate::placed::transformed;
+use crate::progress::ReadProgress;
 use crate::refill::{is_refilled, may_be_older_than};
 use crate::requests::micros;
-use crate::trail::Trail;
+use crate::transform::transformed;
 use crate::{
     Archive, Cursor, Journal, Message, Part, RefillNote, Refused, Requests, STREAM, Selection, StreamPosition,
 };
 
-/// A server of a cluster that has just started may not know a stream yet. So it is asked again after this pause.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// The delay before the stream's state is requested again. A cluster member that has just started may not know the
+/// stream yet.
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
 
-/// A stream, and the subjects that are read.
+/// A handle to a stream, restricted to the subjects that a reader wants.
 #[derive(Clone, Debug)]
 pub struct Broker {
-    store: Arc<dyn Store>,
+    store: Arc<dyn StreamStore>,
     journal: Option<Arc<dyn Journal>>,
     archive: Option<Arc<SharedArchive>>,
     /// The name of the stream.
     pub stream: String,
     /// Filters for the subjects.
     pub subjects: Vec<String>,
-    /// The replays whose copies the reader wants. It misses nothing if a refill leaves the others out.
+    /// The replays whose copies the reader wants. If a refill omits the copies of other replays, that is no gap.
     replays: Vec<String>,
     pub(crate) only_ids_to: u64,
-    trail: Arc<Mutex<Trail>>,
-    /// Why readers cannot read. Each keeps its own text alive while it is stuck.
-    obstacles: Arc<Mutex<Vec<Weak<String>>>>,
-    /// Whether the stream had a [`RefillNote`] when it was last seen. Then it comes back after it was lost.
+    progress: Arc<Mutex<ReadProgress>>,
+    /// Why readers are currently blocked. Each reader keeps its own entry alive for as long as it is blocked.
+    block_reasons: Arc<Mutex<Vec<Weak<String>>>>,
+    /// Whether the stream had a [`RefillNote`] at the last check, which means that a relay restores it after a loss.
     can_be_refilled: Arc<AtomicBool>,
-    /// Whether its reader waits for a stream that is missing. A command reports it at once.
+    /// Whether the reader waits for a missing stream to be restored. CLI commands report it at once instead.
     awaits_refill: bool,
-    /// What only the archive had when the [`Bounds`] were read. Nothing returns to the store, so that saves queries.
+    /// The sequences that were already evicted when the [`Bounds`] were read. Eviction is permanent, so caching this
+    /// saves queries.
     known_evicted: Range<u64>,
 }
 
@@ -89,7 +91,7 @@ struct Config {
     description: String,
     sources: Option<Vec<Value>>,
     subjects: Option<Vec<String>>,
-    /// What the journal says in place of a note in these settings.
+    /// The refill note according to the journal, for a relay that writes no notes into NATS.
     #[serde(skip)]
     note_of_journal: Option<RefillNote>,
 }
@@ -107,13 +109,14 @@ struct State {
 }
 
 impl Info {
-    /// Returns the sequence of the store's first message, or of its next one. A store that never had one says 0.
+    /// Returns the sequence of the store's first message, or of its next one if it is empty. NATS reports 0 for a new
+    /// stream.
     fn first(&self) -> u64 {
         self.state.first_seq.max(1)
     }
 
-    /// Returns whether the messages come from several streams, or from one and from publishers. A relay that refills
-    /// this very stream keeps its order.
+    /// Returns whether the stream merges several sources, or one source and direct publishers. A stream that a relay
+    /// refills does not count, because a refill preserves the order.
     fn is_merged(&self) -> bool {
         let Config { sources, subjects, .. } = &self.config;
         let origins: BTreeSet<_> = sources
@@ -134,7 +137,8 @@ impl Info {
         self.note().and_then(|note| note.history).unwrap_or_else(|| self.created.clone())
     }
 
-    /// Returns whether this is the stream of an earlier answer, and has not lost its end. A refilled message has a new time.
+    /// Returns whether this is the same stream as in `earlier`, and has not lost its newest messages since. A refilled
+    /// message has a new timestamp.
     fn continues(&self, earlier: &Self) -> bool {
         let (now, then) = (&self.state, &earlier.state);
         let has_same_end = now.last_seq == then.last_seq && now.last_ts == then.last_ts;
@@ -144,18 +148,18 @@ impl Info {
     fn has_lost_only_older(&self, since: i64, now: i64) -> bool {
         let Self { created, config, state } = self;
         let expired_before = now - config.max_age / 1000;
-        // A stream that has removed such a message to make room is still full of younger ones.
-        let has_room = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
+        // If a size or count limit had removed a recent message, the stream would still be full of newer ones.
+        let has_capacity = |used: u64, limit: i64| limit <= 0 || used < limit.cast_unsigned() / 2;
         config.max_age > 0
             && (micros(created)..since).contains(&expired_before)
-            && has_room(state.messages, config.max_msgs)
-            && has_room(state.bytes, config.max_bytes)
+            && has_capacity(state.messages, config.max_msgs)
+            && has_capacity(state.bytes, config.max_bytes)
             && config.max_msgs_per_subject <= 0
     }
 }
 
 impl State {
-    /// Returns the listed sequences, unless some empty ones are not among them. nats-server 2.9 leaves out those of a
+    /// Returns the deleted sequences, or `None` if the list is incomplete. nats-server 2.9 omits the sequences of a
     /// damaged file.
     fn complete_list(self) -> Option<Vec<u64>> {
         let listed = self.deleted.unwrap_or_default();
@@ -168,24 +172,24 @@ impl State {
 }
 
 #[derive(Debug, Deserialize)]
-struct Names {
+struct StreamNames {
     #[serde(default)]
     streams: Option<Vec<String>>,
 }
 
 impl Broker {
-    /// Finds the stream that has these subjects, unless it is named.
+    /// Opens `stream` or, if it is `None`, the stream that captures the first of `subjects`.
     ///
     /// # Errors
     ///
-    /// There is none, or it cannot be read by position.
+    /// There is no such stream, or its settings do not allow reading by position.
     pub async fn find<C>(requests: Requests<C>, stream: Option<String>, subjects: Vec<String>) -> Result<Self, Fault> {
         let requests = requests.erased();
         let mut broker = Self::new(Arc::new(requests.clone()), stream.unwrap_or_default(), subjects);
         broker.journal.clone_from(&requests.journal);
         if broker.stream.is_empty() {
             let subject = broker.subjects.first().map_or(">", String::as_str);
-            let names: Names = requests
+            let names: StreamNames = requests
                 .send("STREAM.NAMES", &json!({ "subject": subject }))
                 .await
                 .map_err(|refused| refused.fault("ask for the stream's name"))?;
@@ -193,7 +197,7 @@ impl Broker {
             let [name] = names.as_slice() else {
                 let found =
                     if names.is_empty() { "no stream has".to_owned() } else { format!("streams {names:?} have") };
-                // The program always names its stream, so only a Rust service gets this hint.
+                // The `waljet` binary always names its stream, so only a Rust service gets this hint.
                 return Err(Fault::new(
                     STREAM,
                     format!("{found} messages on subject {subject:?}, expected one stream"),
@@ -207,28 +211,28 @@ impl Broker {
                 return Err(Fault::new(STREAM, format!("there is no stream {:?}", broker.stream))
                     .hint(hint!("create it with `{}`, or correct its name", Init)));
             }
-            info => info.map_err(|refused| refused.fault("look at the stream"))?,
+            info => info.map_err(|refused| refused.fault("read the state of the stream"))?,
         };
         if info.config.retention != "limits" {
             let what =
                 format!("stream {:?} has retention {:?}, expected \"limits\"", broker.stream, info.config.retention);
-            return Err(
-                Fault::new(STREAM, what).hint("others would remove its messages before this consumer has read them")
-            );
+            return Err(Fault::new(STREAM, what).hint(
+                "use a stream with limits retention: otherwise messages are removed before this consumer reads them",
+            ));
         }
         broker.check_transform(&info.config)?;
         let archive = requests.archive.filter(|shared| shared.archive.stream() == broker.stream);
         Ok(Self { archive, ..broker })
     }
 
-    /// Takes the stream of an archive, for a reader without a connection to NATS. It ends where the archive does.
+    /// Opens the stream of an archive, for a reader without a NATS connection. The stream ends where the archive ends.
     #[must_use]
     pub fn archived(archive: Arc<dyn Archive>, subjects: Vec<String>) -> Self {
         let broker = Self::new(Arc::new(EmptyStore(Arc::clone(&archive))), archive.stream().to_owned(), subjects);
         Self { archive: Some(SharedArchive::new(archive)), ..broker }
     }
 
-    fn new(store: Arc<dyn Store>, stream: String, subjects: Vec<String>) -> Self {
+    fn new(store: Arc<dyn StreamStore>, stream: String, subjects: Vec<String>) -> Self {
         Self {
             store,
             journal: None,
@@ -237,22 +241,22 @@ impl Broker {
             subjects,
             replays: Vec::new(),
             only_ids_to: 0,
-            trail: Arc::default(),
-            obstacles: Arc::default(),
+            progress: Arc::default(),
+            block_reasons: Arc::default(),
             can_be_refilled: Arc::default(),
             awaits_refill: true,
             known_evicted: 0..0,
         }
     }
 
-    /// Returns the same stream for one more reader, which wants the copies of these replays.
+    /// Returns a handle for an additional reader, which wants the copies of `replays`.
     #[must_use]
     pub fn for_reader(&self, replays: &[String]) -> Self {
-        Self { replays: replays.to_vec(), trail: Arc::default(), ..self.clone() }
+        Self { replays: replays.to_vec(), progress: Arc::default(), ..self.clone() }
     }
 
-    /// Lets [`read`](Self::read) send only position and id of the evicted messages up to a sequence, whatever their
-    /// subjects are. That needs no rows.
+    /// Makes [`read`](Self::read) send only the position and id of evicted messages up to `sequence`, regardless of
+    /// their subjects. This avoids reading outbox rows.
     #[must_use]
     pub fn with_only_ids_to(self, sequence: u64) -> Self {
         Self { only_ids_to: sequence, ..self }
@@ -266,8 +270,8 @@ impl Broker {
         self.archive.is_some()
     }
 
-    pub(crate) fn trail(&self) -> MutexGuard<'_, Trail> {
-        self.trail.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn progress(&self) -> MutexGuard<'_, ReadProgress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Fails if the stream stores wanted messages under subjects that are not read. They would be skipped as messages
@@ -288,10 +292,10 @@ impl Broker {
         ))
     }
 
-    /// Returns why a reader of this stream is stuck, if one is.
+    /// Returns why a reader of this stream is blocked, if any is.
     #[must_use]
     pub fn obstacle(&self) -> Option<Arc<String>> {
-        self.obstacles.lock().unwrap_or_else(PoisonError::into_inner).iter().find_map(Weak::upgrade)
+        self.block_reasons.lock().unwrap_or_else(PoisonError::into_inner).iter().find_map(Weak::upgrade)
     }
 
     /// Returns `false` if a request would have to wait for a new connection to NATS.
@@ -300,35 +304,38 @@ impl Broker {
         self.store.is_connected()
     }
 
-    /// Shows this as the [obstacle](Self::obstacle) until the result is dropped.
+    /// Reports `reason` as the [obstacle](Self::obstacle) that blocks a reader, until the returned value is dropped.
     #[must_use]
     pub fn report(&self, reason: String) -> Arc<String> {
-        let (reason, mut obstacles) = (Arc::new(reason), self.obstacles.lock().unwrap_or_else(PoisonError::into_inner));
-        obstacles.retain(|obstacle| obstacle.strong_count() > 0);
-        obstacles.push(Arc::downgrade(&reason));
+        let (reason, mut block_reasons) =
+            (Arc::new(reason), self.block_reasons.lock().unwrap_or_else(PoisonError::into_inner));
+        block_reasons.retain(|obstacle| obstacle.strong_count() > 0);
+        block_reasons.push(Arc::downgrade(&reason));
         reason
     }
 
     async fn info(&self) -> Result<Info, Refused> {
-        let mut answer = self.store.info(&self.stream, json!({})).await;
-        if self.awaits_refill && matches!(answer, Err(Refused::NotFound)) {
-            sleep(ASK_AGAIN).await;
-            answer = self.store.info(&self.stream, json!({})).await;
+        let mut response = self.store.info(&self.stream, json!({})).await;
+        if self.awaits_refill && matches!(response, Err(Refused::NotFound)) {
+            sleep(RECHECK_DELAY).await;
+            response = self.store.info(&self.stream, json!({})).await;
         }
-        let mut info = answer.map_err(|refused| self.unless_it_comes_back(refused))?;
+        let mut info = response.map_err(|refused| self.retry_if_refillable(refused))?;
         info.config.note_of_journal = self.note_of_journal(&info).await;
         self.can_be_refilled.store(info.note().is_some(), Ordering::Relaxed);
         Ok(info)
     }
 
-    /// A refill tells the journal of a new stream before it stores anything. So the journal is asked after NATS.
+    /// Reads the refill note from the journal. Call it after querying NATS: a refill registers a new stream in the
+    /// journal before it stores anything.
     async fn note_of_journal(&self, Info { created, config, state }: &Info) -> Option<RefillNote> {
         let allows_journal = config.retention == "limits" && config.max_msgs_per_subject <= 0;
         self.journal.as_ref().filter(|_| allows_journal)?.note(&self.stream, created, state.last_seq).await
     }
 
-    /// A missing stream is no gap if a relay refills it. Any request can be the first one that finds it missing.
-    fn unless_it_comes_back(&self, refused: Refused) -> Refused {
+    /// Makes a missing stream a retryable failure instead of a gap, if a relay will refill it. Any request may be the
+    /// first to find the stream missing.
+    fn retry_if_refillable(&self, refused: Refused) -> Refused {
         match refused {
             Refused::NotFound if self.awaits_refill && self.can_be_refilled() => {
                 let hint = hint!("create it with `{}`, and follow its advice", Init);
@@ -352,15 +359,15 @@ impl Broker {
         self.store.cursor(self.selection(from, part), batch).await
     }
 
-    /// Reads the reader's first message in the store, at or after a sequence.
+    /// Reads the first message in the store at or after `from` that matches the reader's subjects.
     pub(crate) async fn first(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
-        self.store.first(self.selection(from, part)).await.map_err(|refused| self.unless_it_comes_back(refused))
+        self.store.first(self.selection(from, part)).await.map_err(|refused| self.retry_if_refillable(refused))
     }
 
     /// Like [`first`](Self::first), whatever the subject is.
     pub(crate) async fn first_of_all(&self, from: u64, part: Part) -> Result<Option<Message>, Refused> {
         let selection = Selection { filters: &[">".to_owned()], ..self.selection(from, part) };
-        self.store.first(selection).await.map_err(|refused| self.unless_it_comes_back(refused))
+        self.store.first(selection).await.map_err(|refused| self.retry_if_refillable(refused))
     }
 
     /// Reads the message with a sequence, whatever its subject is.
@@ -387,35 +394,37 @@ impl Broker {
         self.info().await.map(|info| info.state.average_size())
     }
 
-    /// Returns whether the age of its messages explains what the stream has lost, and no limit can have removed a message
-    /// that was stored since a time. Both times are in microseconds since 2000.
+    /// Returns whether `max_age` explains all messages that the stream has removed, and no limit can have removed a
+    /// message stored at or after `since`. Both times are in microseconds since 2000.
     pub async fn has_lost_only_older(&self, since: i64, now: i64) -> Result<bool, Refused> {
         self.info().await.map(|info| info.has_lost_only_older(since, now))
     }
 
-    /// Returns what the stream looks like, and whether it still has the message at this position.
+    /// Returns the stream's current state, and whether it still has the message at `position`.
     ///
     /// # Errors
     ///
-    /// [`Refused::NotRefilled`] if the stream may yet get this message back, or any fault of a request.
+    /// [`Refused::NotRefilled`] if a refill may still restore that message, or any failure of a request.
     pub async fn inspect(&self, position: StreamPosition) -> Result<Seen, Refused> {
-        let (info, seen) = self.look_at(position).await?;
+        let (info, seen) = self.read_snapshot(position).await?;
         Ok(Seen { first: self.floor(&info, position.sequence).await?, ..seen })
     }
 
-    /// The same for a reader that is to begin there. Unwanted copies before the first message count as present.
+    /// Like [`inspect`](Self::inspect), for a reader that is about to start at `position`. Unwanted replay copies
+    /// before the first message do not count as missing.
     pub async fn inspect_to_begin(&self, position: StreamPosition) -> Result<Seen, Refused> {
-        let (info, seen) = self.look_at(position).await?;
+        let (info, seen) = self.read_snapshot(position).await?;
         Ok(Seen { first: Box::pin(self.before_store(&info, position.sequence)).await?.0, ..seen })
     }
 
-    /// The same for a reader that has no position yet. The stream begins at the first message that can be read.
+    /// Like [`inspect`](Self::inspect), for a reader without a position. The stream is reported to begin at its first
+    /// readable message.
     pub async fn inspect_for_new_reader(&self) -> Result<Seen, Refused> {
-        let (info, seen) = self.look_at(StreamPosition::default()).await?;
+        let (info, seen) = self.read_snapshot(StreamPosition::default()).await?;
         Ok(Seen { first: self.beginning(&info).await?, ..seen })
     }
 
-    async fn look_at(&self, position: StreamPosition) -> Result<(Info, Seen), Refused> {
+    async fn read_snapshot(&self, position: StreamPosition) -> Result<(Info, Seen), Refused> {
         let info = self.refilled_info(position).await?;
         let mut seen = self.describe(&info, position).await?;
         self.identify_evicted(position, &mut seen).await?;
@@ -430,13 +439,15 @@ impl Broker {
         if info.state.last_seq >= position.sequence || !self.can_be_refilled() {
             return Ok(info);
         }
-        // The last message seems too new for a refill. That can be wrong for a moment, if the database's clock is ahead.
-        sleep(ASK_AGAIN).await;
+        // The last message looks too new to come from a refill. That can be wrong briefly if the database's clock is
+        // ahead, so check again.
+        sleep(RECHECK_DELAY).await;
         let info = self.info().await?;
         self.check_refilled(&info, position).await.map(|()| info)
     }
 
-    /// Fails if the stream is too short, and has not given any of the missing sequences to a new message.
+    /// Fails if a refill is pending: the stream ends too early, and no new message has taken any of the missing
+    /// sequences.
     async fn check_refilled(&self, info: &Info, position: StreamPosition) -> Result<(), Refused> {
         let (Some(note), last) = (info.note(), info.state.last_seq) else { return Ok(()) };
         if last >= position.sequence.max(note.until) {
@@ -464,7 +475,8 @@ impl Broker {
     async fn identify_last(&self, seen: &mut Seen) -> Result<(), Refused> {
         if seen.message != Some(seen.last) {
             match self.message_or_filler(seen.last.sequence, Part::Headers).await? {
-                // It is deleted in a moment. A reader that had passed it would not notice that an event is missing.
+                // A filler is about to be deleted. A reader that moved past it would not notice that an event is
+                // missing.
                 Some(last) if last.is_filler() => return Err(Refused::NotRefilled(seen.last.sequence)),
                 Some(last) => seen.last = last.position,
                 None => {
@@ -476,8 +488,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Like [`inspect`](Self::inspect), and adds what a [`Reading`](crate::gap::Reading) needs: whether a message
-    /// follows after `read`, and which ones were removed after `checked`.
+    /// Like [`inspect`](Self::inspect), and adds what a [`GapDetector`](crate::gap::GapDetector) needs: whether a
+    /// message follows after `read`, and which ones were removed after `checked`.
     pub async fn inspect_ahead(&self, position: StreamPosition, checked: u64, read: u64) -> Result<Seen, Refused> {
         let mut info = self.refilled_info(position).await?;
         let mut seen = self.describe(&info, position).await?;
@@ -489,27 +501,29 @@ impl Broker {
             self.identify_last(&mut seen).await?;
         }
         if read < info.state.last_seq {
-            // A message that was not found may have been removed since the first answer.
+            // A message that was not found may have been removed since the first response.
             let later = self.info().await?;
-            // Or NATS has lost it, and it will come back. A reader must not move on to the last message then.
+            // NATS may also have lost it, in which case a refill will restore it. The reader must not skip to the last
+            // message then.
             if !later.continues(&info) {
                 return Err(Refused::failed("the stream has lost messages between two requests"));
             }
             info = later;
         }
         let removed = Box::pin(self.removed(&info, checked)).await;
-        let mut removed = removed.map_err(|refused| self.unless_it_comes_back(refused))?;
+        let mut removed = removed.map_err(|refused| self.retry_if_refillable(refused))?;
         if self.has_archive() && info.state.num_deleted > 0 {
             // The store may have evicted some of them before it has listed them.
             info = self.info().await?;
         }
-        // Before the floor is read: what the reader has passed because it was below that must show as a gap.
-        let has_examined_evicted = self.trail().has_nothing_between(read, info.first());
+        // Check this before reading the floor: anything that the reader skipped for being below the floor must be
+        // reported as a gap.
+        let has_examined_evicted = self.progress().has_nothing_between(read, info.first());
         let (first, deleted) = Box::pin(self.before_store(&info, checked)).await?;
         if self.has_archive() && first.max(read.saturating_add(1)) < info.first() && !has_examined_evicted {
             seen.unread = Some(read + 1);
         }
-        removed.extend(deleted.into_iter().chain(self.trail().empty_after(checked)));
+        removed.extend(deleted.into_iter().chain(self.progress().empty_after(checked)));
         Ok(Seen { first, removed, ..seen })
     }
 

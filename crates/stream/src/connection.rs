@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 
-use crate::{PackedHeaders, Receipt, Refused, Silence};
+use crate::{DeliveryMetadata, PackedHeaders, Refused, Silence};
 
 /// The client type that a plain `Requests` stands for.
 #[cfg(feature = "async-nats-0-51")]
@@ -67,7 +67,7 @@ impl Debug for Inbox {
 /// What a consumer sends for a pull request.
 pub(crate) enum PullResponse {
     /// A stored message.
-    Message { receipt: Receipt, subject: String, headers: PackedHeaders, payload: Bytes },
+    Message { metadata: DeliveryMetadata, subject: String, headers: PackedHeaders, payload: Bytes },
     /// The status code and the description with which the request ends.
     Status(u16, String),
 }
@@ -90,7 +90,8 @@ macro_rules! impl_connection {
 
             fn open_inbox(&self) -> BoxFuture<'_, Result<Inbox, Refused>> {
                 fn convert(message: $library::Message) -> PullResponse {
-                    let Some(receipt) = message.reply.as_deref().and_then(|reply| Receipt::parse(reply.as_bytes()))
+                    let Some(metadata) =
+                        message.reply.as_deref().and_then(|reply| DeliveryMetadata::parse(reply.as_bytes()))
                     else {
                         let code = message.status.map_or(0, |status| status.as_u16());
                         return PullResponse::Status(code, message.description.unwrap_or_default());
@@ -100,7 +101,7 @@ macro_rules! impl_connection {
                         pairs.extend(values.iter().map(|value| (name, value)));
                     }
                     let (subject, headers) = (message.subject.as_str().to_owned(), PackedHeaders::new(&pairs));
-                    PullResponse::Message { receipt, subject, headers, payload: message.payload }
+                    PullResponse::Message { metadata, subject, headers, payload: message.payload }
                 }
                 Box::pin(async move {
                     let subject = self.new_inbox();

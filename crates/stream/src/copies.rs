@@ -1,7 +1,8 @@
-//! The sequences that a refill leaves empty because they had only the copies of replays.
+//! Records which sequences held only the copies of replays. A refill does not restore copies, so it leaves these
+//! sequences empty.
 //!
-//! The journal has all of them. For readers without access to it, the newest are also in a note of the stream, such as
-//! `fix1:11-20,25-25 fix2:40-90`.
+//! The journal has the complete list. For readers without access to the journal, the newest ranges are also written
+//! into a note in the stream's settings, such as `fix1:11-20,25-25 fix2:40-90`.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,9 +12,9 @@ use serde_json::Value;
 use crate::note;
 
 const NAME: &str = "waljet.copies";
-/// The most bytes of the note, since each answer about the stream has it.
+/// The maximum size of the note in `metadata`. Every `STREAM.INFO` response includes it.
 const IN_METADATA: usize = 32 * 1024;
-/// A description may have 4 KiB, and the user's text needs room, too.
+/// The maximum size of the note in `description`, which is limited to 4 KiB and also holds the user's text.
 const IN_DESCRIPTION: usize = 2 * 1024;
 
 /// The sequences of the copies of each replay, in rising order, by its name. The name is empty if it is not known.
@@ -24,12 +25,13 @@ pub fn note_copies(copies: &Copies, settings: &mut Value, has_metadata: bool) {
     let mut all: Vec<_> =
         copies.iter().flat_map(|(replay, ranges)| ranges.iter().map(move |range| (range, replay))).collect();
     all.sort_unstable_by_key(|(range, _)| *range.start());
-    let (mut kept, mut room) = (BTreeMap::<_, Vec<_>>::new(), if has_metadata { IN_METADATA } else { IN_DESCRIPTION });
+    let (mut kept, mut capacity) =
+        (BTreeMap::<_, Vec<_>>::new(), if has_metadata { IN_METADATA } else { IN_DESCRIPTION });
     for (range, replay) in all.into_iter().rev() {
         let text = format!("{}-{}", range.start(), range.end());
         let size = text.len() + 1 + if kept.contains_key(replay) { 0 } else { replay.len() + 1 };
-        let Some(left) = room.checked_sub(size) else { break };
-        room = left;
+        let Some(left) = capacity.checked_sub(size) else { break };
+        capacity = left;
         kept.entry(replay).or_default().insert(0, text);
     }
     let replays: Vec<_> = kept.iter().map(|(replay, ranges)| format!("{replay}:{}", ranges.join(","))).collect();

@@ -1,4 +1,4 @@
-//! A consumer without acknowledgements, which changes nothing in the stream.
+//! Reads a stream through an ephemeral pull consumer without acknowledgements, which does not affect the stream.
 
 use std::error::Error;
 use std::fmt;
@@ -11,38 +11,38 @@ use tokio::time::{Instant, timeout};
 use waljet_event::filter::covers;
 
 use crate::connection::{Inbox, PullResponse};
-use crate::{Message, Receipt, Refused, Requests, Selection};
+use crate::{DeliveryMetadata, Message, Refused, Requests, Selection};
 
-/// How long the server keeps a request for messages, and how much later its answer may come.
-const EXPIRES: Duration = Duration::from_secs(5);
-const LATE: Duration = Duration::from_secs(3);
+/// The expiry of a pull request, and the grace period for its response after that.
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How often the connection is checked while nothing arrives.
-const CHECK: Duration = Duration::from_millis(250);
+const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After this many unwanted messages in a row, it is cheaper to ask the leader for the next wanted one.
 const MAX_SKIPPED: u64 = 1024;
-/// The answers to a request that found nothing in its time.
+/// The status codes of a pull request that found no messages before it expired.
 const NOTHING_YET: [u16; 2] = [404, 408];
-/// How a request ends that limits its bytes.
+/// The status descriptions that end a pull request with `max_bytes`.
 const COMPLETED: &str = "Batch Completed";
 const TOO_LARGE: &str = "Message Size Exceeds MaxBytes";
 
 #[derive(Deserialize)]
-struct Description {
+struct CreatedConsumer {
     name: String,
     #[serde(default)]
     num_pending: u64,
-    config: Limits,
+    config: ConsumerLimits,
 }
 
 #[derive(Deserialize)]
-struct Limits {
+struct ConsumerLimits {
     /// The server enters its `max_request_batch` here.
     #[serde(default)]
     max_batch: u64,
 }
 
-/// The cause of a [`Refused::Failed`] if the client has reconnected while a cursor was waiting. It also does so when it
-/// cannot parse the headers of a message.
+/// The cause of a [`Refused::Failed`] if the client reconnected while a cursor was waiting. The client also reconnects
+/// when it cannot parse the headers of a message.
 #[derive(Debug)]
 pub struct ConnectionLost;
 
@@ -64,34 +64,35 @@ pub struct Cursor {
     from: u64,
     inbox: Inbox,
     batch: u64,
-    /// The most bytes of a request; 0 for any number.
+    /// The `max_bytes` of each pull request; 0 means unlimited.
     max_bytes: u64,
     /// How many messages of the last request may still come.
     left: u64,
     delivered: u64,
     pending: u64,
-    /// How often the client had connected at the beginning.
+    /// The client's connection count when the cursor was opened, to detect a reconnect.
     connects: u64,
 }
 
 impl Cursor {
-    /// Creates the consumer. At most `batch` messages are on their way at a time.
+    /// Creates the consumer. At most `batch` messages are in flight at a time.
     ///
     /// # Errors
     ///
-    /// [`Refused::Answered`] if the stream or the account allows no such consumer, or any fault of a request.
+    /// [`Refused::Answered`] if the stream or the account allows no such consumer, or a request failed.
     pub async fn open<C>(requests: &Requests<C>, selection: Selection<'_>, batch: u64) -> Result<Self, Refused> {
         let requests = requests.erased();
         let (stream, connects) = (selection.stream, requests.connection.connects());
         let subject = format!("CONSUMER.CREATE.{stream}");
         let mut body = json!({ "stream_name": stream, "config": selection.consumer() });
-        let mut created = requests.send::<Description>(&subject, &body).await;
+        let mut created = requests.send::<CreatedConsumer>(&subject, &body).await;
         if matches!(&created, Err(Refused::Answered(_, text)) if text.contains("inactive")) {
-            // The stream allows only a shorter life. With 0, the server takes that one.
+            // The stream's consumer limits require a shorter `inactive_threshold`. With 0, the server applies that
+            // limit.
             body["config"]["inactive_threshold"] = json!(0);
             created = requests.send(&subject, &body).await;
         }
-        let Description { name, num_pending, config } = created?;
+        let CreatedConsumer { name, num_pending, config } = created?;
         let inbox = requests.connection.open_inbox().await?;
         Ok(Self {
             requests,
@@ -108,7 +109,7 @@ impl Cursor {
         })
     }
 
-    /// Lets at most this many bytes be on their way at a time, or one message if that has more.
+    /// Limits the bytes in flight. A single larger message is still delivered.
     pub(crate) fn limit_bytes(&mut self, bytes: u64) {
         self.max_bytes = bytes;
     }
@@ -118,7 +119,7 @@ impl Cursor {
         self.left == 0
     }
 
-    /// Returns how many more messages the consumer's replica had at its last answer. With several filters, that
+    /// Returns how many more messages the consumer's replica had at its last response. With several filters, that
     /// includes the messages on other subjects.
     #[must_use]
     pub fn pending(&self) -> u64 {
@@ -129,7 +130,7 @@ impl Cursor {
     ///
     /// # Errors
     ///
-    /// A message may have been lost. The cursor must not be used any more, and neither after a cancelled call.
+    /// A message may have been lost. The cursor must not be used after an error, or after a cancelled call.
     pub async fn next(&mut self) -> Result<Option<Message>, Refused> {
         self.next_wanted(None).await
     }
@@ -145,7 +146,7 @@ impl Cursor {
         loop {
             if self.will_ask() {
                 let subject = format!("{}.CONSUMER.MSG.NEXT.{}", self.requests.prefix, self.name);
-                let expires = EXPIRES.as_nanos() as u64;
+                let expires = PULL_TIMEOUT.as_nanos() as u64;
                 let body = json!({ "batch": self.batch, "max_bytes": self.max_bytes, "expires": expires }).to_string();
                 self.requests.connection.pull(subject, &self.inbox, body.into()).await?;
                 self.left = self.batch;
@@ -156,21 +157,21 @@ impl Cursor {
                     return Ok(None);
                 }
                 PullResponse::Status(status, text) => match text.as_str() {
-                    // It is about a request whose messages have all arrived.
+                    // This status refers to a request whose messages have all arrived.
                     COMPLETED => {}
                     TOO_LARGE if self.left == self.batch => (self.max_bytes, self.left) = (2 * self.max_bytes, 0),
                     TOO_LARGE => self.left = 0,
                     text => return Err(Refused::failed(format!("the consumer ended with {status} {text}"))),
                 },
-                PullResponse::Message { receipt, subject, headers, payload } => {
-                    (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, receipt.pending);
-                    check(receipt, self.delivered, self.from)?;
+                PullResponse::Message { metadata, subject, headers, payload } => {
+                    (self.left, self.delivered, self.pending) = (self.left - 1, self.delivered + 1, metadata.pending);
+                    check(metadata, self.delivered, self.from)?;
                     // The server applies a single filter; see `Selection::consumer`.
                     if self.filters.len() <= 1 || self.filters.iter().any(|filter| covers(filter, &subject)) {
-                        return Ok(Some(Message::new(receipt.position, subject, headers, payload)));
+                        return Ok(Some(Message::new(metadata.position, subject, headers, payload)));
                     }
                     skipped += 1;
-                    let sequence = receipt.position.sequence;
+                    let sequence = metadata.position.sequence;
                     if last.is_some_and(|last| sequence >= last || self.pending == 0 || skipped == MAX_SKIPPED) {
                         return Ok(None);
                     }
@@ -185,41 +186,45 @@ impl Cursor {
         }
         let began = Instant::now();
         loop {
-            match timeout(CHECK, self.inbox.responses.next()).await {
+            match timeout(RECONNECT_CHECK_INTERVAL, self.inbox.responses.next()).await {
                 Ok(response) => return response.ok_or_else(|| Refused::failed("the connection was closed")),
                 Err(_) if self.requests.connection.connects() != self.connects => {
                     return Err(Refused::failed(ConnectionLost));
                 }
-                Err(_) if began.elapsed() > EXPIRES + LATE => {
-                    return Err(Refused::failed("the consumer does not answer"));
+                Err(_) if began.elapsed() > PULL_TIMEOUT + RESPONSE_GRACE_PERIOD => {
+                    return Err(Refused::failed("the JetStream consumer does not respond"));
                 }
                 Err(_) => {}
             }
         }
     }
 
-    /// Removes the consumer. It would go by itself, but a stream may allow only a few at once.
+    /// Deletes the consumer. It would expire by itself, but a stream may limit the number of consumers.
     pub async fn close(self) {
         let Self { requests, name, inbox, .. } = self;
         drop(inbox);
-        let _ = timeout(LATE, requests.send::<Value>(&format!("CONSUMER.DELETE.{name}"), &Value::Null)).await;
+        let _ =
+            timeout(RESPONSE_GRACE_PERIOD, requests.send::<Value>(&format!("CONSUMER.DELETE.{name}"), &Value::Null))
+                .await;
     }
 }
 
-/// Fails unless a message is the consumer's with this number, and is not before the first wanted sequence.
-fn check(receipt: Receipt, number: u64, from: u64) -> Result<(), Refused> {
-    if receipt.number != number {
-        return Err(Refused::failed(format!("message {number} of the consumer got lost on its way")));
+/// Checks that a delivery has the consumer sequence `number`, and a stream sequence of at least `from`.
+fn check(metadata: DeliveryMetadata, number: u64, from: u64) -> Result<(), Refused> {
+    if metadata.number != number {
+        return Err(Refused::failed(format!("message {number} of the JetStream consumer was lost in transit")));
     }
-    // A replica of 2.9 that is behind begins at its own end, and sends all that it catches up.
-    if receipt.position.sequence < from {
+    // On nats-server 2.9, a lagging replica starts the consumer at its own last sequence, and delivers everything that
+    // it catches up on.
+    if metadata.position.sequence < from {
         return Err(Refused::failed("the consumer's replica is behind the stream's leader"));
     }
     Ok(())
 }
 
 impl<C> Requests<C> {
-    /// Reads the first message of a selection with a consumer. `None` proves nothing: the leader has to be asked.
+    /// Reads the first message of a selection through a consumer. `None` is inconclusive: the caller must ask the
+    /// leader.
     pub async fn peek(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         // One consumer for several filters would first send all the messages on other subjects.
         if selection.filters.len() > 1 {
@@ -240,7 +245,7 @@ impl<C> Requests<C> {
         Ok(found)
     }
 
-    /// Reads the first message of a selection. `None` is the leader's answer that there is none.
+    /// Reads the first message of a selection. `None` means that the leader has confirmed that there is none.
     pub async fn first(&self, selection: Selection<'_>) -> Result<Option<Message>, Refused> {
         self.earliest(selection, self.is_remote()).await
     }
@@ -251,13 +256,13 @@ mod tests {
     use super::*;
     use crate::StreamPosition;
 
-    /// A reader that took them would see its stream go back.
+    /// A reader that accepted old messages would conclude that the stream had been rolled back.
     #[test]
     fn old_messages_of_a_replica_that_catches_up_are_refused_and_so_is_one_after_a_lost_one() {
-        let first = |sequence| Receipt { position: StreamPosition::new(sequence, 1), number: 1, pending: 0 };
-        let refusal = |receipt, number| check(receipt, number, 100).err().map(|why| why.fault("read").summary());
+        let first = |sequence| DeliveryMetadata { position: StreamPosition::new(sequence, 1), number: 1, pending: 0 };
+        let refusal = |metadata, number| check(metadata, number, 100).err().map(|why| why.fault("read").summary());
         assert!(refusal(first(99), 1).is_some_and(|why| why.contains("replica is behind")));
         assert_eq!((refusal(first(100), 1), refusal(first(150), 1)), (None, None));
-        assert!(refusal(Receipt { number: 3, ..first(150) }, 2).is_some_and(|why| why.contains("message 2")));
+        assert!(refusal(DeliveryMetadata { number: 3, ..first(150) }, 2).is_some_and(|why| why.contains("message 2")));
     }
 }

@@ -19,7 +19,7 @@ pub use self::stored_head::StoredHead;
 pub use self::written_row::WrittenRow;
 use crate::{Message, PackedHeaders};
 
-/// A larger payload fills most of the buffer in which it has arrived.
+/// The largest payload that [`Event::detached`] copies. A larger one fills most of its receive buffer anyway.
 const LARGEST_COPY: usize = 32 << 10;
 
 /// An event of the stream.
@@ -44,7 +44,7 @@ pub struct Event {
     payload: Bytes,
     attempt: u32,
     is_last_attempt: bool,
-    /// It is set in an event that is shared already, which saves a copy.
+    /// The consumer's shutdown flag. A `OnceLock` can be set on an event that is already shared, which saves a copy.
     stopping: OnceLock<Arc<AtomicBool>>,
 }
 
@@ -75,7 +75,7 @@ impl Event {
         self.header(headers::AGGREGATE_TYPE)
     }
 
-    /// Returns which one the event is about, such as `42`.
+    /// Returns the id of the aggregate that the event is about, such as `42`.
     #[must_use]
     pub fn aggregate_id(&self) -> Option<Cow<'_, str>> {
         self.header(headers::AGGREGATE_ID)
@@ -165,10 +165,10 @@ impl Event {
     }
 }
 
-/// These methods are for the crates of waljet. They are hidden, because `waljet-consumer` gives this type to services.
+/// Methods for waljet's own crates. They are hidden because `waljet-consumer` exposes this type to services.
 #[doc(hidden)]
 impl Event {
-    /// Takes a message. One without an id gets the stream's name and its sequence.
+    /// Converts a stored message. If it has no `Nats-Msg-Id`, the event id is `<stream>:<sequence>`.
     #[must_use]
     pub fn new(message: Message, stream: &str) -> Self {
         let id = message.headers.get(headers::MSG_ID).map(|id| headers::decoded(id).into());
@@ -176,19 +176,19 @@ impl Event {
         Self::from_parts(id, message.subject, message.headers, message.payload)
     }
 
-    /// Takes an event whose id is known. The values of the headers are [encoded](headers::encoded).
+    /// Creates an event with a known id. The header values must be [encoded](headers::encoded).
     #[must_use]
     pub fn from_parts(id: Arc<str>, subject: String, headers: PackedHeaders, payload: Bytes) -> Self {
         Self { id, subject, headers, payload, attempt: 1, is_last_attempt: false, stopping: OnceLock::new() }
     }
 
-    /// Says which attempt of a consumer this is.
+    /// Sets the attempt number.
     #[must_use]
     pub fn with_attempt(self, attempt: u32) -> Self {
         Self { attempt, ..self }
     }
 
-    /// Says whether this attempt is the last one.
+    /// Sets whether this attempt is the last one.
     #[must_use]
     pub fn with_last_attempt(self, is_last_attempt: bool) -> Self {
         Self { is_last_attempt, ..self }
@@ -199,7 +199,8 @@ impl Event {
         self.stopping.get_or_init(|| stopping.clone());
     }
 
-    /// Copies a small payload. It is a part of the connection's buffer, all of which would stay in memory with it.
+    /// Copies a small payload out of the connection's receive buffer, so that the event does not keep the whole buffer
+    /// alive.
     #[must_use]
     pub fn detached(mut self) -> Self {
         if self.payload.len() <= LARGEST_COPY {
@@ -290,8 +291,8 @@ mod tests {
         assert_eq!(keys(&typed), ("order/42".into(), Some("/42".into())));
         assert_eq!(keys(&[]), ("outbox.order.created".into(), None));
         let [one, other] = ["1", "2"].map(|end| keys(&[("Aggregate-Id", &("x".repeat(5000) + end))]).0);
-        assert!(one != other && one.len() < 2 * key::LONGEST);
-        assert_eq!(EventKey::cut_off(&one), Some(&*format!("/{}", "x".repeat(key::LONGEST - 1))));
+        assert!(one != other && one.len() < 2 * key::MAX_KEY_LEN);
+        assert_eq!(EventKey::cut_off(&one), Some(&*format!("/{}", "x".repeat(key::MAX_KEY_LEN - 1))));
     }
 
     #[test]

@@ -1,47 +1,51 @@
-//! Whether the stream still has what was not read.
+//! Gap detection: checks that the stream has not lost any message that a reader has yet to read.
 //!
-//! A stream can lose messages: they expire, somebody purges or deletes it, or its server comes back from a backup. A
-//! reader gets no notice of this, and would continue after the gap.
+//! A stream can lose messages: they expire, someone purges or deletes the stream, or its server is restored from a
+//! backup. NATS does not notify readers, so they would silently continue after the gap.
 
 use crate::StreamPosition as Position;
 
-/// What the stream looks like.
+#[doc(hidden)]
+pub use crate::compat::gap::*;
+
+/// A snapshot of the stream's state, against which a reader's position is checked.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// When the stream was created. If it has replaced a lost stream, and continues its sequences, it is that one's time.
+    /// When the stream was created. A stream that replaces a lost one and continues its sequences reports the lost
+    /// stream's time.
     pub created: i64,
     /// The sequence of the first message that it still has.
     pub first: u64,
     /// The last message that it ever had.
     pub last: Position,
-    /// Ranges, with both ends, in which messages were removed behind an older one that stays.
+    /// Inclusive ranges in which messages were deleted from the middle of the stream.
     pub removed: Vec<(u64, u64)>,
-    /// A message for this reader. If one follows after those that were read, it is such a one.
+    /// The sequence of a message for this reader. If any unread message exists, this is one of them.
     pub unread: Option<u64>,
     /// The message at the sequence that was asked for, if the stream has one.
     pub message: Option<Position>,
 }
 
-/// Events may be missing.
+/// A gap: a reason why events may be missing (possible data loss).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gap {
     /// The stream was deleted and created again.
     Recreated,
     /// The stream ends before the consumer's position, or has another message there.
     WentBack,
-    /// These messages are gone. Some may have been for this consumer.
+    /// A range of messages was removed before it was read. Some of them may have been for this consumer.
     Expired {
-        /// The first one.
+        /// The first missing sequence.
         from: u64,
-        /// The last one.
+        /// The last missing sequence.
         to: u64,
     },
 }
 
 /// Checks that the stream still is the one that was read up to a position.
 pub fn same_stream(created: i64, position: Position, seen: &Seen) -> Result<(), Gap> {
-    // The message proves more than the creation time. Older servers change that time if the stream was edited, and a
-    // relay may have refilled a new stream.
+    // A matching message is stronger evidence than the creation time: older servers change that time when the stream is
+    // edited, and a relay may have refilled a new stream.
     let is_same = |message| position.is_same_message(message);
     let has_message = position.sequence > 0 && (seen.message.is_some_and(is_same) || is_same(seen.last));
     if seen.created != created && !has_message {
@@ -72,28 +76,29 @@ fn join(a: Option<(u64, u64)>, b: Option<(u64, u64)>) -> Option<(u64, u64)> {
     a.into_iter().chain(b).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
 }
 
-/// Watches that nothing disappears in front of the reader.
+/// Detects messages that disappear before the reader has read them.
 ///
-/// The reader gets only messages that match its subjects, so their sequences have holes. A hole is harmless if the
-/// stream still has all messages of it afterwards.
+/// The reader receives only messages that match its subjects, so it skips sequences. A skipped range, called a hole
+/// here, is harmless if the stream still has all of its messages afterwards: they must have had other subjects.
 #[derive(Debug)]
-pub struct Reading {
+pub struct GapDetector {
     read: u64,
-    /// Since the last check: the message before each hole, and the one after it.
+    /// The holes since the last check, each as the sequences of the messages before and after it.
     holes: Vec<(u64, u64)>,
-    /// Where the last check found that messages are gone, while nothing more was to come.
+    /// The read position at which the last check found missing messages while nothing was left to read. The next check
+    /// confirms the loss.
     idle_at: Option<u64>,
-    /// The first and the last message that were removed from a hole, until they are taken.
+    /// The first and last deleted sequence found in holes, until [`take_removed`](Self::take_removed) is called.
     removed: Option<(u64, u64)>,
 }
 
-impl Reading {
+impl GapDetector {
     /// Begins after a position.
     pub fn new(position: Position) -> Self {
         Self { read: position.sequence, holes: Vec::new(), idle_at: None, removed: None }
     }
 
-    /// Returns up to where everything was read.
+    /// Returns the sequence up to which everything was read.
     pub fn read(&self) -> u64 {
         self.read
     }
@@ -118,7 +123,8 @@ impl Reading {
         self.read = self.read.max(sequence);
     }
 
-    /// Checks only the holes up to `read`, which is what [`Reading::read`] was before the stream was asked.
+    /// Checks only the holes up to `read`, which is the value of [`GapDetector::read`] from before `seen` was
+    /// requested.
     ///
     /// # Errors
     ///
@@ -134,7 +140,8 @@ impl Reading {
         Ok(())
     }
 
-    /// Compares with what the stream looks like. `read` is what [`Reading::read`] was before it was asked.
+    /// Checks the reader's progress against `seen`. `read` is the value of [`GapDetector::read`] from before `seen` was
+    /// requested.
     ///
     /// Returns the stream's last message if there is nothing more to read up to it.
     ///
@@ -147,11 +154,11 @@ impl Reading {
             return Ok(None);
         }
         if let Err(gap) = nothing_gone(read, seen.first) {
-            // They may still be on their way to this reader. At the next check they have arrived.
+            // The messages may still be in flight to this reader. They will have arrived by the next check.
             return if self.idle_at.replace(read) == Some(read) { Err(gap) } else { Ok(None) };
         }
         if let Some(removed) = removed_between(read, seen.last.sequence + 1, seen) {
-            // These may be on their way, too.
+            // These may be in flight, too.
             if self.idle_at.replace(read) != Some(read) {
                 return Ok(None);
             }
@@ -202,49 +209,52 @@ mod tests {
 
     #[test]
     fn holes_are_harmless_as_long_as_nothing_is_gone() {
-        let mut reading = Reading::new(POSITION);
-        reading.received(110);
-        assert_eq!(reading.check(110, &seen(101, 120)), Ok(None));
+        let mut detector = GapDetector::new(POSITION);
+        detector.received(110);
+        assert_eq!(detector.check(110, &seen(101, 120)), Ok(None));
         // Older ones may go once they were read.
-        assert_eq!(reading.check(110, &seen(109, 120)), Ok(None));
-        reading.received(120);
-        assert_eq!(reading.check(120, &seen(115, 120)), Err(Gap::Expired { from: 111, to: 114 }));
+        assert_eq!(detector.check(110, &seen(109, 120)), Ok(None));
+        detector.received(120);
+        assert_eq!(detector.check(120, &seen(115, 120)), Err(Gap::Expired { from: 111, to: 114 }));
     }
 
     #[test]
     fn messages_for_others_can_expire_while_there_is_nothing_to_read() {
-        let mut reading = Reading::new(POSITION);
+        let mut detector = GapDetector::new(POSITION);
         let others = |first, last| Seen { unread: Some(90), ..seen(first, last) };
-        assert_eq!(reading.check(100, &others(50, 150)), Ok(Some(Position::new(150, 9))));
+        assert_eq!(detector.check(100, &others(50, 150)), Ok(Some(Position::new(150, 9))));
         assert_eq!(
-            reading.check(150, &others(140, 300)).map(|position| position.map(|position| position.sequence)),
+            detector.check(150, &others(140, 300)).map(|position| position.map(|position| position.sequence)),
             Ok(Some(300))
         );
         // These came and went between two checks.
-        assert_eq!(reading.check(300, &others(310, 320)), Ok(None));
-        assert_eq!(reading.check(300, &others(310, 320)), Err(Gap::Expired { from: 301, to: 309 }));
+        assert_eq!(detector.check(300, &others(310, 320)), Ok(None));
+        assert_eq!(detector.check(300, &others(310, 320)), Err(Gap::Expired { from: 301, to: 309 }));
     }
 
     #[test]
     fn a_check_covers_only_the_holes_that_were_there_before_the_stream_was_asked() {
-        let mut reading = Reading::new(POSITION);
+        let mut detector = GapDetector::new(POSITION);
         for sequence in [101, 103, 110, 120] {
-            reading.received(sequence);
+            detector.received(sequence);
         }
-        assert_eq!((reading.checked(), reading.read()), (101, 120));
+        assert_eq!((detector.checked(), detector.read()), (101, 120));
         let seen = Seen { removed: vec![(90, 102), (105, 112)], unread: None, ..seen(1, 120) };
-        assert_eq!(reading.check(110, &seen), Ok(None));
-        assert_eq!((reading.checked(), reading.take_removed(), reading.take_removed()), (110, Some((102, 109)), None));
-        assert_eq!(reading.check(120, &Seen { unread: Some(120), ..seen.clone() }), Ok(Some(seen.last)));
-        assert_eq!((reading.checked(), reading.take_removed()), (120, Some((111, 112))));
+        assert_eq!(detector.check(110, &seen), Ok(None));
+        assert_eq!(
+            (detector.checked(), detector.take_removed(), detector.take_removed()),
+            (110, Some((102, 109)), None)
+        );
+        assert_eq!(detector.check(120, &Seen { unread: Some(120), ..seen.clone() }), Ok(Some(seen.last)));
+        assert_eq!((detector.checked(), detector.take_removed()), (120, Some((111, 112))));
     }
 
     #[test]
     fn removed_messages_at_the_end_count_at_the_second_check() {
-        let mut reading = Reading::new(POSITION);
+        let mut detector = GapDetector::new(POSITION);
         let seen = Seen { removed: vec![(104, 105)], unread: None, ..seen(1, 105) };
-        assert_eq!((reading.check(100, &seen), reading.take_removed()), (Ok(None), None));
-        assert_eq!((reading.check(100, &seen), reading.take_removed()), (Ok(Some(seen.last)), Some((104, 105))));
+        assert_eq!((detector.check(100, &seen), detector.take_removed()), (Ok(None), None));
+        assert_eq!((detector.check(100, &seen), detector.take_removed()), (Ok(Some(seen.last)), Some((104, 105))));
     }
 
     #[test]

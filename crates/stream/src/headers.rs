@@ -1,4 +1,4 @@
-//! The header block of a stored message. A server stores any bytes there.
+//! Parses the header block of a stored message. The server does not validate it, so it may contain any bytes.
 
 /// Returns the names and values of a block in their order. Lines without a colon are left out.
 pub fn lines(block: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {

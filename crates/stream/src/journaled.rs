@@ -1,7 +1,8 @@
-//! Which position of a reader survives a restore of its database.
+//! Tracks the last position of a reader that remains valid after the database is restored from a backup.
 //!
-//! A reader is up to a second ahead of the journal. A stream that is filled from a restored database has the same
-//! events up to the journal's end, but the later ones can have other sequences. A position among those means nothing.
+//! A reader can be up to a second ahead of the journal. A stream that is refilled from a restored database has the same
+//! events up to the end of the journal, but later events may get different sequences. A position beyond the end of the
+//! journal is then meaningless.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,26 +13,27 @@ use waljet_fault::Fault;
 
 use crate::StreamPosition;
 
-/// With a shared NATS server, a journal that stands still for this long is not waited for. It may be turned off, and the
-/// messages after its end would expire in front of the position.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often a new position looks for the journal, which is usually a second behind, and the pause in between.
-const LOOKS: (u32, Duration) = (50, Duration::from_millis(100));
-/// The most positions that wait for the journal. A further one replaces the last.
-const MOST_WAITING: usize = 256;
+/// With an external NATS server, how long to wait for a stalled journal. The journal may be turned off, and the
+/// messages after its end would expire before the position reached them.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of polls and the poll interval with which a new position waits for the journal, which usually lags by a
+/// second.
+const JOURNAL_POLLS: (u32, Duration) = (50, Duration::from_millis(100));
+/// The maximum number of positions that wait for the journal. Beyond that, a new position replaces the newest one.
+const MAX_WAITING: usize = 256;
 
 /// How far the journal in a reader's database has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct JournalEnd {
-    /// Its last sequence.
+    /// The last sequence that the journal has recorded.
     pub sequence: u64,
     /// Whether the stream is in the built-in store of `waljet serve`, which each start fills from the journal.
     pub is_built_in: bool,
 }
 
 impl JournalEnd {
-    /// Waits some seconds until the sequences up to `last` would mean the same events in the next store of
-    /// `waljet serve`.
+    /// Waits, for up to a few seconds, until the journal covers sequence `last`. Only then does that sequence refer to
+    /// the same event after `waljet serve` has rebuilt its store.
     ///
     /// # Errors
     ///
@@ -40,8 +42,8 @@ impl JournalEnd {
     where
         F: Future<Output = Result<Option<Self>, Fault>>,
     {
-        let (looks, pause) = LOOKS;
-        for _ in 0..looks {
+        let (polls, pause) = JOURNAL_POLLS;
+        for _ in 0..polls {
             if read().await?.is_none_or(|end| !end.is_built_in || end.sequence >= last) {
                 break;
             }
@@ -56,15 +58,15 @@ impl JournalEnd {
 pub struct Journaled {
     position: StreamPosition,
     waiting: VecDeque<StreamPosition>,
-    /// The end for which positions have had to wait, and since when.
-    standstill: Option<(u64, Duration)>,
+    /// The journal end at which positions have been waiting, and since when.
+    stall: Option<(u64, Duration)>,
 }
 
 impl Journaled {
     /// Begins at a stored position.
     #[must_use]
     pub fn new(position: StreamPosition) -> Self {
-        Self { position, waiting: VecDeque::new(), standstill: None }
+        Self { position, waiting: VecDeque::new(), stall: None }
     }
 
     /// Returns the position.
@@ -73,21 +75,22 @@ impl Journaled {
         self.position
     }
 
-    /// Returns whether the reader has come further.
+    /// Returns whether the reader is ahead of this position.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Takes a position that the reader has reached.
+    /// Records a position that the reader has reached.
     pub fn reached(&mut self, position: StreamPosition) {
         if position.sequence > self.waiting.back().unwrap_or(&self.position).sequence {
-            self.waiting.truncate(MOST_WAITING - 1);
+            self.waiting.truncate(MAX_WAITING - 1);
             self.waiting.push_back(position);
         }
     }
 
-    /// Moves on as far as the journal allows, or to the reader if there is none. `now` counts from any fixed moment.
+    /// Advances as far as the journal allows, or to the reader's position if there is no journal. `now` is measured
+    /// from any fixed instant.
     pub fn advance(&mut self, end: Option<JournalEnd>, now: Duration) {
         let limit = end.map_or(u64::MAX, |end| self.limit(end, now));
         let covered = self.waiting.partition_point(|position| position.sequence <= limit);
@@ -96,8 +99,8 @@ impl Journaled {
 
     fn limit(&mut self, JournalEnd { sequence, is_built_in }: JournalEnd, now: Duration) -> u64 {
         let has_to_wait = self.waiting.back().is_some_and(|last| last.sequence > sequence);
-        self.standstill = self.standstill.filter(|(at, _)| *at == sequence).or(has_to_wait.then_some((sequence, now)));
-        let is_overdue = self.standstill.is_some_and(|(_, since)| now >= since + PATIENCE);
+        self.stall = self.stall.filter(|(at, _)| *at == sequence).or(has_to_wait.then_some((sequence, now)));
+        let is_overdue = self.stall.is_some_and(|(_, since)| now >= since + STALL_TIMEOUT);
         if is_overdue && !is_built_in { u64::MAX } else { sequence }
     }
 }

@@ -1,29 +1,30 @@
-//! Reads a NATS JetStream stream in order, and finds out what it has lost.
+//! Reads a NATS JetStream stream in order, and detects messages that the stream has lost.
 //!
-//! This crate is a part of `waljet-consumer` and of the program `waljet`. Services use `waljet-consumer`.
+//! This crate is part of `waljet-consumer` and of the `waljet` binary. Services should depend on `waljet-consumer`.
 //!
-//! A server has two ways to send a message, and each fails for some messages:
+//! There are two ways to get a message from a server, and each fails in some cases:
 //!
-//! | way | fails if |
+//! | method | fails if |
 //! | --- | --- |
 //! | a consumer ([`Cursor`]) | the account or the stream allows none; its replica is behind; a header is malformed |
-//! | a request to the leader | the answer, a third larger than the message, is too large for a leaf node's connection |
+//! | a request to the leader | the response, a third larger than the message, is too large for a leaf node connection |
 //!
-//! So a [`Broker`] reads with a consumer, and asks the leader when that brings nothing. Only the leader decides that
-//! nothing is left. Behind a leaf node, single messages come from a consumer, too.
+//! So a [`Broker`] reads through a consumer, and falls back to the leader when the consumer delivers nothing. Only the
+//! leader can confirm that no messages are left. Behind a leaf node, single messages also come from a consumer.
 //!
-//! The built-in store of `waljet serve` keeps only the newest messages. With an [`Archive`], a broker takes the older
-//! ones from PostgreSQL, and its readers see one stream.
+//! The *store* is the part of a stream that NATS holds. The built-in store of `waljet serve` is a cache that evicts
+//! older messages. With an [`Archive`], a broker reads those from PostgreSQL, so readers see one continuous stream.
 //!
-//! All readers see a message as an [`Event`], keep the order of its [`EventKey`], and put it into a database as a
-//! [`StoredHead`] and a payload. The [`reader`] gives a deliverer the events in pages, and a command any range.
+//! All readers see a message as an [`Event`], process the events of each [`EventKey`] in order, and save an event in a
+//! database as a [`StoredHead`] and a payload. The [`reader`] module provides pages of events for webhook delivery, and
+//! arbitrary ranges for CLI commands.
 
 #![forbid(unsafe_code)]
 
 mod absences;
-pub mod answer;
 mod archive;
 mod broker;
+mod compat;
 mod connection;
 mod copies;
 mod cursor;
@@ -35,15 +36,16 @@ mod journaled;
 mod message;
 mod note;
 mod packed;
-mod placed;
+mod progress;
 mod read_ahead;
 pub mod reader;
 mod records;
 mod refill;
 mod refused;
 mod requests;
+pub mod response;
 mod selection;
-mod trail;
+mod transform;
 
 pub use absences::{Absences, Journal};
 pub use archive::{Archive, Excerpt, Extent};
@@ -52,10 +54,13 @@ pub use copies::{Copies, note_copies};
 pub use cursor::{ConnectionLost, Cursor};
 pub use event::{Event, EventKey, StoredHead, WrittenRow};
 pub use journaled::{JournalEnd, Journaled};
-pub use message::{Message, Receipt, StreamPosition};
+pub use message::{DeliveryMetadata, Message, StreamPosition};
 pub use packed::PackedHeaders;
-pub use placed::places;
 pub use refill::RefillNote;
 pub use refused::{BROKER, Refused, Silence};
 pub use requests::{Requests, STREAM};
 pub use selection::{Part, Selection};
+pub use transform::stored_subjects;
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

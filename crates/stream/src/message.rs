@@ -1,4 +1,4 @@
-//! A stored message, and its place in the stream.
+//! A stored message, and its position in the stream.
 
 use bytes::Bytes;
 use waljet_event::Timestamp;
@@ -26,7 +26,8 @@ impl StreamPosition {
         Self { sequence, stored_at, fingerprint: 0 }
     }
 
-    /// Adds what the headers of the message say. `header` returns a value by its name.
+    /// Adds the original storage time and the fingerprint from the message's headers. `header` looks up a value by
+    /// name.
     #[must_use]
     pub fn with_headers<'a>(self, header: impl Fn(&str) -> Option<&'a str>) -> Self {
         let first_stored = header(FIRST_STORED).and_then(parse_commit_time);
@@ -51,8 +52,8 @@ impl StreamPosition {
 /// A catch-up gives an event another position, so it has another fingerprint even if it gets its old sequence by
 /// chance. The timeline is left out: after a failover, a slot sends the same event with the new one.
 fn fingerprint(sequence: u64, id: &str, position: &str) -> i64 {
-    let place = position.splitn(3, ':').last().unwrap_or_default();
-    let bytes = sequence.to_le_bytes().into_iter().chain(id.bytes()).chain(place.bytes());
+    let lsn_and_ordinal = position.splitn(3, ':').last().unwrap_or_default();
+    let bytes = sequence.to_le_bytes().into_iter().chain(id.bytes()).chain(lsn_and_ordinal.bytes());
     let hash =
         bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
     (hash >> 1).cast_signed().max(1)
@@ -61,18 +62,18 @@ fn fingerprint(sequence: u64, id: &str, position: &str) -> i64 {
 /// A message as the stream holds it.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
-    /// Where it is.
+    /// The message's position in the stream.
     pub position: StreamPosition,
     /// The subject under which it is stored.
     pub subject: String,
-    /// Its headers, as they were sent.
+    /// The headers, as they were sent.
     pub headers: PackedHeaders,
-    /// Its payload. It may be empty if only the headers were asked for.
+    /// The payload. It may be empty if only the headers were requested.
     pub payload: Bytes,
 }
 
 impl Message {
-    /// Takes a message at the sequence and the time that the server reports.
+    /// Creates a message from the sequence and time that the server `reported`.
     #[must_use]
     pub fn new(reported: StreamPosition, subject: String, headers: PackedHeaders, payload: Bytes) -> Self {
         Self { position: reported.with_headers(|name| headers.get(name)), subject, headers, payload }
@@ -87,25 +88,25 @@ impl Message {
         self.headers.bytes() + self.payload.len()
     }
 
-    /// Returns whether it only uses up the sequence of an event that a refill cannot bring back.
+    /// Returns whether the message is a filler: a placeholder for an event that a refill cannot restore.
     #[must_use]
     pub fn is_filler(&self) -> bool {
         self.position.fingerprint == 0 && self.headers.get(FILLER).is_some()
     }
 }
 
-/// What the reply subject of a delivered message says.
+/// The delivery metadata that JetStream encodes in the reply subject of a consumed message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Receipt {
-    /// Where the message is.
+pub struct DeliveryMetadata {
+    /// The message's position in the stream.
     pub position: StreamPosition,
-    /// How many messages the consumer has delivered, with this one.
+    /// The consumer sequence: how many messages the consumer has delivered, including this one.
     pub number: u64,
-    /// How many more its replica has.
+    /// How many more messages are pending on the consumer's replica.
     pub pending: u64,
 }
 
-impl Receipt {
+impl DeliveryMetadata {
     /// Parses `$JS.ACK.<stream>.<consumer>.<deliveries>.<sequence>.<number>.<time>.<pending>`. Domain and account may
     /// come before the stream, and then one more token at the end.
     #[must_use]
@@ -130,8 +131,11 @@ mod tests {
         let position = StreamPosition::new(7, micros("2026-11-18T11:06:40.123456789Z"));
         for (before, after) in [("", ""), ("_.hash.", ""), ("_.hash.", ".token")] {
             let reply = format!("$JS.ACK.{before}S.c.1.7.9.1795000000123456789.3{after}");
-            assert_eq!(Receipt::parse(reply.as_bytes()), Some(Receipt { position, number: 9, pending: 3 }));
+            assert_eq!(
+                DeliveryMetadata::parse(reply.as_bytes()),
+                Some(DeliveryMetadata { position, number: 9, pending: 3 })
+            );
         }
-        assert_eq!(Receipt::parse(b"$JS.ACK.S"), None);
+        assert_eq!(DeliveryMetadata::parse(b"$JS.ACK.S"), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Named notes in the `metadata` of a stream. A server before 2.10 has none, so they are in the `description` there.
+//! Reads and writes waljet's named notes in a stream's `metadata`. Servers before 2.10 have no metadata, so the notes
+//! go into the `description` there.
 
 use serde_json::{Value, json};
 
@@ -14,7 +15,8 @@ pub(crate) fn set(name: &str, text: Option<String>, settings: &mut Value, has_me
     let mut description = format!("{before}{}", rest.split_once(']').map_or("", |(_, after)| after));
     if let Some(metadata) = settings.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove(name);
-        // When a service creates its stream again, nats-server 2.10 takes an empty map for another setting than none.
+        // When a service declares its stream again, nats-server 2.10 treats empty metadata as different from no
+        // metadata.
         if metadata.is_empty()
             && let Some(all) = settings.as_object_mut()
         {

@@ -1,5 +1,5 @@
-//! The headers of a message in memory. A reader holds thousands of messages, and a string for each name and value would
-//! take three times the space, and twenty allocations.
+//! A compact in-memory representation of message headers. A reader holds thousands of messages, and a separate string
+//! for each name and value would take three times the memory, and twenty allocations.
 
 use std::fmt;
 
@@ -28,14 +28,14 @@ impl PackedHeaders {
     /// Returns the first value of a header.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
-        // As bytes, so that most names are passed over by their length, without a look at the text.
+        // Compare as bytes, so that most names are ruled out by their length alone.
         let has_name =
             |[from, to, _]: &&[u32; 3]| self.text.as_bytes().get(*from as usize..*to as usize) == Some(name.as_bytes());
         let &[_, value, end] = self.bounds.iter().find(has_name)?;
         self.text.get(value as usize..end as usize)
     }
 
-    /// Returns them as the server stores them, without the empty line at the end.
+    /// Returns the header block in wire format, without the final empty line.
     #[must_use]
     pub fn block(&self) -> String {
         let lines = self.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);

@@ -1,7 +1,7 @@
-//! Reads a stream for `waljet deliver`, which keeps its position itself, and for commands.
+//! Reads a stream for `waljet deliver`, which stores its own position, and for CLI commands.
 //!
-//! A [`Stream`] answers single questions. Its [`Pages`] follow the stream, wait at faults, and check that nothing is
-//! missing. Its [`Records`] are any range, and fail instead of waiting.
+//! [`Stream`] performs single lookups. [`Pages`] tails the stream, retries after failures, and detects gaps.
+//! [`Records`] reads any range, and returns errors instead of retrying.
 
 mod range;
 mod search;
@@ -20,7 +20,7 @@ pub use self::search::Access;
 use crate::absences::within;
 pub use crate::broker::Bounds;
 pub use crate::gap::Gap;
-use crate::gap::{Reading, Seen, can_begin, same_stream};
+use crate::gap::{GapDetector, Seen, can_begin, same_stream};
 pub use crate::records::{Absence, Absent, Record};
 use crate::refill::may_be_older_than;
 use crate::refused::BROKER;
@@ -28,30 +28,30 @@ pub use crate::selection::Detail;
 use crate::{Archive, Broker, Event, Message, Part, Refused};
 pub use crate::{Requests, StreamPosition as Position};
 
-/// The most messages of a page, and their bytes, as large as those of the stream are on average.
+/// The maximum messages and bytes per page. The bytes are estimated from the stream's average message size.
 const PAGE: u64 = 256;
 const PAGE_BYTES: u64 = 1 << 20;
-/// The pause after the stream could not be looked at.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// After so many looks at a hole, the log says that the reader waits.
-const LOOKS_UNTIL_WARNING: u64 = 6;
+/// The poll interval while the stream's state cannot be read, or while the reader waits at a hole.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of polls at a hole after which the reader logs a warning.
+const POLLS_UNTIL_WARNING: u64 = 6;
 
 /// How many microseconds the clock of the database may be ahead of the broker's.
 const CLOCKS_MAY_DIFFER: i64 = 3_600_000_000;
 
-/// Makes the fault of a command, from a failure to read the stream with this name.
+/// Converts a read error into a command's fault. The second argument is the stream's name.
 pub type Explain = fn(Refused, &str) -> Fault;
 
-/// Some subjects of a stream.
+/// A stream, restricted to some of its subjects.
 #[derive(Clone, Debug)]
 pub struct Stream {
     broker: Broker,
-    /// When it was created, in microseconds since 2000.
+    /// When the stream was created, in microseconds since 2000.
     pub created: i64,
-    /// What it had when it was [opened for a command](Self::observe), or last [measured](Self::measure).
+    /// The stream's bounds when it was [opened for a command](Self::observe), or last [measured](Self::measure).
     pub bounds: Bounds,
     explain: Explain,
-    /// The furthest message that was read. While the stream has it, all earlier sequences still have their events.
+    /// The high watermark of reading. As long as the stream has this message, no earlier sequence has been reused.
     furthest: Arc<Mutex<Position>>,
     /// The replays whose copies are wanted.
     replays: Arc<[String]>,
@@ -59,16 +59,16 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Finds a stream.
+    /// Opens the stream `name`.
     ///
     /// # Errors
     ///
-    /// There is none, or it cannot be read by position.
+    /// The stream does not exist, or its settings do not allow reading by position.
     pub async fn open<C>(requests: Requests<C>, name: &str, subjects: impl Into<SubjectSpace>) -> Result<Self, Fault> {
         Self::inspecting(Broker::find(requests, Some(name.to_owned()), subjects.into().filters().to_vec()).await?).await
     }
 
-    /// Takes the stream of an archive, without a connection to NATS. It ends where the archive does.
+    /// Opens the stream of an archive, without a NATS connection. The stream ends where the archive ends.
     ///
     /// # Errors
     ///
@@ -78,51 +78,52 @@ impl Stream {
     }
 
     pub(crate) async fn inspecting(broker: Broker) -> Result<Self, Fault> {
-        let created = broker.inspect(Position::default()).await.map_err(not_seen)?.created;
+        let created = broker.inspect(Position::default()).await.map_err(state_fault)?.created;
         Ok(Self::of(broker, created))
     }
 
-    /// Takes the stream of a broker, which was created at this time.
+    /// Wraps a broker whose stream was created at the time `created`.
     #[must_use]
     pub fn of(broker: Broker, created: i64) -> Self {
         let (bounds, furthest, replays) = Default::default();
-        let explain: Explain = |refused, _| not_seen(refused);
+        let explain: Explain = |refused, _| state_fault(refused);
         Self { broker, created, bounds, explain, furthest, replays, waits_at_holes: false }
     }
 
-    /// Makes it the stream of a reader that must miss no event, and no copy of these replays. Such a reader passes an
-    /// empty sequence only when the journal says that its event does not come back.
+    /// Configures a reader that must miss no event, and no copy of `replays`. It waits at a hole (a message that NATS
+    /// has lost), and skips an empty sequence only if the journal says that the event will not be restored.
     #[must_use]
     pub fn waiting_at_holes(self, replays: &[String]) -> Self {
         Self { broker: self.broker.for_reader(replays), replays: replays.into(), waits_at_holes: true, ..self }
     }
 
-    /// Returns what is missing after a position in the stream that was created at this time.
+    /// Returns the gap after `position`, if there is one. `created` is the creation time of the stream that the
+    /// position belongs to.
     pub async fn gap(&self, created: i64, position: Position) -> Result<Option<Gap>, Fault> {
-        Ok(can_begin(created, position, &self.broker.inspect_to_begin(position).await.map_err(not_seen)?).err())
+        Ok(can_begin(created, position, &self.broker.inspect_to_begin(position).await.map_err(state_fault)?).err())
     }
 
     /// Returns a position with the fingerprint of its message, if the stream has that message.
     pub async fn identified(&self, position: Position) -> Result<Position, Fault> {
-        let message = self.broker.inspect(position).await.map_err(not_seen)?.message;
+        let message = self.broker.inspect(position).await.map_err(state_fault)?.message;
         Ok(message.filter(|message| message.is_same_message(position)).unwrap_or(position))
     }
 
     /// Returns the position after which the stream has the messages that were stored after a time.
     pub async fn position_at(&self, stored_at: i64) -> Result<Position, Fault> {
-        let found = self.broker.position_at(Position::new(0, stored_at)).await.map_err(not_seen)?;
-        let first = self.broker.inspect(Position::default()).await.map_err(not_seen)?.first;
+        let found = self.broker.position_at(Position::new(0, stored_at)).await.map_err(state_fault)?;
+        let first = self.broker.inspect(Position::default()).await.map_err(state_fault)?.first;
         Ok(if found.sequence < first { Position::new(first - 1, stored_at) } else { found })
     }
 
     /// Returns the position of the last message that the stream ever had.
     pub async fn last(&self) -> Result<Position, Fault> {
-        Ok(self.broker.inspect(Position::default()).await.map_err(not_seen)?.last)
+        Ok(self.broker.inspect(Position::default()).await.map_err(state_fault)?.last)
     }
 
     /// Returns the sequences that are kept.
     pub async fn sequences(&self) -> Result<Range<u64>, Fault> {
-        self.broker.sequences().await.map_err(not_seen)
+        self.broker.sequences().await.map_err(state_fault)
     }
 
     /// Reads one event. `None` if the stream does not have it any more.
@@ -135,7 +136,7 @@ impl Stream {
         let furthest = *self.furthest.lock().unwrap_or_else(PoisonError::into_inner);
         if found.is_none() && (self.broker.can_be_refilled() || furthest.sequence >= position.sequence) {
             // A refill changes the time of a message. And a message that is missing may be about to come back.
-            let seen = self.broker.inspect(furthest).await.map_err(not_seen)?;
+            let seen = self.broker.inspect(furthest).await.map_err(state_fault)?;
             if same_stream(self.created, furthest, &seen).is_ok() {
                 let latest = position.stored_at.saturating_add(CLOCKS_MAY_DIFFER);
                 found = self.whole(position.sequence).await?.filter(|found| may_be_older_than(found, latest));
@@ -143,17 +144,17 @@ impl Stream {
         }
         if found.is_none() {
             let only = (position.sequence, position.sequence);
-            let awaited = Box::pin(self.first_awaited(only, &[only])).await.map_err(not_seen)?;
+            let awaited = Box::pin(self.first_awaited(only, &[only])).await.map_err(state_fault)?;
             // The sequence may also have another event by now.
             if awaited.is_some() && self.whole(position.sequence).await?.is_none() {
-                return Err(Refused::failed(is_awaited(position.sequence)).fault("read a message"));
+                return Err(Refused::failed(missing_message_fault(position.sequence)).fault("read a message"));
             }
         }
         Ok(found.map(|found| Event::new(found, &self.broker.stream)))
     }
 
-    /// Returns a sequence of a range for whose event the reader has to wait. `empty` are its parts that are known to
-    /// have no message at all.
+    /// Returns a sequence in `range` whose event may be restored, so that the reader must wait for it. `empty` lists
+    /// the parts of the range that are known to have no message.
     async fn first_awaited(&self, range: (u64, u64), empty: &[(u64, u64)]) -> Result<Option<u64>, Refused> {
         if !self.waits_at_holes {
             return Ok(None);
@@ -173,7 +174,7 @@ impl Stream {
         Ok(self.whole(sequence).await?.map(|found| Event::new(found, &self.broker.stream)))
     }
 
-    /// Returns its name.
+    /// Returns the stream's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.broker.stream
@@ -187,28 +188,28 @@ impl Stream {
         self.broker.message(sequence, Part::Whole).await.map_err(|refused| refused.fault("read a message"))
     }
 
-    /// Returns why a reader of this stream is stuck, if one is.
+    /// Returns why a reader of this stream is blocked, if any is.
     #[must_use]
     pub fn obstacle(&self) -> Option<Arc<String>> {
         self.broker.obstacle()
     }
 
-    /// Begins to read after a position, and up to `ahead` pages in advance. When nothing arrives for `idle`, the stream
-    /// is looked at.
+    /// Starts reading after a position, and prefetches up to `ahead` pages. Whenever nothing arrives for `idle`, the
+    /// reader checks the stream for gaps.
     pub async fn pages(&self, after: Position, ahead: usize, idle: Duration) -> Pages {
         let size = (PAGE_BYTES / self.broker.average_size().await.unwrap_or(1)).clamp(2, PAGE) as usize;
         let (sender, messages) = mpsc::channel(ahead * size);
         let stream = self.broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream));
         let broker = self.broker.for_reader(&self.replays);
-        // It ends when nobody takes its messages any more.
+        // The task ends when the receiver is dropped.
         tokio::spawn(broker.clone().read(self.created, known(after), after.sequence, sender, convert));
         self.note_read(after);
         Pages {
             stream: Self { broker, ..self.clone() },
             messages,
             size,
-            reading: Reading::new(after),
+            detector: GapDetector::new(after),
             last: after,
             idle,
             after_gap: None,
@@ -217,18 +218,19 @@ impl Stream {
     }
 }
 
-/// Returns a position if its message is known. One that is only a sequence cannot prove anything about the stream.
+/// Returns `position` if it identifies a message, and otherwise the start of the stream. A bare sequence cannot show
+/// whether the stream was replaced.
 fn known(position: Position) -> Position {
     if position.stored_at == 0 { Position::default() } else { position }
 }
 
-fn is_awaited(sequence: u64) -> Fault {
+fn missing_message_fault(sequence: u64) -> Fault {
     Fault::new(BROKER, format!("the stream lacks message {sequence}, which the relay may store again"))
-        .hint(hint!("{} says what it needs", hint::command("status")))
+        .hint(hint!("{} shows what the relay needs to restore it", hint::command("status")))
 }
 
-fn not_seen(refused: Refused) -> Fault {
-    refused.fault("look at the stream")
+fn state_fault(refused: Refused) -> Fault {
+    refused.fault("read the state of the stream")
 }
 
 /// All events between two positions.
@@ -250,10 +252,10 @@ pub struct Pages {
     stream: Stream,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
     size: usize,
-    reading: Reading,
+    detector: GapDetector,
     last: Position,
     idle: Duration,
-    /// What has arrived together with the news that older messages have expired.
+    /// A page that arrived together with a gap of expired messages. It is returned by the next call.
     after_gap: Option<Page>,
     expired_to: u64,
 }
@@ -263,8 +265,8 @@ impl Pages {
     ///
     /// # Errors
     ///
-    /// Events may be missing. After messages that have expired, the next pages can be read: in a stream that is at its
-    /// limit, a new reader would always come too late.
+    /// Events may be missing. Reading can continue after [`Gap::Expired`]: on a stream that is at its limit, a new
+    /// reader would always start too late.
     ///
     /// # Cancel safety
     ///
@@ -279,35 +281,35 @@ impl Pages {
             // If the time is over, nothing has arrived.
             let _ = timeout(self.idle, self.messages.recv_many(&mut arrived, size)).await;
             let mut events: Vec<_> = arrived.into_iter().collect::<Result<_, _>>()?;
-            // They were on their way when they expired.
+            // Drop events that were in flight when their expiry was reported.
             events.retain(|(position, _)| position.sequence > self.expired_to);
             for (position, _) in &events {
                 if position.sequence <= self.last.sequence {
                     return Err(Gap::WentBack);
                 }
-                self.reading.received(position.sequence);
+                self.detector.received(position.sequence);
                 self.last = *position;
             }
             let mut removed = None;
             if events.is_empty() || self.last.sequence - after > events.len() as u64 {
-                let seen = self.look().await?;
-                let looked = self.move_on(&seen);
-                removed = self.reading.take_removed();
-                let missed = if let Err(Gap::Expired { from, .. }) = looked {
+                let seen = self.poll_state().await?;
+                let checked = self.advance(&seen);
+                removed = self.detector.take_removed();
+                let missed = if let Err(Gap::Expired { from, .. }) = checked {
                     Some((from, self.last.sequence.max(seen.first - 1)))
                 } else {
                     removed
                 };
                 if let Some(missed) = missed
-                    && Box::pin(self.comes_back(missed, &seen)).await?
+                    && Box::pin(self.wait_for_restore(missed, &seen)).await?
                 {
                     *self = self.stream.pages(start, self.messages.max_capacity() / self.size, self.idle).await;
                     continue;
                 }
-                if let Err(Gap::Expired { to, .. }) = looked {
+                if let Err(Gap::Expired { to, .. }) = checked {
                     events.retain(|(position, _)| position.sequence > to);
                     self.last = self.last.max(Position::new(to, 0));
-                    (self.reading, self.expired_to) = (Reading::new(self.last), to);
+                    (self.detector, self.expired_to) = (GapDetector::new(self.last), to);
                     self.after_gap = (!events.is_empty()).then(|| Page {
                         after: to,
                         events: std::mem::take(&mut events),
@@ -315,7 +317,7 @@ impl Pages {
                         removed: None,
                     });
                 }
-                looked?;
+                checked?;
             }
             if self.last.sequence > after {
                 self.stream.note_read(self.last);
@@ -324,29 +326,31 @@ impl Pages {
         }
     }
 
-    /// Asks until the stream says what it has, and checks that it is still the same one.
-    async fn look(&self) -> Result<Seen, Gap> {
+    /// Polls until the stream's state can be read, and checks that the stream was not replaced.
+    async fn poll_state(&self) -> Result<Seen, Gap> {
         let (broker, mut obstacle) = (&self.stream.broker, None);
         let seen = loop {
-            match Box::pin(broker.inspect_ahead(known(self.last), self.reading.checked(), self.reading.read())).await {
+            match Box::pin(broker.inspect_ahead(known(self.last), self.detector.checked(), self.detector.read())).await
+            {
                 Ok(seen) => break seen,
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
-                Err(refused) => drop(obstacle.replace(broker.report(not_seen(refused).summary()))),
+                Err(refused) => drop(obstacle.replace(broker.report(state_fault(refused).summary()))),
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         };
         same_stream(self.stream.created, known(self.last), &seen).map(|()| seen)
     }
 
-    /// Checks that the messages that did not arrive have other subjects, and moves on over those at the end.
-    fn move_on(&mut self, seen: &Seen) -> Result<(), Gap> {
-        let end = self.reading.check(self.reading.read(), seen)?;
+    /// Checks that the skipped messages have other subjects, and advances past those at the end of the stream.
+    fn advance(&mut self, seen: &Seen) -> Result<(), Gap> {
+        let end = self.detector.check(self.detector.read(), seen)?;
         self.last = end.filter(|end| end.sequence > self.last.sequence).unwrap_or(self.last);
         Ok(())
     }
 
-    /// Waits until the stream has a missed message of this range again, or until none of them can come back.
-    async fn comes_back(&self, (from, to): (u64, u64), seen: &Seen) -> Result<bool, Gap> {
+    /// Waits until a missed message in `from..=to` is restored (`true`), or until none of them can be restored
+    /// (`false`).
+    async fn wait_for_restore(&self, (from, to): (u64, u64), seen: &Seen) -> Result<bool, Gap> {
         let singles = seen.removed.iter().copied().filter(|(first, last)| first == last && (from..=to).contains(first));
         let mut empty: Vec<_> = [(from, seen.first - 1)].into_iter().chain(singles).collect();
         let (broker, mut obstacle, mut waited) = (&self.stream.broker, None, 0_u64);
@@ -357,23 +361,23 @@ impl Pages {
                 Ok(Some(sequence)) => {
                     // After a repair, the journal no longer has it among its holes.
                     empty.extend((!empty.contains(&(sequence, sequence))).then_some((sequence, sequence)));
-                    is_awaited(sequence)
+                    missing_message_fault(sequence)
                 }
                 Err(Refused::NotFound) => return Err(Gap::Recreated),
-                Err(refused) => not_seen(refused),
+                Err(refused) => state_fault(refused),
             };
             // The relay notes a deletion within seconds.
             waited += 1;
-            if waited == LOOKS_UNTIL_WARNING {
+            if waited == POLLS_UNTIL_WARNING {
                 tracing::warn!(
                     stream = broker.stream,
                     error = fault.summary(),
                     hint = fault.printed_hint().map(display),
-                    "waiting at a hole in the stream"
+                    "waiting for the relay to restore a message that is missing from the stream"
                 );
             }
             obstacle.replace(broker.report(fault.summary()));
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -1,23 +1,24 @@
-//! The one loop that reads a stream in order, for consumers, targets and commands.
+//! The state machine that reads a stream in order, shared by consumers, webhook targets and CLI commands.
 //!
-//! It reads in rounds: first what the store has evicted, then as far as one consumer gets, and then some messages from
-//! the leader. A store passes over evicted messages without a word. So with an archive it reads all subjects, and a jump
-//! in the sequences shows when it has fallen behind again.
+//! It reads in rounds: first the evicted messages from the archive, then as far as one JetStream consumer gets, and
+//! then some messages directly from the leader. NATS skips evicted messages silently. So with an archive, the reader
+//! subscribes to all subjects, and a jump in the sequences shows that it has fallen behind the store again.
 
 use std::collections::VecDeque;
 
 use futures_util::future::try_join_all;
 use waljet_event::filter::covers;
 
-use crate::broker::Evicted;
+use crate::broker::EvictedReader;
 use crate::selection::Detail;
 use crate::{Broker, Cursor, Message, Part, Refused};
 
-/// The most bytes that are asked for at once.
+/// The maximum number of bytes that are asked for at once.
 pub(crate) const BATCH_BYTES: u64 = 2 << 20;
-/// The most messages that are requested singly before a consumer is tried again.
+/// The maximum number of messages that are requested singly before a consumer is tried again.
 const SINGLY: u64 = 500;
-/// The same after a request for a consumer has had no answer, which takes seconds.
+/// Replaces `SINGLY` after a request to create a consumer has timed out, because each further attempt would take
+/// seconds.
 const SINGLY_AFTER_SILENCE: u64 = 50_000;
 
 /// What a stream has at its next sequences.
@@ -32,106 +33,112 @@ pub enum Record {
 /// Sequences whose events cannot be read. Their subjects are unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Absent {
-    /// The first one.
+    /// The first sequence of the range.
     pub from: u64,
-    /// The last one.
+    /// The last sequence of the range.
     pub to: u64,
-    /// Why.
+    /// Why the events cannot be read.
     pub reason: Absence,
 }
 
-/// Why events cannot be read. A message that was deleted from the middle of a stream is passed over instead: to a reader
-/// with a filter, NATS shows no difference to one with another subject.
+/// Why events cannot be read. A message that was deleted from the middle of a stream is skipped without a report: a
+/// filtered reader cannot tell it from a message with another subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Absence {
-    /// They are before the first kept event.
+    /// The events precede the first retained event.
     Expired,
     /// The store has evicted them, and the outbox no longer has their rows.
     RowsGone,
 }
 
-/// What a step has brought.
-pub(crate) enum Step {
+/// The result of one step of a [`OrderedReader`].
+pub(crate) enum ReadStep {
     Record(Record),
-    /// Nothing for the reader, though it may have moved on.
+    /// No record, although the reader's position may have advanced.
     Nothing,
     /// A new consumer has nothing to send, and the leader agrees.
     CaughtUp,
-    /// The consumer is of no more use, and has to be closed. Its server may have been restored meanwhile.
+    /// The consumer is unusable, and must be closed. Its server may have been restored from a backup meanwhile.
     Interrupted,
     /// The next step begins another round.
     RoundEnded,
 }
 
 #[derive(Debug)]
-enum Source {
+enum ReadSource {
     Undecided,
-    Archive(Evicted),
+    Archive(EvictedReader),
     Consumer,
-    /// For this number of messages.
+    /// Direct requests to the leader, for this many more messages.
     Leader(u64),
 }
 
-/// How a [`Reader`] reads.
+/// How a [`OrderedReader`] reads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct ReadPlan {
     /// The last sequence; `None` to wait for new messages.
     pub(crate) last: Option<u64>,
     pub(crate) detail: Detail,
-    /// The most messages that are on their way from a consumer.
+    /// The maximum number of messages that are in flight from a consumer.
     pub(crate) batch: u64,
-    /// The most requests to the leader at the same time.
+    /// The maximum number of requests to the leader at the same time.
     pub(crate) at_once: u64,
 }
 
-/// Decides where the next message comes from. Its owner decides what a fault or a replaced stream means.
+/// Reads from the archive, a consumer or the leader, whichever has the next message. The caller handles failures and a
+/// replaced stream.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub(crate) struct OrderedReader {
     pub(crate) broker: Broker,
     /// All sequences up to this one were returned, or have nothing for the reader.
     pub(crate) after: u64,
-    pub(crate) plan: Plan,
+    pub(crate) plan: ReadPlan,
     /// The filters of the reader, if the broker reads all subjects.
     filters: Option<Vec<String>>,
-    source: Source,
+    source: ReadSource,
     /// What has come from the archive or the leader, and was not yet returned.
     ready: VecDeque<Record>,
     cursor: Option<Cursor>,
     /// Whether the leader has a message that the consumer has not sent.
     is_behind: bool,
-    /// How many messages are requested singly after the consumer has failed. It grows while consumers bring nothing.
+    /// How many messages are requested from the leader after a consumer has failed. It doubles while consumers deliver
+    /// nothing.
     singly: u64,
 }
 
-impl Reader {
-    pub(crate) fn new(mut broker: Broker, after: u64, plan: Plan) -> Self {
+impl OrderedReader {
+    pub(crate) fn new(mut broker: Broker, after: u64, plan: ReadPlan) -> Self {
         let filters = broker.has_archive().then(|| std::mem::replace(&mut broker.subjects, vec![">".to_owned()]));
         // A range with at most one message needs no consumer.
-        let source = if plan.last.is_some() { Source::Leader(1) } else { Source::Undecided };
+        let source = if plan.last.is_some() { ReadSource::Leader(1) } else { ReadSource::Undecided };
         Self { broker, after, plan, filters, source, ready: VecDeque::new(), cursor: None, is_behind: false, singly: 1 }
     }
 
-    /// Reads on. After a fault, it can be called again.
+    /// Performs the next read. It can be called again after an error.
     ///
     /// # Cancel safety
     ///
     /// After a cancelled call, it can only be closed.
-    pub(crate) async fn step(&mut self) -> Result<Step, Refused> {
+    pub(crate) async fn step(&mut self) -> Result<ReadStep, Refused> {
         if let Some(record) = self.ready.pop_front() {
             return Ok(self.pass(record));
         }
-        match std::mem::replace(&mut self.source, Source::Undecided) {
-            Source::Undecided => Box::pin(self.begin_round()).await,
-            Source::Archive(evicted) => Box::pin(self.read_archive(evicted)).await,
-            Source::Leader(left) => Box::pin(self.ask_leader(left)).await,
-            Source::Consumer => {
+        match std::mem::replace(&mut self.source, ReadSource::Undecided) {
+            ReadSource::Undecided => Box::pin(self.begin_round()).await,
+            ReadSource::Archive(evicted) => Box::pin(self.read_archive(evicted)).await,
+            ReadSource::Leader(left) => Box::pin(self.ask_leader(left)).await,
+            ReadSource::Consumer => {
                 let step = self.consume().await.unwrap_or_else(|refused| {
                     tracing::debug!(error = refused.fault("read with a consumer").summary(), "asking the leader");
-                    Step::Interrupted
+                    ReadStep::Interrupted
                 });
-                self.source = if let Step::Interrupted = step { Source::Leader(self.singly) } else { Source::Consumer };
+                self.source = if let ReadStep::Interrupted = step {
+                    ReadSource::Leader(self.singly)
+                } else {
+                    ReadSource::Consumer
+                };
                 Ok(step)
             }
         }
@@ -152,13 +159,13 @@ impl Reader {
         self.plan.last.unwrap_or(u64::MAX)
     }
 
-    async fn begin_round(&mut self) -> Result<Step, Refused> {
+    async fn begin_round(&mut self) -> Result<ReadStep, Refused> {
         let from = self.after + 1;
         if let Some(evicted) = self.broker.evicted_after(self.after).await? {
             let to = evicted.reached().min(self.last());
             self.ready.extend((from <= to).then_some(Record::Absent(Absent { from, to, reason: Absence::Expired })));
-            self.source = Source::Archive(evicted);
-            return Ok(Step::Nothing);
+            self.source = ReadSource::Archive(evicted);
+            return Ok(ReadStep::Nothing);
         }
         let (start, found_nothing) = self.skip_other_subjects(from).await?;
         match self.broker.cursor(start, self.plan.detail.part(), self.plan.batch.min(self.last() - self.after)).await {
@@ -167,17 +174,17 @@ impl Reader {
                     cursor.limit_bytes(BATCH_BYTES);
                 }
                 let is_empty = cursor.pending() == 0;
-                (self.cursor, self.source, self.is_behind) = (Some(cursor), Source::Consumer, false);
+                (self.cursor, self.source, self.is_behind) = (Some(cursor), ReadSource::Consumer, false);
                 if found_nothing || is_empty && matches!(self.broker.first(from, Part::Headers).await, Ok(None)) {
-                    return Ok(Step::CaughtUp);
+                    return Ok(ReadStep::CaughtUp);
                 }
             }
-            Err(Refused::Answered(..)) => self.source = Source::Leader(SINGLY),
+            Err(Refused::Answered(..)) => self.source = ReadSource::Leader(SINGLY),
             // A user who only looks for events need not have the permission for consumers.
-            Err(_) if self.plan.last.is_some() => self.source = Source::Leader(SINGLY_AFTER_SILENCE),
+            Err(_) if self.plan.last.is_some() => self.source = ReadSource::Leader(SINGLY_AFTER_SILENCE),
             Err(refused) => return Err(refused),
         }
-        Ok(Step::Nothing)
+        Ok(ReadStep::Nothing)
     }
 
     /// Returns where a new consumer starts, and whether the leader has said that there is no wanted message yet.
@@ -194,17 +201,17 @@ impl Reader {
         Ok(first.map_or((from.max(end), true), |message| (message.position.sequence, false)))
     }
 
-    async fn read_archive(&mut self, mut evicted: Evicted) -> Result<Step, Refused> {
+    async fn read_archive(&mut self, mut evicted: EvictedReader) -> Result<ReadStep, Refused> {
         if self.after < evicted.reached() {
-            (self.after, self.source) = (evicted.reached(), Source::Archive(evicted));
-            return Ok(Step::Nothing);
+            (self.after, self.source) = (evicted.reached(), ReadSource::Archive(evicted));
+            return Ok(ReadStep::Nothing);
         }
         let (detail, up_to) = match self.broker.only_ids_to {
             last if self.after < last => (Detail::Ids, last),
             _ => (self.plan.detail, self.last()),
         };
         if let Some(excerpt) = evicted.next(detail, up_to).await? {
-            // The archive also passes without a word over what has expired since the round began.
+            // The archive also silently skips whatever has expired since the round began.
             let first = excerpt.messages.first().map_or(excerpt.last + 1, |message| message.position.sequence);
             let (from, first) = (self.after + 1, excerpt.lost.first().map_or(first, |(lost, _)| first.min(*lost)));
             if from < first {
@@ -219,65 +226,66 @@ impl Reader {
             self.ready.extend(excerpt.messages.into_iter().map(Record::Message));
             self.ready.extend(excerpt.lost.into_iter().map(absent));
             self.ready.make_contiguous().sort_by_key(Record::last);
-            self.source = Source::Archive(evicted);
+            self.source = ReadSource::Archive(evicted);
         }
-        Ok(Step::Nothing)
+        Ok(ReadStep::Nothing)
     }
 
-    async fn consume(&mut self) -> Result<Step, Refused> {
+    async fn consume(&mut self) -> Result<ReadStep, Refused> {
         // The consumer's replica may be behind, so only the leader says that a range has no more messages.
         let is_of_use = |cursor: &&mut Cursor| self.plan.last.is_none() || cursor.pending() > 0;
-        let Some(cursor) = self.cursor.as_mut().filter(is_of_use) else { return Ok(Step::Interrupted) };
+        let Some(cursor) = self.cursor.as_mut().filter(is_of_use) else { return Ok(ReadStep::Interrupted) };
         let message = cursor.next_wanted(self.plan.last).await?;
         let is_next = message.as_ref().is_some_and(|message| message.position.sequence == self.after + 1);
         if !is_next && self.is_next_evicted().await? {
-            return Ok(Step::Interrupted);
+            return Ok(ReadStep::Interrupted);
         }
         if let Some(message) = message {
             (self.singly, self.is_behind) = (1, false);
             return Ok(self.pass(Record::Message(message)));
         }
         if self.is_behind || self.plan.last.is_some() {
-            return Err(Refused::failed("it does not send the messages that the leader has"));
+            return Err(Refused::failed("the consumer does not deliver messages that the stream's leader has"));
         }
         self.is_behind = self.broker.first(self.after + 1, Part::Headers).await?.is_some();
-        Ok(Step::Nothing)
+        Ok(ReadStep::Nothing)
     }
 
-    async fn ask_leader(&mut self, left: u64) -> Result<Step, Refused> {
+    async fn ask_leader(&mut self, left: u64) -> Result<ReadStep, Refused> {
         let count = left.min(self.plan.at_once).min(self.last() - self.after);
-        let answers = try_join_all((1..=count).map(|n| self.broker.first(self.after + n, self.plan.detail.part())));
-        let mut found: Vec<Message> = answers.await?.into_iter().map_while(|answer| answer).collect();
+        let responses = try_join_all((1..=count).map(|n| self.broker.first(self.after + n, self.plan.detail.part())));
+        let mut found: Vec<Message> = responses.await?.into_iter().map_while(|response| response).collect();
         // The requests for empty sequences have all found the next message.
         found.dedup_by(|next, before| next.position.sequence <= before.position.sequence);
         let are_next = found.last().is_some_and(|last| last.position.sequence == self.after + found.len() as u64);
         if count > 0 && (are_next || !self.is_next_evicted().await?) {
             if !found.is_empty() {
                 self.ready.extend(found.into_iter().map(Record::Message));
-                self.source = Source::Leader(left - count);
-                return Ok(Step::Nothing);
+                self.source = ReadSource::Leader(left - count);
+                return Ok(ReadStep::Nothing);
             }
             self.after = self.plan.last.unwrap_or(self.after);
         }
         self.singly = (self.singly * 2).min(SINGLY);
-        Ok(Step::RoundEnded)
+        Ok(ReadStep::RoundEnded)
     }
 
     async fn is_next_evicted(&self) -> Result<bool, Refused> {
         Ok(self.broker.evicted_after(self.after).await?.is_some())
     }
 
-    fn pass(&mut self, record: Record) -> Step {
+    fn pass(&mut self, record: Record) -> ReadStep {
         self.after = record.last().min(self.last());
         match record {
             Record::Message(message) if message.position.sequence > self.after || !self.wants(&message) => {
-                Step::Nothing
+                ReadStep::Nothing
             }
-            record => Step::Record(record),
+            record => ReadStep::Record(record),
         }
     }
 
-    /// For a reader, a filler is a hole like that of any deleted message. The subject is empty if only the id was read.
+    /// Returns whether to return `message`. Fillers are skipped like deleted messages. The subject is empty if only the
+    /// id was read.
     fn wants(&self, message: &Message) -> bool {
         let has_filter = |filters: &Vec<String>| filters.iter().any(|filter| covers(filter, &message.subject));
         !message.is_filler() && (message.subject.is_empty() || self.filters.as_ref().is_none_or(has_filter))

@@ -1,7 +1,8 @@
-//! What a stream says about refills.
+//! The note in a stream's settings that tells readers that the stream can be refilled.
 //!
-//! A relay with a journal stores lost messages again, at their old sequences. `waljet init` notes in the settings of the
-//! stream that there is such a relay. So a reader in any database knows that it can wait for the refill.
+//! In a *refill*, a relay with a journal republishes lost messages at their original sequences. `waljet init` records
+//! in the stream's settings that there is such a relay, so that a reader with any database knows that it can wait for
+//! the refill.
 
 use serde_json::Value;
 use waljet_event::headers::{COMMIT_TIME, FIRST_STORED, parse_commit_time};
@@ -13,10 +14,10 @@ const NAME: &str = "waljet.journal";
 /// The note on a stream that a relay can refill.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RefillNote {
-    /// If the stream has replaced a lost one: when the first stream with these sequences was created, as NATS writes
-    /// it. Readers take this time for that of the stream.
+    /// If the stream replaces a lost one: the creation time of the original stream, in the format of NATS. Readers use
+    /// it as this stream's creation time.
     pub history: Option<String>,
-    /// The refill of such a stream is not finished before this sequence.
+    /// The sequence that the refill of a replacement stream must reach to be complete.
     pub until: u64,
 }
 
@@ -44,8 +45,8 @@ pub(crate) fn is_refilled(message: &Message) -> bool {
     message.is_filler() || message.headers.get(FIRST_STORED).is_some()
 }
 
-/// Returns whether a message can be one that the stream had before a time. The events of the last second come back from
-/// the relay's source, and not from its journal, so only the time of their commit shows this.
+/// Returns whether `message` may be a restored version of one that the stream had before `time`. The events of the last
+/// second are restored from the relay's source, not from its journal, so only their commit time shows this.
 pub(crate) fn may_be_older_than(message: &Message, time: i64) -> bool {
     let committed = message.headers.get(COMMIT_TIME).filter(|_| message.position.fingerprint != 0);
     is_refilled(message) || committed.and_then(parse_commit_time).is_some_and(|committed| committed.0 <= time)

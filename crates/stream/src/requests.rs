@@ -10,18 +10,18 @@ use tokio::time::timeout;
 use waljet_event::headers::parse_commit_time;
 use waljet_fault::Code;
 
-use crate::answer;
 use crate::archive::SharedArchive;
 use crate::connection::{Connection, DefaultClient};
+use crate::response;
 use crate::{Archive, Journal, Message, PackedHeaders, Refused, Selection, Silence, StreamPosition, headers};
 
 /// There is no stream that can be read.
 pub const STREAM: Code = Code::halt("consumer-stream");
 
-/// How long an answer may take.
+/// How long a response may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Microseconds since 2000, as PostgreSQL counts.
+/// Parses an RFC 3339 time into microseconds since 2000, PostgreSQL's epoch. Returns 0 for invalid text.
 pub(crate) fn micros(time: &str) -> i64 {
     parse_commit_time(time).map_or(0, |time| time.0)
 }
@@ -33,7 +33,7 @@ pub(crate) fn micros(time: &str) -> i64 {
 #[derive(Clone, Debug)]
 pub struct Requests<C = DefaultClient> {
     client: C,
-    /// The same client, for the code that does not depend on its type.
+    /// A type-erased handle to `client`.
     pub(crate) connection: Arc<dyn Connection>,
     pub(crate) prefix: String,
     pub(crate) journal: Option<Arc<dyn Journal>>,
@@ -41,7 +41,7 @@ pub struct Requests<C = DefaultClient> {
 }
 
 impl<C> Requests<C> {
-    /// Takes a connection. The prefix is usually `$JS.API`.
+    /// Wraps a connected client. The API prefix is usually `$JS.API`.
     #[must_use]
     pub fn new(client: C, prefix: &str) -> Self
     where
@@ -64,7 +64,7 @@ impl<C> Requests<C> {
         Self { journal, ..self }
     }
 
-    /// Lets the readers of the archive's stream take from it what the store has evicted.
+    /// Lets readers of the archive's stream fall back to `archive` for messages that NATS has evicted.
     #[must_use]
     pub fn with_archive(self, archive: Option<Arc<dyn Archive>>) -> Self {
         Self { archive: archive.map(SharedArchive::new), ..self }
@@ -76,8 +76,8 @@ impl<C> Requests<C> {
         &self.client
     }
 
-    /// Returns whether answers may pass a leaf node's connection. One that is larger than `max_payload` ends it, for
-    /// all services that share it.
+    /// Returns whether responses may travel over a leaf node connection. A response larger than `max_payload` closes
+    /// that connection for all services that share it.
     #[must_use]
     pub fn is_remote(&self) -> bool {
         let server = self.connection.server();
@@ -86,7 +86,7 @@ impl<C> Requests<C> {
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T, Refused> {
-        Ok(answer::parse(&self.send_raw(request, body).await?)?)
+        Ok(response::parse(&self.send_raw(request, body).await?)?)
     }
 
     async fn send_raw(&self, request: &str, body: &Value) -> Result<Bytes, Refused> {
@@ -99,8 +99,8 @@ impl<C> Requests<C> {
     /// Asks the stream's leader for the first message of a filter, at or after a sequence.
     async fn ask_leader(&self, stream: &str, filter: &str, sequence: u64) -> Result<Option<Message>, Refused> {
         let query = json!({ "seq": sequence, "next_by_subj": filter });
-        let answered = self.send_raw(&format!("STREAM.MSG.GET.{stream}"), &query).await?;
-        let Some(found) = answer::message(&answered)? else { return Ok(None) };
+        let response = self.send_raw(&format!("STREAM.MSG.GET.{stream}"), &query).await?;
+        let Some(found) = response::message(&response)? else { return Ok(None) };
         let (headers, payload) = (PackedHeaders::new(&headers::parse(&found.headers()?)), found.body()?.into());
         Ok(Some(Message::new(StreamPosition::new(found.seq, micros(&found.time)), found.subject, headers, payload)))
     }
@@ -119,7 +119,8 @@ impl<C> Requests<C> {
         try_consumer: bool,
     ) -> Result<Option<Message>, Refused> {
         let mut found = Vec::new();
-        // A message for an earlier filter may arrive while a later one is asked for. So those are asked for again.
+        // A message for an earlier filter may arrive while a later filter is queried, so the earlier filters are
+        // queried again.
         let again = selection.filters.split_last().map_or(&[][..], |(_, earlier)| earlier);
         for (index, filter) in selection.filters.iter().chain(again).enumerate() {
             if index == selection.filters.len() && found.is_empty() {

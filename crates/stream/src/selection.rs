@@ -1,11 +1,11 @@
-//! Which messages are read, and the consumer that sends them.
+//! Describes which messages to read, and builds the configuration of a JetStream consumer for them.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The server removes a consumer that nobody reads after this.
-const LIFE: Duration = Duration::from_secs(60);
+/// The server deletes an ephemeral consumer after it has been inactive for this long.
+const INACTIVE_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// What is needed of each message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +19,8 @@ pub enum Part {
 /// How much of each message a reader needs. It may get more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Its place, and the headers with its id, its position in the WAL and its commit time. An archive needs no rows for
-    /// these. It then gives all events, with empty subjects.
+    /// Only the sequence, and the headers with the event id, WAL position and commit time. An archive reads no outbox
+    /// rows for these, so it returns all events, with empty subjects.
     Ids,
     /// All but the payload.
     Headers,
@@ -57,7 +57,7 @@ impl Selection<'_> {
         let mut config = json!({
             "deliver_policy": "by_start_sequence", "opt_start_seq": self.from.max(1), "ack_policy": "none",
             "replay_policy": "instant", "headers_only": self.part == Part::Headers, "mem_storage": true,
-            "num_replicas": 1, "inactive_threshold": LIFE.as_nanos() as u64,
+            "num_replicas": 1, "inactive_threshold": INACTIVE_THRESHOLD.as_nanos() as u64,
         });
         // The server is faster without a filter than with `>`.
         if let [filter] = self.filters

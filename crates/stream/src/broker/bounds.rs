@@ -1,4 +1,4 @@
-//! A stream as a command sees it: where it begins and ends at one moment.
+//! A snapshot of where a stream begins and ends, for CLI commands.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -6,29 +6,29 @@ use std::sync::Arc;
 use waljet_event::headers::parse_commit_time;
 use waljet_event::{SubjectSpace, Timestamp};
 
-use super::store::Observed;
+use super::store::ReadOnlyStore;
 use super::{Broker, Info};
-use crate::{Absences, Archive, Refused, Requests, places};
+use crate::{Absences, Archive, Refused, Requests, stored_subjects};
 
-/// A stream at one moment.
+/// The sequence range and size of a stream at one moment.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Bounds {
-    /// When the first stream with these sequences was created. `None` for an archive that has not begun.
+    /// When the original stream with these sequences was created. `None` for an archive whose journal has not started.
     pub created: Option<Timestamp>,
-    /// The first sequence that is kept, or will be.
+    /// The first retained sequence, or the next sequence if the stream is empty.
     pub first: u64,
-    /// The first one that any NATS client can read.
+    /// The first sequence that is still in NATS, and so is readable by any NATS client.
     pub first_in_store: u64,
-    /// The last sequence that it ever had.
+    /// The highest sequence that the stream has ever had.
     pub last: u64,
-    /// When that message was stored, if NATS has said so.
+    /// When the last message was stored, if NATS reports it.
     pub last_at: Option<Timestamp>,
     /// How many messages between the first and the last one were removed.
     pub removed: u64,
     /// The subjects that it stores.
     pub subjects: Vec<String>,
-    /// Whether NATS is read. Only then can it have messages whose rows are gone.
+    /// Whether NATS is read, and not only the archive. Only NATS can have messages whose outbox rows were deleted.
     pub has_store: bool,
     pub(crate) average_size: u64,
 }
@@ -48,15 +48,15 @@ impl Broker {
         space: &SubjectSpace,
         after: u64,
     ) -> Result<(Self, Bounds), Refused> {
-        let (store, mut info) = Observed::open(requests.clone(), name).await?;
-        // All subjects also means those that were stored before the stream got its transform.
-        let filters = places(space, info.config.subject_transform.as_ref().filter(|_| !space.covers(">")));
+        let (store, mut info) = ReadOnlyStore::open(requests.clone(), name).await?;
+        // A reader of all subjects also wants the messages that were stored before the stream got its transform.
+        let filters = stored_subjects(space, info.config.subject_transform.as_ref().filter(|_| !space.covers(">")));
         let mut broker = Self::new(Arc::new(store), name.to_owned(), filters);
         broker.archive = requests.archive.clone().filter(|shared| shared.archive.stream() == name);
         broker.awaits_refill = false;
         broker.journal.clone_from(&requests.journal);
         info.config.note_of_journal = broker.note_of_journal(&info).await;
-        // Only that note is worth a question to the database, which may be down.
+        // Query the database, which may be down, only if the journal is the source of the refill note.
         broker.journal.take_if(|_| info.config.note_of_journal.is_none());
         let bounds = broker.bounds(info, after).await?;
         Ok((broker, bounds))
@@ -79,7 +79,7 @@ impl Broker {
         Ok((broker, Bounds { subjects: subjects.filters().to_vec(), ..bounds }))
     }
 
-    /// Reads the bounds. The archive is asked only if the message after a sequence has left the store.
+    /// Reads the bounds. The archive is queried only if the message that follows `after` has been evicted.
     pub(crate) async fn measure(&mut self, after: u64) -> Result<Bounds, Refused> {
         self.bounds(self.info().await?, after).await
     }

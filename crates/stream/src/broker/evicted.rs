@@ -1,7 +1,7 @@
-//! The messages that the store has evicted, and that the [`Archive`] gives back.
+//! Reads the messages that NATS has evicted from the [`Archive`].
 //!
-//! The store can evict between any two requests. So it is asked for a message first, and for its beginning afterwards.
-//! If a missing message is not before that beginning, eviction cannot be the reason.
+//! Eviction can happen between any two requests. To avoid that race, the reader requests a message first, and the
+//! store's first sequence afterwards. If the missing message is not below that sequence, it was not evicted.
 
 #![allow(clippy::disallowed_methods, reason = "this is the reader of the archive")]
 
@@ -16,21 +16,22 @@ use crate::requests::micros;
 use crate::selection::Detail;
 use crate::{Archive, Excerpt, Extent, Message, Part, Refused, StreamPosition};
 
-/// The bytes that an excerpt should have.
+/// The target size of an excerpt, in bytes.
 const EXCERPT_BYTES: u64 = 1 << 20;
-/// The sequences of a first excerpt, and how many times longer the next one may be. Only the rows show their sizes.
+/// The length of the first excerpt, and the maximum factor by which each next one grows. Message sizes are unknown
+/// until the rows are read.
 const GROWTH: u64 = 4;
 
 /// Reads evicted sequences in order.
 #[derive(Debug)]
-pub(crate) struct Evicted {
+pub(crate) struct EvictedReader {
     archive: Arc<dyn Archive>,
     unread: Range<u64>,
     length: u64,
 }
 
-impl Evicted {
-    /// Returns the sequence before the next one.
+impl EvictedReader {
+    /// Returns the last sequence that has been read or skipped.
     pub(crate) fn reached(&self) -> u64 {
         self.unread.start - 1
     }
@@ -38,15 +39,17 @@ impl Evicted {
     /// Reads the next sequences, at most up to this one.
     pub(crate) async fn next(&mut self, detail: Detail, up_to: u64) -> Result<Option<Excerpt>, Refused> {
         let (first, last) = (self.unread.start, up_to.min(self.unread.end - 1));
-        let reading = match detail {
+        let query = match detail {
             _ if last < first => return Ok(None),
             Detail::Ids => self.archive.ids(first..=last),
             Detail::Headers => self.archive.headers(first..=last),
             Detail::Whole => self.archive.read(first..=last.min(first + self.length - 1)),
         };
-        let excerpt = reading.await.map_err(Refused::of_archive)?;
+        let excerpt = query.await.map_err(Refused::of_archive)?;
         if excerpt.last < first {
-            return Err(Refused::failed(format!("message {first} has left the store, and is not yet in the journal")));
+            return Err(Refused::failed(format!(
+                "message {first} was evicted from NATS before the relay recorded it in PostgreSQL"
+            )));
         }
         if detail == Detail::Whole {
             let (length, bytes) = (excerpt.last + 1 - first, excerpt.messages.iter().map(Message::size).sum::<usize>());
@@ -69,7 +72,8 @@ impl Broker {
         Ok(self.with_subjects(">").first_id(sequence).await?.map(|message| message.position))
     }
 
-    /// Reads the reader's first message at or after a sequence, or the [id](Detail::Ids) of an evicted one before that.
+    /// Reads the reader's first message at or after `sequence`. If an evicted event comes first, reads only its
+    /// [id](Detail::Ids).
     pub(crate) async fn first_id(&self, sequence: u64) -> Result<Option<Message>, Refused> {
         let stored = self.first(sequence, Part::Headers).await?;
         if stored.as_ref().is_some_and(|stored| stored.position.sequence == sequence) {
@@ -84,7 +88,8 @@ impl Broker {
         evicted.next(Detail::Headers, u64::MAX).await
     }
 
-    /// Returns the evicted ranges after a sequence whose rows are gone. It has to look for the rows of all others.
+    /// Returns the evicted ranges after `sequence` whose outbox rows were deleted. This looks up the row of every
+    /// evicted event after `sequence`.
     pub async fn lost_after(&self, sequence: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let Some(mut evicted) = self.evicted_after(sequence).await? else { return Ok(Vec::new()) };
         let mut lost = Vec::new();
@@ -94,7 +99,8 @@ impl Broker {
         Ok(lost)
     }
 
-    /// Returns where a loss ends that a reader has found at a sequence, so that an operator has to decide only once.
+    /// Returns the last lost sequence at or after `found`, so that an operator can accept the whole loss in one
+    /// decision.
     pub async fn end_of_loss(&self, found: u64) -> u64 {
         let Some(shared) = &self.archive else { return found };
         // The reader finds the same loss again every few seconds.
@@ -106,21 +112,26 @@ impl Broker {
         found.max(shared.last_lost.load(Relaxed))
     }
 
-    /// Returns the evicted sequences after this one, if there are any. It has nothing to read if all are below the floor.
-    pub(crate) async fn evicted_after(&self, after: u64) -> Result<Option<Evicted>, Refused> {
+    /// Returns a reader for the evicted sequences that follow `after`, if there are any. The reader is empty if they
+    /// are all below the floor.
+    pub(crate) async fn evicted_after(&self, after: u64) -> Result<Option<EvictedReader>, Refused> {
         let Some(shared) = &self.archive else { return Ok(None) };
         let mut unread = after + 1..self.known_evicted.end;
         if !self.known_evicted.contains(&unread.start) {
             let info = Box::pin(self.info()).await?;
             unread = self.floor(&info, after).await?.max(after + 1)..info.first();
         }
-        Ok((after + 1 < unread.end).then(|| Evicted { archive: Arc::clone(&shared.archive), unread, length: GROWTH }))
+        Ok((after + 1 < unread.end).then(|| EvictedReader {
+            archive: Arc::clone(&shared.archive),
+            unread,
+            length: GROWTH,
+        }))
     }
 
-    /// Reads a message that the store has just lacked.
+    /// Reads a message from the archive, after it was not found in the store.
     pub(super) async fn evicted_message(&self, sequence: u64) -> Result<Option<Message>, Refused> {
         let Some(shared) = &self.archive else { return Ok(None) };
-        // Other requests wait for this reading, since it probably has their messages, too.
+        // Hold the lock during the read: it will probably fetch the messages of concurrent requests too.
         let mut read_ahead = shared.read_ahead.lock().await;
         if let Some(message) = read_ahead.get(sequence) {
             return Ok(Some(message));
@@ -146,7 +157,8 @@ impl Broker {
     /// Adds the event at a reader's position, if the store has evicted it.
     pub(super) async fn identify_evicted(&self, position: StreamPosition, seen: &mut Seen) -> Result<(), Refused> {
         if seen.message.is_none() && position.sequence > 0 {
-            // The journal's time is not quite the store's, so only a fingerprint shows that it is another event.
+            // Timestamps in the journal differ slightly from those in NATS, so only a fingerprint can show that this is
+            // a different event.
             let counts = |found: &StreamPosition| {
                 found.sequence == position.sequence && (position.fingerprint != 0 || found.is_same_message(position))
             };
@@ -155,8 +167,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Returns the first sequence that can be read. The floor is before it until the cleanup has passed the events
-    /// whose rows are gone.
+    /// Returns the first readable sequence. It is above the floor while the cleanup has not yet passed events whose
+    /// rows were deleted.
     pub(super) async fn beginning(&self, info: &Info) -> Result<u64, Refused> {
         let Some(mut evicted) = self.evicted_after(0).await? else { return Ok(info.first()) };
         // Usually the very first event has its row.
@@ -170,8 +182,8 @@ impl Broker {
         Ok(evicted.unread.end)
     }
 
-    /// Returns the first kept sequence, as far as that matters for a reader at `after`. One that keeps up never waits for
-    /// the archive.
+    /// Returns the first retained sequence, as far as it matters to a reader at `after`. For a reader that keeps up,
+    /// this never queries the archive.
     pub(super) async fn floor(&self, info: &Info, after: u64) -> Result<u64, Refused> {
         let first = info.first();
         if self.archive.as_ref().is_none_or(|shared| shared.floor.load(Relaxed).max(after + 1) >= first) {

@@ -1,4 +1,5 @@
-//! The empty sequences ahead of a reader, and which of them it has to care about.
+//! Finds the empty sequences ahead of a reader, and filters out those that held only replay copies that it does not
+//! want.
 
 use std::ops::RangeInclusive;
 
@@ -8,14 +9,14 @@ use super::{Broker, Info};
 use crate::absences::{around, outside, within};
 use crate::{Absences, Copies, Extent, Part, Refused, Selection, copies};
 
-/// The server lists removed sequences in one answer, which must stay below `max_payload`.
+/// The server lists removed sequences in one response, which must stay below `max_payload`.
 const LISTED: u64 = 50_000;
 /// How many headers are requested at once.
 const BATCH: u64 = 1000;
 
 impl Broker {
-    /// Returns what a reader at `after` has to know of the sequences before the store: the first kept one, or that of
-    /// the unwanted copies just before it; and the ranges whose messages were removed before they were evicted.
+    /// Describes the sequences below the store for a reader at `after`. Returns the first retained sequence, extended
+    /// downwards over any unwanted copies, and the ranges that were deleted before they were evicted.
     pub(super) async fn before_store(&self, info: &Info, after: u64) -> Result<(u64, Vec<(u64, u64)>), Refused> {
         let (mut first, mut removed) = (info.first(), Vec::new());
         if first <= after + 1 {
@@ -38,8 +39,8 @@ impl Broker {
         Ok((first, removed))
     }
 
-    /// Returns the ranges after a sequence in which messages were removed behind an older one that stays. If the server
-    /// can list them, each range is one sequence.
+    /// Returns the ranges that follow `after` in which messages were deleted from the middle of the stream. If the
+    /// server can list the deletions, each range is one sequence.
     pub(super) async fn removed(&self, info: &Info, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let (from, to) = ((after + 1).max(info.state.first_seq), info.state.last_seq);
         if info.state.num_deleted == 0 || from > to {
@@ -86,7 +87,8 @@ impl Broker {
         Ok(empty)
     }
 
-    /// Counts whether more sequences at the stream's end are empty than unwanted copies explain.
+    /// Returns whether `from..=to`, at the end of the stream, has more empty sequences than unwanted copies account
+    /// for.
     async fn lacks_any(&self, info: &Info, (from, to): (u64, u64)) -> Result<bool, Refused> {
         // A new consumer tells how many messages there are from its start on.
         let all = [">".to_owned()];
@@ -108,7 +110,8 @@ impl Broker {
         Ok(explained <= to - from)
     }
 
-    /// Counts the copies of one replay that are lost. A stream loses its end, so they follow those that it still has.
+    /// Counts the lost copies of one replay, by binary search. A stream loses its newest messages, so the lost copies
+    /// follow the surviving ones.
     async fn count_lost(&self, copies: &[RangeInclusive<u64>], (from, to): (u64, u64)) -> Result<u64, Refused> {
         let (mut low, mut high) = (from, to + 1);
         // Usually all are lost, so the search begins with the first.
@@ -125,7 +128,7 @@ impl Broker {
     }
 
     async fn unwanted_copies(&self, info: &Info) -> Copies {
-        // A database that never answers must not keep a reader from reporting its gap.
+        // An unresponsive database must not keep a reader from reporting its gap.
         self.unwanted(info, self.ask_journal(info).await.ok().flatten().unwrap_or_default().copies)
     }
 
@@ -150,7 +153,7 @@ impl Broker {
 
     async fn ask_journal(&self, info: &Info) -> Result<Option<Absences>, Refused> {
         if let Some(Extent { absences, .. }) = self.extent(info).await? {
-            // No repair brings back what the store has evicted and the archive lacks.
+            // A message that was evicted and is missing from the archive cannot be repaired.
             return Ok(Some(Absences { floor: absences.floor.max(info.first()), ..absences }));
         }
         let Some(journal) = &self.journal else { return Ok(None) };
@@ -161,7 +164,7 @@ impl Broker {
     pub(crate) async fn empty_after(&self, after: u64) -> Result<Vec<(u64, u64)>, Refused> {
         let info = self.info().await?;
         let (first, mut empty) = (self.before_store(&info, after).await?.0, self.removed(&info, after).await?);
-        // The last one stands for all before the first message, since it is the last to expire.
+        // One sequence represents everything before the first message: the highest, because it is the last to expire.
         empty.extend((first > after + 1).then(|| (first - 1, first - 1)));
         empty.sort_unstable_by(|one, other| other.cmp(one));
         Ok(empty)

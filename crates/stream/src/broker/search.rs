@@ -1,30 +1,31 @@
-//! Finds a place by halving. A consumer that starts at a time would not do: its replica may be behind, and an account
-//! may allow none.
+//! Finds a position in the stream by binary search over sequences. A consumer with a start time is no alternative: its
+//! replica may be behind, and the account may not allow consumers.
 
 use super::Broker;
 use crate::refill::is_refilled;
 use crate::{Message, Refused, StreamPosition};
 
-/// How far from the end a search looks first, and by which factor each further step is longer. Most places that are
-/// looked for are recent, and then old messages that are out of order cannot mislead it.
+/// The distance of the first probe from the end, and the factor by which it grows (exponential search). Most searches
+/// are for recent positions, so old messages that are out of order cannot mislead them.
 const FIRST_STEP: u64 = 1024;
 const STEP_FACTOR: u64 = 8;
 
 impl Broker {
-    /// Returns the position after which the messages are that were stored after this one. In a merged stream, earlier
-    /// ones may be among them.
+    /// Returns a position that precedes all messages stored after `position.stored_at`. In a merged stream, some
+    /// earlier messages may follow it too.
     pub async fn position_at(&self, position: StreamPosition) -> Result<StreamPosition, Refused> {
         let info = self.refilled_info(StreamPosition::default()).await?;
         let low = StreamPosition::new(self.beginning(&info).await? - 1, position.stored_at);
-        // A refilled message has the time of its origin. In a merged stream, it can follow new events of another origin,
-        // which a search by that time would skip.
+        // A refilled message has the time of its origin. In a merged stream, it can follow new events of another
+        // origin, which a search by that time would skip.
         let is_before = |message: &Message| {
             message.position.stored_at <= position.stored_at && !(info.is_merged() && is_refilled(message))
         };
         self.with_subjects(">").last_where(low, info.state.last_seq + 1, &is_before).await
     }
 
-    /// Returns the last message between `low` and `end` that `is_before` a place, or else `low`.
+    /// Returns the position of the last message between `low` and `end` for which `is_before` holds, or `low` if there
+    /// is none.
     pub(crate) async fn last_where(
         &self,
         mut low: StreamPosition,

@@ -19,7 +19,7 @@ use waljet_event::filter::covers;
 use waljet_event::headers::{FIRST_STORED, MSG_ID, POSITION};
 use waljet_fault::Fault;
 
-use super::store::{Answer, Store};
+use super::store::{StoreFuture, StreamStore};
 use super::{Broker, Config, Info, State};
 use crate::archive::SharedArchive;
 use crate::gap::Gap;
@@ -32,18 +32,18 @@ const CREATED: &str = "2026-01-01T00:00:00Z";
 const MESSAGES: u64 = 200;
 const WANTED: &str = "wanted";
 
-/// What is lost for good in a run.
+/// Which data a simulation run loses permanently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Losses {
     None,
-    /// Messages are deleted, and rows.
+    /// Individual messages and outbox rows are deleted.
     Single,
-    /// The floor rises, whoever still needs the events.
+    /// The floor rises, even past events that a reader still needs.
     Oldest,
 }
 
 #[derive(Debug, Default)]
-struct Servers {
+struct SimulatedServers {
     random: fastrand::Rng,
     /// Whether each message is for the reader.
     wanted: Vec<bool>,
@@ -58,7 +58,7 @@ struct Servers {
     rows_read: usize,
 }
 
-impl Servers {
+impl SimulatedServers {
     fn last(&self) -> u64 {
         self.wanted.len() as u64
     }
@@ -116,23 +116,32 @@ impl Servers {
 }
 
 #[derive(Debug)]
-struct World(Mutex<Servers>);
+struct Simulation(Mutex<SimulatedServers>);
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Arc<Self> {
-        let servers =
-            Servers { random: fastrand::Rng::with_seed(seed), floor: 1, store_first: 1, ..Servers::default() };
+        let servers = SimulatedServers {
+            random: fastrand::Rng::with_seed(seed),
+            floor: 1,
+            store_first: 1,
+            ..SimulatedServers::default()
+        };
         Arc::new(Self(Mutex::new(servers)))
     }
 
-    /// Has 100 events, of which the journal has 90, and the store the last 20.
+    /// Creates a stream of 100 events. The journal has the first 90, and the store has the last 20.
     fn at_rest() -> Arc<Self> {
-        let servers =
-            Servers { wanted: vec![true; 100], floor: 1, store_first: 81, journal_end: 90, ..Servers::default() };
+        let servers = SimulatedServers {
+            wanted: vec![true; 100],
+            floor: 1,
+            store_first: 81,
+            journal_end: 90,
+            ..SimulatedServers::default()
+        };
         Arc::new(Self(Mutex::new(servers)))
     }
 
-    fn servers(&self) -> MutexGuard<'_, Servers> {
+    fn servers(&self) -> MutexGuard<'_, SimulatedServers> {
         self.0.lock().unwrap()
     }
 
@@ -145,27 +154,27 @@ impl World {
         self.servers().random.u32(..cases) == 0
     }
 
-    /// Usually takes up to this time, and now and then much longer.
+    /// Sleeps for a random time of up to `millis`, and occasionally much longer.
     async fn pause(&self, millis: u64) {
-        let longest = if self.is_one_in(20) { 30 * millis } else { millis };
-        let millis = self.servers().random.u64(..longest);
+        let max_millis = if self.is_one_in(20) { 30 * millis } else { millis };
+        let millis = self.servers().random.u64(..max_millis);
         sleep(Duration::from_millis(millis)).await;
     }
 
-    async fn request<T>(&self, answer: impl FnOnce(&mut Servers) -> T) -> Result<T, Fault> {
+    async fn request<T>(&self, respond: impl FnOnce(&mut SimulatedServers) -> T) -> Result<T, Fault> {
         self.pause(20).await;
-        let answer = answer(&mut self.servers());
+        let response = respond(&mut self.servers());
         self.pause(20).await;
-        if self.is_one_in(100) && self.servers().fails { Err(Fault::new(BROKER, "no answer")) } else { Ok(answer) }
+        if self.is_one_in(100) && self.servers().fails { Err(Fault::new(BROKER, "no response")) } else { Ok(response) }
     }
 
-    async fn ask_store<T>(&self, answer: impl FnOnce(&mut Servers) -> T) -> Result<T, Refused> {
-        self.request(answer).await.map_err(|fault| Refused::failed(fault.summary()))
+    async fn ask_store<T>(&self, respond: impl FnOnce(&mut SimulatedServers) -> T) -> Result<T, Refused> {
+        self.request(respond).await.map_err(|fault| Refused::failed(fault.summary()))
     }
 
-    async fn ask_archive<T>(&self, answer: impl FnOnce(&mut Servers) -> T) -> Result<T, Fault> {
+    async fn ask_archive<T>(&self, respond: impl FnOnce(&mut SimulatedServers) -> T) -> Result<T, Fault> {
         self.servers().archive_requests += 1;
-        self.request(answer).await
+        self.request(respond).await
     }
 
     async fn publish_and_evict(self: Arc<Self>, losses: Losses) {
@@ -176,8 +185,8 @@ impl World {
     }
 }
 
-impl Store for World {
-    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> Answer<'a, Info> {
+impl StreamStore for Simulation {
+    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, Info> {
         Box::pin(self.ask_store(|servers| {
             let (first_seq, last_seq) = (servers.store_first, servers.last());
             let deleted: Vec<u64> = servers.deleted.range(first_seq..).copied().collect();
@@ -191,7 +200,7 @@ impl Store for World {
         }))
     }
 
-    fn first<'a>(&'a self, Selection { filters, from, .. }: Selection<'a>) -> Answer<'a, Option<Message>> {
+    fn first<'a>(&'a self, Selection { filters, from, .. }: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(self.ask_store(move |servers| {
             let stored = (from.max(servers.store_first)..=servers.last()).filter(|at| !servers.deleted.contains(at));
             stored.map(|at| servers.message(at, false)).find(|message| covers(&filters[0], &message.subject))
@@ -199,7 +208,7 @@ impl Store for World {
     }
 }
 
-impl Archive for World {
+impl Archive for Simulation {
     fn stream(&self) -> &str {
         "S"
     }
@@ -225,14 +234,14 @@ impl Archive for World {
 /// What a reader has got.
 #[derive(Debug, Default)]
 struct Received {
-    /// Each with whether it came from the archive.
+    /// The sequence of each event, and whether it came from the archive.
     events: Vec<(u64, bool)>,
     removed: Vec<(u64, u64)>,
     expired_to: u64,
 }
 
 /// Reads at an uneven pace, and begins again at its position now and then.
-async fn read(world: &World, stream: &Stream, mut position: StreamPosition, last: u64) -> Received {
+async fn read(simulation: &Simulation, stream: &Stream, mut position: StreamPosition, last: u64) -> Received {
     let (mut received, idle) = (Received::default(), Duration::from_millis(300));
     let mut pages = stream.pages(position, 1, idle).await;
     while position.sequence < last {
@@ -246,8 +255,8 @@ async fn read(world: &World, stream: &Stream, mut position: StreamPosition, last
             Err(Gap::Expired { to, .. }) => (received.expired_to, position) = (to, StreamPosition::new(to, 0)),
             Err(gap) => unreachable!("{gap:?} after {position:?}"),
         }
-        world.pause(100).await;
-        if world.is_one_in(20) {
+        simulation.pause(100).await;
+        if simulation.is_one_in(20) {
             pages = stream.pages(position, 1, idle).await;
         }
     }
@@ -255,14 +264,15 @@ async fn read(world: &World, stream: &Stream, mut position: StreamPosition, last
 }
 
 async fn run(seed: u64) -> Received {
-    let (world, losses) = (World::new(seed), [Losses::None, Losses::Single, Losses::Oldest][(seed % 3) as usize]);
-    let stream = Stream::inspecting(world.broker()).await.unwrap().waiting_at_holes(&[]);
-    world.servers().fails = true;
-    let relay = tokio::spawn(Arc::clone(&world).publish_and_evict(losses));
-    let received = read(&world, &stream, StreamPosition::default(), MESSAGES).await;
+    let (simulation, losses) =
+        (Simulation::new(seed), [Losses::None, Losses::Single, Losses::Oldest][(seed % 3) as usize]);
+    let stream = Stream::inspecting(simulation.broker()).await.unwrap().waiting_at_holes(&[]);
+    simulation.servers().fails = true;
+    let relay = tokio::spawn(Arc::clone(&simulation).publish_and_evict(losses));
+    let received = read(&simulation, &stream, StreamPosition::default(), MESSAGES).await;
     relay.abort();
 
-    let (servers, Received { events, removed, expired_to }) = (world.servers(), &received);
+    let (servers, Received { events, removed, expired_to }) = (simulation.servers(), &received);
     assert!(events.is_sorted_by(|one, next| one.0 < next.0), "seed {seed}: {events:?}");
     assert!(*expired_to < servers.floor, "seed {seed}: {expired_to} has not expired");
     assert!(
@@ -301,21 +311,22 @@ async fn a_reader_changes_between_store_and_archive_and_reports_only_what_is_rea
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_keeps_up_never_asks_the_archive() {
-    let world = World::at_rest();
-    let stream = Stream::inspecting(world.broker()).await.unwrap();
-    world.servers().archive_requests = 0;
-    world.servers().wanted.push(false);
-    let position = world.servers().message(85, false).position;
-    assert_eq!(read(&world, &stream, position, 101).await.events.len(), 15);
-    assert_eq!(world.servers().archive_requests, 0);
+    let simulation = Simulation::at_rest();
+    let stream = Stream::inspecting(simulation.broker()).await.unwrap();
+    simulation.servers().archive_requests = 0;
+    simulation.servers().wanted.push(false);
+    let position = simulation.servers().message(85, false).position;
+    assert_eq!(read(&simulation, &stream, position, 101).await.events.len(), 15);
+    assert_eq!(simulation.servers().archive_requests, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_are_found_by_sequence_and_by_time_also_without_a_store() {
-    let world = World::at_rest();
-    world.servers().floor = 11;
-    world.servers().rowless = [11, 12, 30].into();
-    for (broker, last) in [(world.broker(), 100), (Broker::archived(world.clone(), vec![">".to_owned()]), 90)] {
+    let simulation = Simulation::at_rest();
+    simulation.servers().floor = 11;
+    simulation.servers().rowless = [11, 12, 30].into();
+    for (broker, last) in [(simulation.broker(), 100), (Broker::archived(simulation.clone(), vec![">".to_owned()]), 90)]
+    {
         assert_eq!((broker.inspect_for_new_reader().await.unwrap().first, broker.end_of_loss(12).await), (13, 30));
         let stream = Stream::inspecting(broker).await.unwrap().waiting_at_holes(&[]);
         assert_eq!(stream.sequences().await.unwrap(), 11..last + 1);
@@ -326,7 +337,7 @@ async fn events_are_found_by_sequence_and_by_time_also_without_a_store() {
             let event = stream.event(StreamPosition::new(sequence, 10 * sequence.cast_signed())).await.unwrap();
             assert_eq!(event.map(|event| event.id().to_owned()), exists.then(|| sequence.to_string()));
         }
-        let position = world.servers().message(40, false).position;
+        let position = simulation.servers().message(40, false).position;
         for (position, gap) in [
             (position, None),
             (StreamPosition { fingerprint: 0, ..position }, None),
@@ -335,33 +346,33 @@ async fn events_are_found_by_sequence_and_by_time_also_without_a_store() {
         ] {
             assert_eq!(stream.gap(stream.created, position).await.unwrap(), gap);
         }
-        assert_eq!(read(&world, &stream, position, last).await.events.len() as u64, last - 40);
+        assert_eq!(read(&simulation, &stream, position, last).await.events.len() as u64, last - 40);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_series_of_single_events_is_read_ahead_but_an_erased_one_does_not_stay() {
-    let world = World::at_rest();
-    let stream = Stream::inspecting(world.broker()).await.unwrap();
+    let simulation = Simulation::at_rest();
+    let stream = Stream::inspecting(simulation.broker()).await.unwrap();
     let id_at = async |sequence| stream.event_at(sequence).await.unwrap().map(|event| event.id().to_owned());
     assert!(id_at(1).await.is_some());
-    assert_eq!(world.servers().rows_read, 1);
+    assert_eq!(simulation.servers().rows_read, 1);
     for sequence in 2..=70 {
         assert_eq!(id_at(sequence).await, Some(sequence.to_string()));
     }
-    assert!(world.servers().archive_requests < 70, "a request for the extent and one for the row would be 140");
-    world.servers().rowless.extend(71..=80);
+    assert!(simulation.servers().archive_requests < 70, "a request for the extent and one for the row would be 140");
+    simulation.servers().rowless.extend(71..=80);
     sleep(Duration::from_secs(3)).await;
     assert_eq!(id_at(71).await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_ids_before_a_position_need_no_rows() {
-    let (world, (sender, mut messages)) = (World::at_rest(), tokio::sync::mpsc::channel(10));
-    let (broker, created) = (world.broker().with_only_ids_to(70), crate::requests::micros(CREATED));
+    let (simulation, (sender, mut messages)) = (Simulation::at_rest(), tokio::sync::mpsc::channel(10));
+    let (broker, created) = (simulation.broker().with_only_ids_to(70), crate::requests::micros(CREATED));
     tokio::spawn(broker.read(created, StreamPosition::default(), 0, sender, |message| message.position.sequence));
     for sequence in 1..=100 {
         assert_eq!(messages.recv().await, Some(Ok(sequence)));
     }
-    assert_eq!(world.servers().rows_read, 10);
+    assert_eq!(simulation.servers().rows_read, 10);
 }

@@ -1,4 +1,5 @@
-//! What a reader asks of the stream's store in NATS.
+//! Abstracts the *store*, the part of a stream that NATS holds, so that readers also work without NATS and in
+//! simulations.
 
 #![allow(clippy::disallowed_methods, reason = "this is the reader of the archive")]
 
@@ -12,18 +13,18 @@ use serde_json::{Value, json};
 use super::{Config, Info, State};
 use crate::{Archive, Cursor, Message, Part, RefillNote, Refused, Requests, Selection};
 
-pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, Refused>>;
+pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, Refused>>;
 
-/// A JetStream API.
-pub(super) trait Store: Debug + Send + Sync {
+/// The JetStream operations that a reader needs.
+pub(super) trait StreamStore: Debug + Send + Sync {
     /// Reads the information about a stream, with the options of `STREAM.INFO`.
-    fn info<'a>(&'a self, stream: &'a str, options: Value) -> Answer<'a, Info>;
+    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info>;
 
     /// Reads the first message of a selection.
-    fn first<'a>(&'a self, selection: Selection<'a>) -> Answer<'a, Option<Message>>;
+    fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>>;
 
     /// Creates a consumer. Where the store allows none, readers ask for each message.
-    fn cursor<'a>(&'a self, _selection: Selection<'a>, _batch: u64) -> Answer<'a, Cursor> {
+    fn cursor<'a>(&'a self, _selection: Selection<'a>, _batch: u64) -> StoreFuture<'a, Cursor> {
         no_cursor()
     }
 
@@ -32,22 +33,22 @@ pub(super) trait Store: Debug + Send + Sync {
         true
     }
 
-    /// Returns whether it is a real store.
+    /// Returns whether the store is backed by NATS.
     fn is_nats(&self) -> bool {
         true
     }
 }
 
-impl Store for Requests<()> {
-    fn info<'a>(&'a self, stream: &'a str, options: Value) -> Answer<'a, Info> {
+impl StreamStore for Requests<()> {
+    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info> {
         Box::pin(async move { self.send(&format!("STREAM.INFO.{stream}"), &options).await })
     }
 
-    fn first<'a>(&'a self, selection: Selection<'a>) -> Answer<'a, Option<Message>> {
+    fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(Requests::first(self, selection))
     }
 
-    fn cursor<'a>(&'a self, selection: Selection<'a>, batch: u64) -> Answer<'a, Cursor> {
+    fn cursor<'a>(&'a self, selection: Selection<'a>, batch: u64) -> StoreFuture<'a, Cursor> {
         Box::pin(Cursor::open(self, selection, batch))
     }
 
@@ -56,17 +57,18 @@ impl Store for Requests<()> {
     }
 }
 
-/// The store of a command, which has to read any stream without changing it.
+/// The store for CLI commands, which must be able to read any stream without affecting it.
 #[derive(Debug)]
-pub(super) struct Observed {
+pub(super) struct ReadOnlyStore {
     requests: Requests<()>,
-    /// A stream that removes consumed messages refuses our consumer, or counts it as a real one.
+    /// Whether the stream removes consumed messages. Such a stream would reject a temporary consumer, or retain
+    /// messages for it.
     is_queue: bool,
     /// Whether none of its messages was too large for a leaf node's connection. Half of the limit is safe.
     was_small: bool,
 }
 
-impl Observed {
+impl ReadOnlyStore {
     pub(super) async fn open(requests: Requests<()>, stream: &str) -> Result<(Self, Info), Refused> {
         let info = requests.info(stream, Value::Null).await?;
         let is_queue = !matches!(info.config.retention.as_str(), "" | "limits");
@@ -75,12 +77,12 @@ impl Observed {
     }
 }
 
-impl Store for Observed {
-    fn info<'a>(&'a self, stream: &'a str, options: Value) -> Answer<'a, Info> {
+impl StreamStore for ReadOnlyStore {
+    fn info<'a>(&'a self, stream: &'a str, options: Value) -> StoreFuture<'a, Info> {
         self.requests.info(stream, options)
     }
 
-    fn first<'a>(&'a self, selection: Selection<'a>) -> Answer<'a, Option<Message>> {
+    fn first<'a>(&'a self, selection: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(async move {
             let needs_no_consumer = self.is_queue || self.was_small && selection.part == Part::Headers;
             // The user may lack the permission for consumers, so a failure also leads to the leader.
@@ -94,21 +96,21 @@ impl Store for Observed {
         })
     }
 
-    fn cursor<'a>(&'a self, selection: Selection<'a>, batch: u64) -> Answer<'a, Cursor> {
+    fn cursor<'a>(&'a self, selection: Selection<'a>, batch: u64) -> StoreFuture<'a, Cursor> {
         if self.is_queue { no_cursor() } else { self.requests.cursor(selection, batch) }
     }
 }
 
-fn no_cursor<'a>() -> Answer<'a, Cursor> {
+fn no_cursor<'a>() -> StoreFuture<'a, Cursor> {
     Box::pin(ready(Err(Refused::Answered(0, "the store has no consumers".to_owned()))))
 }
 
-/// The store of a reader without NATS: it has evicted all that the archive has, and has got nothing since.
+/// The store for a reader without NATS. It is always empty, as if it had evicted everything that the archive has.
 #[derive(Debug)]
 pub(super) struct EmptyStore(pub(super) Arc<dyn Archive>);
 
-impl Store for EmptyStore {
-    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> Answer<'a, Info> {
+impl StreamStore for EmptyStore {
+    fn info<'a>(&'a self, _stream: &'a str, _options: Value) -> StoreFuture<'a, Info> {
         Box::pin(async move {
             let extent = self.0.extent().await.map_err(Refused::of_archive)?.ok_or(Refused::NotFound)?;
             let mut settings = json!({});
@@ -121,7 +123,7 @@ impl Store for EmptyStore {
         })
     }
 
-    fn first<'a>(&'a self, _selection: Selection<'a>) -> Answer<'a, Option<Message>> {
+    fn first<'a>(&'a self, _selection: Selection<'a>) -> StoreFuture<'a, Option<Message>> {
         Box::pin(ready(Ok(None)))
     }
 

@@ -1,4 +1,4 @@
-//! The key whose events are processed one after the other.
+//! The ordering key of an event. Events with the same key are processed sequentially.
 
 use std::sync::Arc;
 
@@ -6,9 +6,9 @@ use waljet_event::headers;
 
 use super::Event;
 
-/// So many bytes of a key are kept: an index entry of PostgreSQL holds 2,700. A longer key ends with a hash of the
-/// whole.
-pub(super) const LONGEST: usize = 500;
+/// The maximum number of bytes that are kept of a key, since a PostgreSQL index entry holds only 2,700. A longer key is
+/// truncated, and a hash of the whole key is appended.
+pub(super) const MAX_KEY_LEN: usize = 500;
 
 /// Names the aggregate of an event, in ASCII. Databases store this text, so its form must not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,14 +37,14 @@ impl EventKey {
         Self { full, without_type: Some(without_type) }
     }
 
-    /// Returns what programs before 0.4.0 have stored for this key, if that is another text. They cut it off without a
-    /// hash.
+    /// Returns the form in which releases before 0.4.0 stored a long key: truncated, without a hash. `None` if the key
+    /// is short enough.
     #[must_use]
     pub fn cut_off(key: &str) -> Option<&str> {
-        key.get(..LONGEST).filter(|cut| cut.len() < key.len())
+        key.get(..MAX_KEY_LEN).filter(|cut| cut.len() < key.len())
     }
 
-    /// Reads aggregate type and id from a key that a database has stored, as far as it has them.
+    /// Splits a stored key into aggregate type and aggregate id. Either may be truncated.
     #[must_use]
     pub fn halves(key: &str) -> Option<(String, String)> {
         let key = Self::cut_off(key).unwrap_or(key);

@@ -1,9 +1,10 @@
-//! The error about a payload that does not fit its type. It is stored as a reason, so it must not quote the payload.
+//! Redacts payload values from deserialization errors. These errors are stored as failure reasons, so they must not
+//! quote the payload.
 
-/// How the messages of serde begin that quote a value. serde has no other way to tell its errors apart.
+/// The prefixes of the serde errors that quote a value. serde offers no other way to tell its errors apart.
 const QUOTING: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant"];
 
-/// Returns the error with the path of the field, and without the value that was refused.
+/// Returns the error with the path of the field, and without the value that was rejected.
 pub(super) fn without_value(error: &serde_path_to_error::Error<serde_json::Error>) -> serde_json::Error {
     let message = leave_out_value(&error.inner().to_string());
     let has_path = error.path().iter().next().is_some();
@@ -28,7 +29,7 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Deserialize)]
-    enum Plan {
+    enum PricingPlan {
         Free,
     }
 
@@ -36,7 +37,7 @@ mod tests {
     #[expect(dead_code, reason = "only its errors are used")]
     struct Account {
         pin: Option<u8>,
-        plan: Option<Plan>,
+        plan: Option<PricingPlan>,
     }
 
     fn reason(payload: &str) -> String {

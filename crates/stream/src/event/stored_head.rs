@@ -1,4 +1,4 @@
-//! The form in which a database keeps an event that waits or is a dead letter.
+//! The format in which a waiting event or a dead letter is stored in a database.
 
 use std::borrow::Cow;
 
@@ -20,7 +20,7 @@ pub struct StoredHead<Text = String> {
     pub headers: Vec<(Text, Text)>,
 }
 
-/// A text of the column. It is copied only if its JSON has an escape.
+/// A string borrowed from the column. It is copied only if its JSON contains an escape.
 #[derive(Deserialize)]
 struct Borrowed<'a>(#[serde(borrow)] Cow<'a, str>);
 

@@ -1,23 +1,25 @@
-//! Whether an event that was published from the outbox table is older than a target, or than a type of a consumer.
+//! Decides whether an event that a catch-up published from the outbox table predates a webhook target, or a consumer's
+//! subscription to an event type.
 //!
-//! Such an event has the position and the commit time of its catch-up. Only its row says when it was written.
+//! Such an event carries the position and commit time of the catch-up. Only the headers derived from its row show when
+//! it was written.
 
 use waljet_event::{Position, headers};
 
 use super::Event;
 
-/// A transaction that began this many microseconds before a reader was added is taken to have ended by then.
-const LONGEST_TRANSACTION: i64 = 600_000_000;
+/// The assumed maximum duration of a transaction, in microseconds.
+const MAX_TRANSACTION_MICROS: i64 = 600_000_000;
 
 /// When the row of an event was written, and by which transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrittenRow {
     /// In microseconds since 2000.
     pub at: i64,
-    /// The system identifier of its cluster, in which alone the transaction's id has a meaning.
+    /// The system identifier of the PostgreSQL cluster. The transaction id is meaningful only within that cluster.
     pub cluster: Option<u64>,
     transaction: Option<i64>,
-    /// When a catch-up has found it. Unlike the transaction's id, that keeps its meaning in another cluster.
+    /// When the catch-up found the row. Unlike the transaction id, this time remains meaningful in another cluster.
     found_at: Option<i64>,
 }
 
@@ -38,6 +40,6 @@ impl WrittenRow {
     pub fn may_be_committed_since(self, time: i64, oldest_running: Option<i64>) -> bool {
         let has_ended = self.transaction.zip(oldest_running).is_some_and(|(own, running)| own < running)
             || self.found_at.is_some_and(|found| found < time);
-        self.at >= time || !has_ended && self.at.saturating_add(LONGEST_TRANSACTION) >= time
+        self.at >= time || !has_ended && self.at.saturating_add(MAX_TRANSACTION_MICROS) >= time
     }
 }

@@ -1,4 +1,4 @@
-//! Reads a range of a stream, or all that follows, for a command. It fails where a consumer would wait.
+//! Reads a range of a stream, or tails it, for a CLI command. Unlike a consumer, it returns errors instead of retrying.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -8,28 +8,28 @@ use tokio::time::sleep;
 use waljet_fault::Fault;
 
 use super::Stream;
-use crate::records::{Absence, Absent, BATCH_BYTES, Plan, Reader, Record, Step};
+use crate::records::{Absence, Absent, BATCH_BYTES, OrderedReader, ReadPlan, ReadStep, Record};
 use crate::selection::Detail;
 use crate::{Message, Part, Refused};
 
-/// The most messages of one request to a consumer. Few whole ones keep the server's core free for publishers.
+/// The maximum number of messages per pull request. Small batches of whole messages leave server CPU for publishers.
 const BATCH_OF_HEADERS: u64 = 1024;
 const BATCH_OF_WHOLE: u64 = 256;
-/// The most requests to the leader at the same time.
+/// The maximum number of requests to the leader at the same time.
 const AT_ONCE: u64 = 64;
 /// The polling interval if there is no consumer, and the pause before a lost consumer is recreated.
-const AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a new leader may take to apply its log.
-const LATE: Duration = Duration::from_secs(2);
+const LEADER_CATCH_UP_DELAY: Duration = Duration::from_secs(2);
 
 /// Messages and absent ranges, in the order of the stream. Reading them changes nothing.
 #[derive(Debug)]
 pub struct Records {
     stream: Stream,
-    reader: Reader,
+    reader: OrderedReader,
     /// Where the last round ended.
     round_end: u64,
-    /// Whether the stream may have been replaced since it was last looked at.
+    /// Whether the stream may have been replaced since it was last checked.
     is_in_doubt: bool,
 }
 
@@ -39,16 +39,17 @@ impl Stream {
     pub fn records(&self, range: Range<u64>, detail: Detail) -> Box<Records> {
         let batch = if detail == Detail::Whole { BATCH_OF_WHOLE } else { BATCH_OF_HEADERS };
         let at_once = (BATCH_BYTES / self.bounds.average_size.max(1)).clamp(1, AT_ONCE);
-        self.begin(range.start, Plan { last: Some(range.end.saturating_sub(1)), detail, batch, at_once })
+        self.begin(range.start, ReadPlan { last: Some(range.end.saturating_sub(1)), detail, batch, at_once })
     }
 
-    /// Begins to read whole messages without end. It goes back if the stream is recreated, or loses its last messages.
+    /// Starts to tail the stream, reading whole messages. The reader rewinds if the stream is recreated or loses its
+    /// newest messages.
     #[must_use]
     pub fn follow(&self, from: u64) -> Box<Records> {
-        self.begin(from, Plan { last: None, detail: Detail::Whole, batch: BATCH_OF_WHOLE, at_once: 1 })
+        self.begin(from, ReadPlan { last: None, detail: Detail::Whole, batch: BATCH_OF_WHOLE, at_once: 1 })
     }
 
-    /// Gives the headers of a range to `take`, and returns what could not be read. It may be cancelled.
+    /// Passes the headers of each message in `range` to `take`, and returns the unreadable ranges. Cancel safe.
     pub fn read<'a>(
         &'a self,
         range: Range<u64>,
@@ -66,8 +67,8 @@ impl Stream {
         })
     }
 
-    fn begin(&self, from: u64, plan: Plan) -> Box<Records> {
-        let reader = Reader::new(self.broker.clone(), from.saturating_sub(1), plan);
+    fn begin(&self, from: u64, plan: ReadPlan) -> Box<Records> {
+        let reader = OrderedReader::new(self.broker.clone(), from.saturating_sub(1), plan);
         Box::new(Records { stream: self.clone(), round_end: reader.after, reader, is_in_doubt: false })
     }
 }
@@ -77,7 +78,7 @@ impl Records {
     ///
     /// # Errors
     ///
-    /// Any fault of a request. It may be called again, and continues after the last record.
+    /// A request failed. It may be called again, and continues after the last record.
     ///
     /// # Cancel safety
     ///
@@ -88,7 +89,7 @@ impl Records {
         read.map_err(|refused| self.stream.fault(refused))
     }
 
-    /// Like [`next`](Self::next), and passes over what is absent.
+    /// Like [`next`](Self::next), but skips absent ranges.
     pub async fn next_message(&mut self) -> Result<Option<Message>, Fault> {
         while let Some(record) = self.next().await? {
             if let Record::Message(message) = record {
@@ -98,7 +99,7 @@ impl Records {
         Ok(None)
     }
 
-    /// Stops before the end. Otherwise the server would remove the consumer only after a while.
+    /// Stops reading early, and deletes the consumer, which would otherwise linger until it expires.
     pub async fn close(mut self: Box<Self>) {
         self.reader.close().await;
     }
@@ -116,11 +117,11 @@ impl Records {
                 return Ok(Some(Record::Absent(Absent { from, to: self.reader.after, reason: Absence::Expired })));
             }
             match self.reader.step().await? {
-                Step::Record(record) => return Ok(Some(record)),
-                Step::Nothing | Step::CaughtUp => continue,
-                Step::Interrupted => self.reader.close().await,
-                Step::RoundEnded if is_endless && self.round_end == self.reader.after => sleep(AGAIN).await,
-                Step::RoundEnded => self.round_end = self.reader.after,
+                ReadStep::Record(record) => return Ok(Some(record)),
+                ReadStep::Nothing | ReadStep::CaughtUp => continue,
+                ReadStep::Interrupted => self.reader.close().await,
+                ReadStep::RoundEnded if is_endless && self.round_end == self.reader.after => sleep(POLL_INTERVAL).await,
+                ReadStep::RoundEnded => self.round_end = self.reader.after,
             }
             self.is_in_doubt = true;
         }
@@ -128,12 +129,12 @@ impl Records {
         Ok(None)
     }
 
-    /// Goes back if new messages get sequences that were already read.
+    /// Rewinds the reader if the stream was recreated or rolled back, so that sequences already read are being reused.
     async fn follow_reset(&mut self) -> Result<(), Refused> {
-        let Reader { broker, after, .. } = &mut self.reader;
+        let OrderedReader { broker, after, .. } = &mut self.reader;
         let mut now = broker.measure(u64::MAX).await?;
         if now.last < *after {
-            sleep(LATE).await;
+            sleep(LEADER_CATCH_UP_DELAY).await;
             now = broker.measure(u64::MAX).await?;
         }
         // If a message is older than the stream, the server has only changed the time of its creation.

@@ -1,4 +1,5 @@
-//! Opens a stream for a command, and finds places in it: by sequence, by time, or by any order of its messages.
+//! Opens a stream for a CLI command, and finds messages in it: by sequence, by time, or by binary search with any
+//! predicate.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,30 +15,31 @@ use crate::gap::{Gap, Seen, can_begin};
 use crate::selection::Detail;
 use crate::{Archive, Broker, Message, Refused, Requests, StreamPosition};
 
-type Answer<'a, T> = BoxFuture<'a, Result<T, Fault>>;
+type LookupFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
 
 /// Where a command reads a stream.
 #[derive(Debug)]
 pub enum Access<'a, C = DefaultClient> {
-    /// In NATS under this name, and in the archive of the requests.
+    /// The named stream in NATS, plus the archive that the [`Requests`] were configured with.
     Nats(Requests<C>, &'a str),
     /// Without NATS, in an archive whose messages have these subjects.
     Archive(Arc<dyn Archive>, &'a SubjectSpace),
 }
 
-/// Each of these fails with any fault of a request, and may be cancelled.
+/// Lookups for commands. Each method fails if a request fails, and is cancel safe.
 impl Stream {
     /// Opens a stream for a command, to read the messages that were published to the subjects of `space`. Unlike
-    /// [`open`](Self::open), it takes a work queue, in which it creates no consumer, and follows a subject transform.
+    /// [`open`](Self::open), this accepts a work queue, on which it creates no consumer, and follows a subject
+    /// transform.
     ///
-    /// The stream may seem to begin anywhere up to `after`, so that watching a reader which keeps up costs the database
-    /// nothing.
+    /// The reported first sequence is only accurate beyond `after`. That way, monitoring a reader that keeps up needs
+    /// no database query.
     pub fn observe(
         access: Access<'_>,
         space: impl Into<SubjectSpace>,
         after: u64,
         explain: Explain,
-    ) -> Answer<'_, Self> {
+    ) -> LookupFuture<'_, Self> {
         Self::observe_with(access, space, after, explain)
     }
 
@@ -47,7 +49,7 @@ impl Stream {
         space: impl Into<SubjectSpace>,
         after: u64,
         explain: Explain,
-    ) -> Answer<'_, Self> {
+    ) -> LookupFuture<'_, Self> {
         let space = space.into();
         let access = match access {
             Access::Nats(requests, name) => Access::Nats(requests.erased(), name),
@@ -79,21 +81,25 @@ impl Stream {
     }
 
     /// Reads the first message at or after a sequence. It may have [only its id](Detail::Ids).
-    pub fn next_id(&self, sequence: u64) -> Answer<'_, Option<Message>> {
-        self.answer(self.broker.first_id(sequence))
+    pub fn next_id(&self, sequence: u64) -> LookupFuture<'_, Option<Message>> {
+        self.with_fault(self.broker.first_id(sequence))
     }
 
     /// Reads the message with a sequence, if it has one of the subjects.
-    pub fn message(&self, sequence: u64, detail: Detail) -> Answer<'_, Option<Message>> {
+    pub fn message(&self, sequence: u64, detail: Detail) -> LookupFuture<'_, Option<Message>> {
         Box::pin(async move { self.records(sequence..sequence.saturating_add(1), detail).next_message().await })
     }
 
-    /// Returns sequence and time of the first message with a subject of `space`, at or after a sequence. After a long
-    /// run of other subjects in the archive, it may name one of those.
-    pub fn next(&self, space: impl Into<SubjectSpace>, mut sequence: u64) -> Answer<'_, Option<(u64, Timestamp)>> {
+    /// Returns the sequence and time of the first message at or after `sequence` that has a subject in `space`. After a
+    /// long run of other subjects in the archive, the result may be a message with another subject.
+    pub fn next(
+        &self,
+        space: impl Into<SubjectSpace>,
+        mut sequence: u64,
+    ) -> LookupFuture<'_, Option<(u64, Timestamp)>> {
         let space = space.into();
-        self.answer(async move {
-            // Only the rows have the subjects.
+        self.with_fault(async move {
+            // In the archive, subjects are known only from the outbox rows.
             if !self.bounds.subjects.iter().all(|subjects| space.covers(subjects))
                 && let Some(excerpt) = self.broker.excerpt_after(sequence.saturating_sub(1)).await?
             {
@@ -110,32 +116,34 @@ impl Stream {
         self.last_where(self.bounds.sequences(), &|message| message.position.stored_at < time.0).await
     }
 
-    /// Finds the last message of a range that `is_before` a place, by halving. Without one, it returns the sequence before
-    /// the range. The messages may have [only their ids](Detail::Ids).
+    /// Finds, by binary search, the last message in `range` for which `is_before` holds. If there is none, returns the
+    /// sequence before the range. The messages may have [only their ids](Detail::Ids).
     pub fn last_where<'a>(
         &'a self,
         range: Range<u64>,
         is_before: &'a (dyn Fn(&Message) -> bool + Sync),
-    ) -> Answer<'a, u64> {
+    ) -> LookupFuture<'a, u64> {
         let before = StreamPosition::new(range.start.saturating_sub(1), 0);
-        self.answer(async move { Ok(self.broker.last_where(before, range.end, is_before).await?.sequence) })
+        self.with_fault(async move { Ok(self.broker.last_where(before, range.end, is_before).await?.sequence) })
     }
 
-    /// Returns the time by which a reader knows the message at a sequence. A stream with an archive has none: the
-    /// journal's time differs a little from that of NATS, and the reader would take that for another message.
+    /// Returns the timestamp by which a reader identifies the message at `sequence`. Returns `None` for a stream with
+    /// an archive: timestamps in the journal differ slightly from those in NATS, so the reader would mistake the
+    /// message for a different one.
     pub async fn stored_at(&self, sequence: u64) -> Result<Option<Timestamp>, Fault> {
         let found = if self.broker.has_archive() { None } else { self.message(sequence, Detail::Ids).await? };
         Ok(found.map(|message| Timestamp(message.position.stored_at)))
     }
 
-    /// Like [`gap`](Self::gap), by the [`bounds`](Self::bounds). It also reports what a refill will bring back.
+    /// Like [`gap`](Self::gap), but based on the [`bounds`](Self::bounds). It also reports messages that a refill will
+    /// restore.
     pub async fn gap_in_bounds(&self, created: Timestamp, position: StreamPosition) -> Result<Option<Gap>, Fault> {
         let Bounds { created: Some(history), first, last, last_at, has_store, first_in_store, .. } = self.bounds else {
             return Ok(None);
         };
         let is_evicted = !has_store || self.broker.has_archive() && position.sequence < first_in_store;
-        // The journal's time cannot show that a message is another one. But its event can show that a stream with
-        // another time of creation is still the same one.
+        // A timestamp from the journal cannot prove that a message differs. But a matching event does prove that a
+        // stream with a different creation time is still the same stream.
         let found = if is_evicted && history == created { None } else { self.next_id(position.sequence).await? };
         let message = found.map(|found| found.position).filter(|found| found.sequence == position.sequence);
         // A reader of the store can be ahead of the journal.
@@ -144,12 +152,15 @@ impl Stream {
         Ok(can_begin(created.0, position, &Seen { created: history.0, first, last, message, ..Seen::default() }).err())
     }
 
-    /// Returns whether one of the next events after a sequence has to come from a row that is gone.
+    /// Returns whether any of the next events after `sequence` was evicted from NATS and has lost its outbox row too.
     pub async fn lacks_row_after(&self, sequence: u64) -> Result<bool, Fault> {
-        Ok(self.answer(self.broker.excerpt_after(sequence)).await?.is_some_and(|excerpt| !excerpt.lost.is_empty()))
+        Ok(self.with_fault(self.broker.excerpt_after(sequence)).await?.is_some_and(|excerpt| !excerpt.lost.is_empty()))
     }
 
-    fn answer<'a, T>(&'a self, asking: impl Future<Output = Result<T, Refused>> + Send + 'a) -> Answer<'a, T> {
-        Box::pin(async move { asking.await.map_err(|refused| self.fault(refused)) })
+    fn with_fault<'a, T>(
+        &'a self,
+        request: impl Future<Output = Result<T, Refused>> + Send + 'a,
+    ) -> LookupFuture<'a, T> {
+        Box::pin(async move { request.await.map_err(|refused| self.fault(refused)) })
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use waljet_event::Timestamp;
 use waljet_event::headers::FIRST_STORED;
 
-use super::{MESSAGES, WANTED, World};
+use super::{MESSAGES, Simulation, WANTED};
 use crate::Broker;
 use crate::reader::{Absence, Absent, Detail, Record, Stream};
 
@@ -15,44 +15,46 @@ const DELETED: u64 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sources {
-    Store,
+    StreamStore,
     Archive,
     Both,
 }
 
 fn cases() -> impl Iterator<Item = (Sources, u64)> {
-    [Sources::Store, Sources::Archive, Sources::Both].into_iter().flat_map(|of| (0..8).map(move |seed| (of, seed)))
+    [Sources::StreamStore, Sources::Archive, Sources::Both]
+        .into_iter()
+        .flat_map(|of| (0..8).map(move |seed| (of, seed)))
 }
 
 fn is_wanted(sequence: u64) -> bool {
     (FIRST..=MESSAGES).contains(&sequence) && sequence != DELETED && !sequence.is_multiple_of(3)
 }
 
-async fn open((sources, seed): (Sources, u64)) -> (Arc<World>, Stream) {
-    let world = World::new(seed);
+async fn open((sources, seed): (Sources, u64)) -> (Arc<Simulation>, Stream) {
+    let simulation = Simulation::new(seed);
     {
-        let mut servers = world.servers();
+        let mut servers = simulation.servers();
         servers.wanted = (1..=MESSAGES).map(is_wanted).collect();
         (servers.floor, servers.store_first, servers.journal_end) = (FIRST, FIRST, MESSAGES);
         servers.deleted.insert(DELETED);
     }
     let broker = match sources {
-        Sources::Store => Broker { archive: None, ..world.broker() },
-        Sources::Archive => Broker::archived(world.clone(), vec![WANTED.to_owned()]),
+        Sources::StreamStore => Broker { archive: None, ..simulation.broker() },
+        Sources::Archive => Broker::archived(simulation.clone(), vec![WANTED.to_owned()]),
         Sources::Both => {
-            tokio::spawn(evict(Arc::clone(&world)));
-            world.broker()
+            tokio::spawn(evict(Arc::clone(&simulation)));
+            simulation.broker()
         }
     };
     let mut stream = Stream::of(broker, 0);
     stream.measure(0).await.unwrap();
-    (world, stream)
+    (simulation, stream)
 }
 
-async fn evict(world: Arc<World>) {
-    while world.servers().store_first < MESSAGES - 20 {
-        world.pause(100).await;
-        let mut servers = world.servers();
+async fn evict(simulation: Arc<Simulation>) {
+    while simulation.servers().store_first < MESSAGES - 20 {
+        simulation.pause(100).await;
+        let mut servers = simulation.servers();
         servers.store_first += servers.random.u64(..16);
     }
 }
@@ -61,9 +63,9 @@ async fn evict(world: Arc<World>) {
 async fn a_range_has_each_message_once_and_in_order_and_a_fault_is_no_absence() {
     let (mut faults, mut changes) = (0, 0);
     for (case, detail) in cases().flat_map(|case| [Detail::Ids, Detail::Headers, Detail::Whole].map(|of| (case, of))) {
-        let (world, stream) = open(case).await;
+        let (simulation, stream) = open(case).await;
         assert_eq!(stream.bounds.sequences(), FIRST..MESSAGES + 1, "{case:?}");
-        world.servers().fails = true;
+        simulation.servers().fails = true;
         // The range ends at a message with another subject.
         let (mut records, mut found, mut absences) = (stream.records(5..196, detail), Vec::new(), Vec::new());
         while let Some(record) = records.next().await.transpose() {
@@ -77,7 +79,7 @@ async fn a_range_has_each_message_once_and_in_order_and_a_fault_is_no_absence() 
         }
         assert!(found.iter().map(|(at, _)| *at).eq((5..196).filter(|at| is_wanted(*at))), "{case:?}: {found:?}");
         assert_eq!(absences, [Absent { from: 5, to: FIRST - 1, reason: Absence::Expired }], "{case:?}");
-        assert!(detail != Detail::Ids || world.servers().rows_read == 0, "{case:?}");
+        assert!(detail != Detail::Ids || simulation.servers().rows_read == 0, "{case:?}");
         changes += found.windows(2).filter(|pair| pair[0].1 != pair[1].1).count();
     }
     assert!(faults > 10 && changes > 10, "{faults} faults, {changes} changes of the source");
@@ -104,8 +106,8 @@ async fn messages_are_found_by_sequence_and_by_time() {
 #[tokio::test(start_paused = true)]
 async fn an_event_without_a_row_comes_from_the_store_or_is_reported() {
     for case in cases() {
-        let ((world, stream), mut found) = (open(case).await, Vec::new());
-        world.servers().rowless.extend([13, 100]);
+        let ((simulation, stream), mut found) = (open(case).await, Vec::new());
+        simulation.servers().rowless.extend([13, 100]);
         let mut take = |message: crate::Message| found.push(message.position.sequence);
         let absences = stream.read(stream.bounds.sequences(), &mut take).await.unwrap();
         for at in [13, 100] {
@@ -119,11 +121,11 @@ async fn an_event_without_a_row_comes_from_the_store_or_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn an_endless_read_gets_the_messages_that_arrive_later() {
     for case in cases() {
-        let (world, stream) = open(case).await;
+        let (simulation, stream) = open(case).await;
         let mut records = stream.follow(FIRST);
         let later = tokio::spawn(async move {
             tokio::time::sleep(std::time::Duration::from_secs(100)).await;
-            let mut servers = world.servers();
+            let mut servers = simulation.servers();
             servers.wanted.push(true);
             servers.journal_end += 1;
         });
@@ -136,8 +138,8 @@ async fn an_endless_read_gets_the_messages_that_arrive_later() {
 
 #[tokio::test(start_paused = true)]
 async fn events_that_expire_after_the_stream_was_opened_are_reported() {
-    let (world, stream) = open((Sources::Archive, 0)).await;
-    world.servers().floor = 30;
+    let (simulation, stream) = open((Sources::Archive, 0)).await;
+    simulation.servers().floor = 30;
     let absences = stream.read(stream.bounds.sequences(), &mut drop).await.unwrap();
     assert_eq!(absences, [Absent { from: FIRST, to: 29, reason: Absence::Expired }]);
 }

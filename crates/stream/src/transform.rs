@@ -6,7 +6,7 @@ use waljet_event::filter::{covers, of_destination};
 
 /// Returns filters for all subjects under which a stream stores the messages that were published below `space`.
 #[must_use]
-pub fn places(space: impl Into<SubjectSpace>, transform: Option<&Value>) -> Vec<String> {
+pub fn stored_subjects(space: impl Into<SubjectSpace>, transform: Option<&Value>) -> Vec<String> {
     let space = space.into();
     let mut filters = space.filters().to_vec();
     if let Some((from, to)) = transformed(transform).filter(|(from, _)| space.overlaps(from)) {
@@ -30,8 +30,8 @@ mod tests {
 
     #[test]
     fn stored_messages_are_searched_under_their_transformed_subjects() {
-        let of = |src: &str, dest: &str| places("outbox.>", Some(&json!({ "src": src, "dest": dest })));
-        assert_eq!(places("outbox.>", None), ["outbox.>"]);
+        let of = |src: &str, dest: &str| stored_subjects("outbox.>", Some(&json!({ "src": src, "dest": dest })));
+        assert_eq!(stored_subjects("outbox.>", None), ["outbox.>"]);
         assert_eq!(of("outbox.>", "kept.>"), ["kept.>"]);
         assert_eq!(of("", "all.>"), ["all.>"]);
         assert_eq!(of("outbox.order.*", "orders.{{wildcard(1)}}"), ["outbox.>", "orders.*"]);

@@ -1,18 +1,18 @@
-//! What the task that reads a stream tells the checks for gaps, which run beside it.
+//! Progress that the task reading a stream shares with the gap detection, which runs concurrently.
 
-/// What one reader has passed. The stream itself may no longer show it.
+/// What one reader has seen and skipped. The stream's current state may no longer show it.
 #[derive(Debug, Default)]
-pub(crate) struct Trail {
-    /// The sequences that were empty. A repair may fill them before they are checked, and only reading shows that the
-    /// row of an evicted event is gone.
+pub(crate) struct ReadProgress {
+    /// The ranges that were empty when they were read. A repair may fill them before the next check, and only reading
+    /// reveals that the row of an evicted event was deleted.
     empty: Vec<(u64, u64)>,
     /// The last message that was for this reader.
     sent: u64,
-    /// None of the later ones up to this sequence is.
+    /// The highest sequence examined. No message after `sent`, up to this sequence, was for this reader.
     examined: u64,
 }
 
-impl Trail {
+impl ReadProgress {
     pub(crate) fn pass_over(&mut self, empty: impl IntoIterator<Item = (u64, u64)>) {
         self.empty.extend(empty);
     }

@@ -1,4 +1,4 @@
-//! Parses the answers of the JetStream API, for the readers of this crate and for the relay.
+//! Parses the responses of the JetStream API, for this crate's readers and for the relay.
 
 use std::error::Error;
 
@@ -7,31 +7,34 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+#[doc(hidden)]
+pub use crate::compat::response::*;
+
 /// JetStream's error code for a stream that does not exist.
 pub const NO_STREAM: u64 = 10059;
-/// Its error codes for a message that does not exist.
+/// JetStream's error codes for a message that does not exist.
 const NO_MESSAGE: [u64; 2] = [10037, 10043];
-/// No answer with an error is longer than this.
-const LONGEST_ERROR: usize = 4096;
+/// An upper bound on the size of an error response.
+const MAX_ERROR_LEN: usize = 4096;
 
-/// Why an answer does not have what was asked for.
+/// Why a response does not contain the requested data.
 #[derive(Debug)]
-pub enum AnswerError {
-    /// The server has answered with an error.
+pub enum ResponseError {
+    /// The server has responded with an error.
     Server {
         /// JetStream's own error code, or the class of the error if the server has sent none.
         err_code: u64,
         /// The server's text.
         description: String,
     },
-    /// It is not an answer of JetStream.
+    /// The response is not a valid JetStream response.
     Unreadable(Box<dyn Error + Send + Sync>),
 }
 
-/// The member `error` of an answer.
+/// The `error` object of a response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Reason {
+pub struct ErrorDetails {
     /// The class of the error, as in HTTP.
     pub code: u64,
     /// JetStream's own error code, or 0.
@@ -40,10 +43,10 @@ pub struct Reason {
     pub description: String,
 }
 
-/// A message in an answer to `STREAM.MSG.GET`. Its headers and its body are decoded only on request.
+/// A message in a response to `STREAM.MSG.GET`. Its headers and its body are decoded only on request.
 #[derive(Debug, Deserialize)]
 pub struct EncodedMessage {
-    /// Its sequence.
+    /// The message's stream sequence.
     pub seq: u64,
     /// The subject under which it is stored.
     #[serde(default)]
@@ -58,43 +61,43 @@ pub struct EncodedMessage {
 
 impl EncodedMessage {
     /// Decodes the header block.
-    pub fn headers(&self) -> Result<Vec<u8>, AnswerError> {
+    pub fn headers(&self) -> Result<Vec<u8>, ResponseError> {
         decode(self.hdrs.as_deref().unwrap_or_default())
     }
 
     /// Decodes the body.
-    pub fn body(&self) -> Result<Vec<u8>, AnswerError> {
+    pub fn body(&self) -> Result<Vec<u8>, ResponseError> {
         decode(&self.data)
     }
 }
 
-/// Parses an answer, or the error in it.
-pub fn parse<T: DeserializeOwned>(answer: &[u8]) -> Result<T, AnswerError> {
+/// Parses a response, or the error in it.
+pub fn parse<T: DeserializeOwned>(response: &[u8]) -> Result<T, ResponseError> {
     #[derive(Deserialize)]
-    struct Failure {
-        error: Reason,
+    struct ErrorResponse {
+        error: ErrorDetails,
     }
-    // An answer with an error is short and contains nothing else. A message may be large, so it is parsed only once.
-    if answer.len() < LONGEST_ERROR
-        && let Ok(Failure { error }) = serde_json::from_slice(answer)
+    // A response with an error is short and contains nothing else. A message may be large, so it is parsed only once.
+    if response.len() < MAX_ERROR_LEN
+        && let Ok(ErrorResponse { error }) = serde_json::from_slice(response)
     {
         let err_code = if error.err_code == 0 { error.code } else { error.err_code };
-        return Err(AnswerError::Server { err_code, description: error.description });
+        return Err(ResponseError::Server { err_code, description: error.description });
     }
-    serde_json::from_slice(answer).map_err(|cause| AnswerError::Unreadable(cause.into()))
+    serde_json::from_slice(response).map_err(|cause| ResponseError::Unreadable(cause.into()))
 }
 
-/// Parses an answer to `STREAM.MSG.GET`; `None` if the message does not exist.
-pub fn message(answer: &[u8]) -> Result<Option<EncodedMessage>, AnswerError> {
+/// Parses a response to `STREAM.MSG.GET`; `None` if the message does not exist.
+pub fn message(response: &[u8]) -> Result<Option<EncodedMessage>, ResponseError> {
     #[derive(Deserialize)]
-    struct MessageAnswer {
+    struct MessageResponse {
         message: EncodedMessage,
     }
-    match parse(answer) {
-        Ok(MessageAnswer { message }) => Ok(Some(message)),
-        Err(AnswerError::Server { err_code, .. }) if NO_MESSAGE.contains(&err_code) => Ok(None),
-        // For a deleted sequence, 2.9 answers with a 404 and the text of its storage layer.
-        Err(AnswerError::Server { description, .. })
+    match parse(response) {
+        Ok(MessageResponse { message }) => Ok(Some(message)),
+        Err(ResponseError::Server { err_code, .. }) if NO_MESSAGE.contains(&err_code) => Ok(None),
+        // For a deleted sequence, 2.9 responds with a 404 and the text of its storage layer.
+        Err(ResponseError::Server { description, .. })
             if description.contains("message") && description.contains("not found") =>
         {
             Ok(None)
@@ -103,8 +106,8 @@ pub fn message(answer: &[u8]) -> Result<Option<EncodedMessage>, AnswerError> {
     }
 }
 
-fn decode(base64: &str) -> Result<Vec<u8>, AnswerError> {
-    STANDARD.decode(base64).map_err(|cause| AnswerError::Unreadable(cause.into()))
+fn decode(base64: &str) -> Result<Vec<u8>, ResponseError> {
+    STANDARD.decode(base64).map_err(|cause| ResponseError::Unreadable(cause.into()))
 }
 
 #[cfg(test)]
@@ -117,7 +120,7 @@ mod tests {
         assert!(is_none(r#"{"code":404,"err_code":10037,"description":"no message found"}"#));
         assert!(is_none(r#"{"code":404,"description":"message not found"}"#));
         assert!(!is_none(r#"{"code":404,"err_code":10059,"description":"stream not found"}"#));
-        assert!(matches!(message(b"{}"), Err(AnswerError::Unreadable(_))));
+        assert!(matches!(message(b"{}"), Err(ResponseError::Unreadable(_))));
     }
 
     #[test]
