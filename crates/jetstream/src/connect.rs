@@ -1,4 +1,4 @@
-//! The connections to the broker: one for requests, one for events.
+//! The two connections to NATS: an async-nats client for JetStream API requests, and a raw connection for publishing.
 
 #[cfg(test)]
 mod access_tests;
@@ -8,6 +8,6 @@ pub(crate) mod client;
 pub(crate) mod credentials;
 mod encryption;
 pub(crate) mod foreign_id;
-pub(crate) mod link;
+pub(crate) mod raw_connection;
 pub(crate) mod stored;
 pub(crate) mod version;

@@ -12,8 +12,8 @@ use waljet_fault::Fault;
 
 pub use self::record::{ConsumerRecord, MAX_RECORDED_CONSUMERS, RecordedConsumer};
 pub use self::report::ConsumerReport;
-use crate::connect::api::Api;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::api::JetStreamApi;
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::{RESET_SINCE, version};
 use crate::options::NatsOptions;
 use crate::read::durable::ConsumerInfo;
@@ -23,8 +23,8 @@ use crate::read::durable::ConsumerInfo;
 /// It has its own connection, because the publisher treats any permission violation on its connection as a failure.
 #[derive(Debug)]
 pub struct ConsumerAdmin {
-    connection: Connection,
-    api: Api,
+    connection: ApiConnection,
+    api: JetStreamApi,
     stream: String,
 }
 
@@ -54,8 +54,8 @@ impl ConsumerAdmin {
     /// Connects to NATS.
     pub fn connect<'a>(nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<Self, Fault>> {
         Box::pin(async move {
-            let connection = Connection::open(nats, &[], Reconnect::Once).await?;
-            let api = Api::new(&connection, nats, nats.connect_timeout);
+            let connection = ApiConnection::open(nats, &[], Reconnect::Once).await?;
+            let api = JetStreamApi::new(&connection, nats, nats.connect_timeout);
             Ok(Self { connection, api, stream: stream.to_owned() })
         })
     }
@@ -89,9 +89,9 @@ impl ConsumerAdmin {
         })
     }
 
-    /// Returns why this server cannot move the consumer without changing its settings, if it cannot.
+    /// Returns why this server cannot restore the consumer's position without changing its settings; `None` if it can.
     #[must_use]
-    pub fn obstacle(&self, consumer: &RecordedConsumer) -> Option<String> {
+    pub fn restore_blocker(&self, consumer: &RecordedConsumer) -> Option<String> {
         let server = self.api.server().version;
         if version(&server) < Some(RESET_SINCE) {
             return Some(format!("nats-server {server} cannot set a consumer's position (2.14 and later can)"));

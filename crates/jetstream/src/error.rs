@@ -1,12 +1,15 @@
-//! All faults of the sink, and the table of the broker's error codes with their consequences.
+//! The error codes of this crate, and the mapping from JetStream's error codes to them.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Code, Fault, Hint, Remedy, hint, shell_word};
 pub use waljet_pipeline::error::{MODE_CHANGE, STREAM_WENT_BACK};
 
+#[doc(hidden)]
+pub use crate::compat::error::*;
+
 /// The server could not be reached.
 pub const UNREACHABLE: Code = Code::retry("nats-unreachable");
-/// The server refused the credentials.
+/// The server rejected the credentials.
 pub const AUTHENTICATION: Code = Code::retry("nats-authentication");
 /// The TLS handshake failed.
 pub const TLS: Code = Code::retry("nats-tls");
@@ -18,16 +21,16 @@ pub const DISCONNECTED: Code = Code::retry("nats-disconnected");
 pub const PERMISSION: Code = Code::retry("nats-permission");
 /// The server is older than the sink requires.
 pub const SERVER_VERSION: Code = Code::halt("nats-server-version");
-/// JetStream does not answer.
+/// JetStream does not respond.
 pub const JETSTREAM_UNAVAILABLE: Code = Code::retry("jetstream-unavailable");
-/// The broker did not answer in time.
+/// The server did not respond in time.
 pub const TIMEOUT: Code = Code::retry("nats-timeout");
-/// The hint for a request without an answer. A missing permission looks the same as a server that is away.
-pub const SILENCE_HINT: &str = "if NATS runs and does not answer, its user may lack a permission; this prints the \
-    needed ones: waljet config nats-permissions";
-/// The broker gave an answer that could not be parsed.
-pub const UNEXPECTED_ANSWER: Code = Code::retry("nats-unexpected-answer");
-/// The broker answered with an error that has no code of its own in this table.
+/// The hint for a request without a response. A missing permission looks the same as a server that is down.
+pub const SILENCE_HINT: &str = "if NATS is running but does not respond, the NATS user may lack a permission; to list \
+    the required ones, run: waljet config nats-permissions";
+/// The server gave a response that could not be parsed.
+pub const UNEXPECTED_RESPONSE: Code = Code::retry("nats-unexpected-answer");
+/// The server responded with an error that has no code of its own in this table.
 pub const BROKER: Code = Code::retry("nats-broker-error");
 /// The configured stream does not exist.
 pub const STREAM_MISSING: Code = Code::retry("stream-missing");
@@ -37,7 +40,7 @@ pub const STREAM_LEADERLESS: Code = Code::retry("stream-without-leader");
 pub const STREAM_SUBJECTS: Code = Code::retry("stream-subjects");
 /// Another stream stores the subjects.
 pub const STREAM_OVERLAP: Code = Code::halt("stream-overlap");
-/// The stream stores replies of the broker.
+/// The stream stores replies of the server.
 pub const STREAM_CAPTURES_REPLIES: Code = Code::halt("stream-captures-replies");
 /// The stream does not send acknowledgements.
 pub const STREAM_NO_ACK: Code = Code::halt("stream-no-ack");
@@ -51,9 +54,9 @@ pub const STREAM_FULL: Code = Code::retry("stream-full");
 pub const STREAM_CREATE: Code = Code::halt("stream-create");
 /// An account or a server has reached a limit.
 pub const RESOURCES: Code = Code::retry("jetstream-resources");
-/// The broker drops messages because it cannot store them fast enough.
+/// The server drops messages because it cannot store them fast enough.
 pub const OVERLOADED: Code = Code::retry("jetstream-overloaded");
-/// The stream's last sequence is not the expected one.
+/// A fencing failure: the stream's last sequence is not the expected one.
 pub const FENCE: Code = Code::retry("publish-fence");
 /// A batch ended before its last message.
 pub const BATCH: Code = Code::retry("publish-batch");
@@ -88,32 +91,37 @@ pub const MISUSE: Code = Code::halt("sink-misuse");
 
 /// All codes of this crate, with their meaning and what to do.
 pub const CODES: &[(Code, &str)] = &[
-    (UNREACHABLE, "No NATS server of `nats.url` could be reached. Start it, or correct the address."),
+    (
+        UNREACHABLE,
+        "waljet could not connect to any NATS server in `nats.url`. Usually the server is down, or the address is \
+         wrong. Start the server, or correct the address.",
+    ),
     (
         AUTHENTICATION,
-        "The NATS server refused the credentials. Correct the user, password, token, nkey or credentials file; they \
-         are read again for each attempt.",
+        "The NATS server rejected the credentials. They are usually wrong or expired. Correct the user, password, \
+         token, nkey or credentials file; they are read again for each attempt.",
     ),
     (
         TLS,
-        "The TLS handshake with the NATS server failed: its certificate is invalid, it refused the client's \
-         certificate, or it does not support TLS on this port. The message shows what was expected and found, and the \
-         hint shows which setting or certificate to fix. Files are read again for each attempt.",
+        "The TLS handshake with the NATS server failed. Usually the server's certificate is invalid, the server \
+         rejected the client certificate, or the port does not support TLS. The message shows what was expected and \
+         what was found. Fix the setting or certificate that the hint names; files are read again for each attempt.",
     ),
     (
         OPTIONS,
-        "A NATS server address, a credentials file or a certificate file is invalid. Correct the setting in the \
-         message.",
+        "waljet cannot use a NATS server address, a credentials file or a certificate file. Usually the address is \
+         malformed, or the file is missing or has the wrong content. Correct the setting that the message names.",
     ),
     (
         DISCONNECTED,
-        "The connection to the NATS server was lost. waljet reconnects, reads which events the stream contains, and \
-         continues from there.",
+        "The connection to the NATS server was lost, usually because of a server restart or a network failure. waljet \
+         reconnects, checks which events the stream contains, and resumes from there. If this happens often, check \
+         the server's log.",
     ),
     (
         PERMISSION,
-        "The NATS user lacks a permission. Add the subject in the message to the user's `publish` or `subscribe` \
-         permissions.",
+        "The NATS server denied an operation, because the NATS user lacks a permission. Add the subject from the \
+         message to the user's `publish` or `subscribe` permissions.",
     ),
     (
         CONSUMER_RETENTION,
@@ -123,183 +131,204 @@ pub const CODES: &[(Code, &str)] = &[
     ),
     (
         EVENT_NOT_FOUND,
-        "The stream has no event with the id that you gave to `waljet seek --event`. The event may have expired, or \
-         may have been in an earlier stream. `waljet trace ID` shows what is known about the event.",
+        "The stream has no event with the id that you passed to `waljet seek --event`. The event may have expired, or \
+         may have been in an earlier stream. Run `waljet trace ID` to see what is known about the event.",
     ),
     (
         CONSUMER_LOST,
-        "To change where a JetStream consumer starts, `waljet seek --consumer` deletes the consumer and creates it \
-         again. The consumer was deleted, but could not be created. Create it yourself with the configuration in the \
-         hint. The programs that read from the consumer wait until it exists.",
+        "`waljet seek --consumer` deleted a JetStream consumer to change where it starts, but could not recreate it. \
+         Usually NATS became unavailable or rejected the configuration. Create the consumer yourself with the \
+         configuration in the hint. Applications that read from the consumer wait until it exists.",
     ),
-    (SERVER_VERSION, "The NATS server is too old. Upgrade it to 2.9 or newer."),
+    (
+        SERVER_VERSION,
+        "The NATS server is too old for waljet. Upgrade it to 2.9 or newer, or to the version that the message names.",
+    ),
     (
         JETSTREAM_UNAVAILABLE,
-        "JetStream does not answer. Either JetStream is off, or it is not enabled for the account, or its cluster has \
-         no leader. Enable JetStream with `jetstream {}` in the server's configuration, and for the account. If the \
+        "JetStream does not respond. Usually it is disabled on the server or for the account, or its cluster has no \
+         leader. Enable JetStream with `jetstream {}` in the server's configuration, and for the account. If the \
          cluster has no leader, wait for the election. Also check `nats.domain`.",
     ),
     (
         TIMEOUT,
-        "The NATS server did not answer a request in time. It is overloaded, suspended or not reachable. The server \
-         also gives no answer to a user who lacks a permission: compare the user's permissions with what `waljet \
-         config nats-permissions` prints.",
+        "A request to the NATS server timed out. Usually the server is overloaded, suspended or unreachable. NATS \
+         also does not respond to a user who lacks a permission. Check the server, and compare the user's permissions \
+         with the output of `waljet config nats-permissions`.",
     ),
     (
-        UNEXPECTED_ANSWER,
-        "waljet could not parse an answer of the NATS server. Check that only JetStream answers on the subject, and \
-         report this as a bug, with the server's version.",
+        UNEXPECTED_RESPONSE,
+        "waljet could not parse a response from NATS. Usually another client responds on the same subject. Check that \
+         only JetStream responds there. If it does, report this as a bug, and include the server's version.",
     ),
-    (BROKER, "The NATS server answered with an error. The message contains its text and its error code."),
+    (
+        BROKER,
+        "The NATS server responded with an error for which waljet has no specific code. The message contains the \
+         server's description and error code. Correct the problem that it describes, and check the server's log for \
+         details.",
+    ),
     (
         STREAM_MISSING,
-        "The configured stream does not exist in this account and domain. If NATS has lost it, `waljet repair` rebuilds \
-         it with its events and durable consumers. For a new installation, create it with `waljet init`.",
+        "The configured stream does not exist in this account and domain. Either it was never created, or NATS has \
+         lost it. If NATS has lost it, run `waljet repair` to rebuild it with its events and durable consumers. For a \
+         new installation, create it with `waljet init`.",
     ),
     (
         STREAM_LEADERLESS,
-        "The stream has no leader: too few of its replicas are running. Start the missing servers; `nats stream info` \
-         shows the replicas.",
+        "The stream has no leader, usually because too few of its replicas are running. Start the missing servers; \
+         `nats stream info` shows the replicas.",
     ),
     (
         STREAM_SUBJECTS,
-        "The stream does not store the subjects that events are published to. Add them with `nats stream edit`, or \
-         change `route.subject`. If the stream has a narrower filter that covers all events, such as `orders.*`, \
-         list that filter in `route.subjects`.",
+        "The stream does not store the subjects that events are published to. Usually `route.subject` or the stream's \
+         subjects were changed. Add the subjects with `nats stream edit`, or change `route.subject`. If the stream \
+         has a narrower filter that covers all events, such as `orders.*`, list that filter in `route.subjects`.",
     ),
     (
         STREAM_OVERLAP,
-        "Another stream already stores subjects to which the relay publishes, and two streams must not share a \
-         subject. Choose another prefix in `route.subject`. If that stream is meant for these events, name it in \
-         `nats.stream`.",
+        "Another stream already stores subjects that the relay publishes to, and NATS does not let two streams share \
+         a subject. Usually another application uses the same prefix. Choose a different prefix in `route.subject`. \
+         If the other stream is meant for these events, set `nats.stream` to its name.",
     ),
     (
         STREAM_CAPTURES_REPLIES,
-        "The stream's subjects also match the replies of the broker, because they include `>` or an inbox. So the \
-         stream would store acknowledgements as messages. Restrict its subjects with `nats stream edit`.",
+        "The stream would store JetStream's acknowledgements as messages, because its subjects include `>` or an \
+         inbox prefix. Restrict its subjects with `nats stream edit`.",
     ),
     (
         STREAM_NO_ACK,
-        "The stream was created with `no_ack`, so it never acknowledges messages. Turn acknowledgements on with `nats \
-         stream edit --ack`.",
+        "The stream never acknowledges messages, because it was created with `no_ack`. Turn acknowledgements on with \
+         `nats stream edit --ack`.",
     ),
     (
         STREAM_SEALED,
-        "The stream is sealed: it never accepts messages again. Create another one, and set `nats.stream`.",
+        "The stream rejects all messages, because someone has sealed it. Sealing cannot be undone. Create another \
+         stream, and set `nats.stream` to its name.",
     ),
     (
         STREAM_MIRROR,
-        "The stream is a mirror: it accepts messages only from its origin. Set `nats.stream` to the origin.",
+        "The relay cannot publish to the stream, because `nats.stream` names a mirror, which accepts messages only \
+         from its origin. Set `nats.stream` to the origin stream.",
     ),
     (
         STREAM_FULL,
-        "The stream has reached one of its own limits, and refuses new messages. The message names the limit: bytes, \
-         messages, or messages per subject. Raise the limit with `nats stream edit`, or free space with consumers or \
-         `nats stream purge`.",
-    ),
-    (STREAM_CREATE, "The stream could not be created. The message contains the broker's reason."),
-    (
-        STREAM_WENT_BACK,
-        "The stream was deleted and created again, or it lost messages that it had acknowledged, for example in a \
-         power failure. A relay with a journal [refills the stream](../run/recovery.md#repair). If the \
-         relay has ended, run `waljet repair --yes` to publish the rows of the outbox table that the stream lacks. \
-         Or run `waljet run --accept-gap` to continue without these events.",
+        "The stream rejects new messages, because it has reached one of its own limits. The message names the limit: \
+         bytes, messages, or messages per subject. Raise the limit with `nats stream edit`, or free space by \
+         consuming messages or with `nats stream purge`.",
     ),
     (
-        RESOURCES,
-        "The NATS account, the server or the disk has no space left for the stream. The stream's own limits are not \
-         the cause. The message shows which resource is used up. Raise the JetStream limits of the account or the \
-         server, or free some space.",
-    ),
-    (
-        OVERLOADED,
-        "The broker received more messages than it can store, and dropped some. waljet slows down and sends them \
+        STREAM_CREATE,
+        "NATS rejected the request to create the stream. Usually a setting is invalid, or the cluster has too few \
+         servers for `nats.replicas`. Correct the problem that the message quotes from NATS, and run the command \
          again.",
     ),
     (
+        STREAM_WENT_BACK,
+        "The stream no longer has messages that it had acknowledged. Usually it was deleted and recreated, or its \
+         server lost data in a power failure. A relay that keeps a journal of published events [republishes the lost \
+         ones](../run/recovery.md#repair). If the relay has exited, run `waljet repair --yes` to publish the outbox \
+         rows that the stream lacks. To continue without these events, run `waljet run --accept-gap`.",
+    ),
+    (
+        RESOURCES,
+        "JetStream has no space left for the stream. The NATS account, the server or the disk is at its limit; the \
+         stream's own limits are not the cause. The message shows which resource is exhausted. Raise the JetStream \
+         limits of the account or the server, or free some space.",
+    ),
+    (
+        OVERLOADED,
+        "NATS dropped messages, because they arrived faster than it could store them. waljet slows down and sends \
+         them again. If this happens often, lower `window.max_events`.",
+    ),
+    (
         FENCE,
-        "The stream's last sequence number was not the number that the relay expected. Either a message was lost, or \
-         another publisher writes to the stream. waljet reads the end of the stream, and continues from there. If this \
-         happens often, give the outbox a stream of its own.",
+        "NATS rejected a write, because the stream's last sequence was not the one that the relay expected. This \
+         check (fencing) keeps events in order. Either an earlier message was lost, or another publisher writes to \
+         the stream. waljet reads the end of the stream, and resumes from there. If this happens often, give the \
+         outbox a stream of its own.",
     ),
     (
         BATCH,
-        "The broker ended a batch of messages before the last message. Either a message was lost, or the stream has a \
-         new leader. waljet reads which events the stream contains, and continues from there. If `publisher.mode` is \
-         `auto` and this happens three times in a row without progress, the relay uses another mode for ten minutes.",
+        "NATS ended a batch before its last message. Either a message was lost, or the stream has a new leader. No \
+         action is needed: the relay checks which events the stream contains, and resumes from there. If \
+         `publisher.mode` is `auto` and this happens three times in a row without progress, the relay uses another \
+         mode for ten minutes.",
     ),
     (
         STREAM_NO_BATCHES,
-        "`publisher.mode` is `fast`, but the stream does not accept fast-ingest batches. They need nats-server 2.14 or \
-         newer, and `allow_batched` in the stream's settings. If you upgrade the server or edit the stream, waljet \
-         continues by itself. Otherwise set `publisher.mode` to `auto`.",
+        "`publisher.mode` is `fast`, but the stream does not accept fast-ingest batches. These require nats-server \
+         2.14 or newer, and `allow_batched` in the stream's settings. Upgrade the server or edit the stream, and the \
+         relay resumes automatically. Otherwise, set `publisher.mode` to `auto`.",
     ),
     (
         STREAM_NOT_ATOMIC,
-        "`publisher.mode` is `atomic`, but the stream does not accept atomic batches. They need nats-server 2.12.1 or \
-         newer, and `allow_atomic` in the stream's settings. If you upgrade the server or edit the stream, waljet \
-         continues by itself. Otherwise set `publisher.mode` to `auto`.",
+        "`publisher.mode` is `atomic`, but the stream does not accept atomic batches. These require nats-server \
+         2.12.1 or newer, and `allow_atomic` in the stream's settings. Upgrade the server or edit the stream, and the \
+         relay resumes automatically. Otherwise, set `publisher.mode` to `auto`.",
     ),
     (
         BATCH_DUPLICATE,
-        "The broker refused the batch with the events of one transaction. Either the broker already knows the id of an \
-         event, or two events of the batch have the same id. waljet reads the stream, and skips the events that are \
-         stored. If the events are not stored, two events have the same id. The relay then publishes the events of the \
-         transaction one by one, with the header `Waljet-Atomic: split`. The second event with the same id becomes a \
-         dead letter with the code `same-id`. To prevent this, make the ids unique.",
+        "NATS rejected the batch with the events of one transaction because of a duplicate id. Either the events are \
+         already stored, or two different events have the same id. waljet reads the stream, and skips the events that \
+         are stored. If they are not stored, the relay publishes the transaction's events one by one, with the header \
+         `Waljet-Atomic: split`, and sets the second event with the same id aside as a dead letter with the code \
+         `same-id`. To prevent this, make the ids unique.",
     ),
     (
         DUPLICATE_IN_PROCESS,
-        "The broker is still storing an earlier copy of the message. waljet sends the message again until the result \
-         is known.",
+        "NATS is still storing an earlier copy of the message, usually after a reconnect or a leader change. No \
+         action is needed: the relay resends the message until it knows the result.",
     ),
     (
         ACK_TIMEOUT,
-        "The broker did not acknowledge a message in time, so the relay does not know whether the message is stored. \
-         waljet reads the end of the stream to see which events are stored, and continues from there.",
+        "NATS did not acknowledge a message in time, so the relay does not know whether the message is stored. \
+         Usually the server is overloaded, or the stream is electing a leader. waljet reads the end of the stream to \
+         see which events are stored, and resumes from there. If this persists, check the server's log and disk.",
     ),
     (
         ACK_ORDER,
-        "The acknowledgements of the stream arrived out of order, so an acknowledgement may be lost. waljet reads the \
-         end of the stream to see which events are stored, and continues from there.",
+        "The stream's acknowledgements arrived out of order, usually because one of them was lost. No action is \
+         needed: the relay reads the end of the stream to see which events are stored, and resumes from there.",
     ),
     (
         ACK_STREAM,
-        "A message was acknowledged by a stream other than `nats.stream`, so that other stream stores the message's \
-         subject. Choose another prefix in `route.subject`, or name that stream in `nats.stream`.",
+        "A stream other than `nats.stream` acknowledged a message, because that other stream stores the message's \
+         subject. Choose a different prefix in `route.subject`, or set `nats.stream` to the other stream.",
     ),
     (
         MODE_CHANGE,
-        "The relay is changing its publisher mode between `fast`, `chain` and `serial`, which it does by itself. You \
-         need not do anything.",
+        "The relay is switching its publisher mode between `fast`, `chain` and `serial`. It does this automatically, \
+         for example when a replay starts, or when a faster mode becomes usable again. No action is needed.",
     ),
     (
         MESSAGE_TOO_LARGE,
-        "The headers and the payload of an event together exceed one of three limits. These are `max_payload` of the \
-         server, the account or the user, the stream's `max_msg_size`, and 32 MiB in file storage. Write smaller \
+        "NATS cannot store an event, because its headers and payload together exceed a size limit: `max_payload` of \
+         the server, the account or the user, the stream's `max_msg_size`, or 32 MiB in file storage. Write smaller \
          events, or raise the limit and publish the event with `waljet dead-letters retry`. With `dead_letter.order = \
          \"halt\"`, waljet retries the event every 30 s.",
     ),
     (
         HEADERS_TOO_LARGE,
-        "The headers are larger than the 65,535 bytes that JetStream accepts. Write fewer or shorter headers.",
+        "NATS cannot store an event, because its headers exceed JetStream's limit of 65,535 bytes. Usually the row's \
+         own headers are too large. Write fewer or shorter headers.",
     ),
     (
         SUBJECT_TOO_LONG,
-        "Subject and reply subject together are too long for one line of the protocol (4,096 bytes). Shorten \
-         `route.subject` or `nats.inbox_prefix`.",
+        "An event cannot be published, because its subject and reply subject together exceed the limit for a NATS \
+         protocol line (4,096 bytes). Usually the subject includes a very long column value. Shorten `route.subject` \
+         or `nats.inbox_prefix`.",
     ),
     (
         MISUSE,
-        "waljet used its own code for publishing to NATS incorrectly. This is a bug. Please report it with the \
-         message.",
+        "The relay called its own NATS publisher incorrectly. This is a bug in waljet. Please report it, and include \
+         the error message.",
     ),
 ];
 
-/// JetStream's own error codes, and the code here that determines the consequence.
+/// JetStream's own error codes, each with the waljet code that decides what the relay does next.
 ///
 /// The HTTP-like `code` beside them (400, 503) is useless for this: a full account is a 400.
-pub const ANSWERS: &[(&[u64], Code)] = &[
+pub const JETSTREAM_ERRORS: &[(&[u64], Code)] = &[
     (&[10054], MESSAGE_TOO_LARGE),
     (&[10097], HEADERS_TOO_LARGE),
     // The stream's last sequence is not the expected one: read it again, then send again.
@@ -322,7 +351,7 @@ pub const ANSWERS: &[(&[u64], Code)] = &[
 /// Classifies an error by JetStream's own error code. All unlisted errors are retried, so that no event is lost because
 /// of an unknown error.
 pub(crate) fn classify(err_code: u64) -> Code {
-    ANSWERS.iter().find(|(answers, _)| answers.contains(&err_code)).map_or(BROKER, |(_, code)| *code)
+    JETSTREAM_ERRORS.iter().find(|(err_codes, _)| err_codes.contains(&err_code)).map_or(BROKER, |(_, code)| *code)
 }
 
 /// The error for a message that could not be stored, whatever the reason.
@@ -330,8 +359,8 @@ const STORE_FAILED: u64 = 10077;
 /// The error of an account that is at its limit.
 const ACCOUNT_FULL: u64 = 10002;
 
-/// Why a message could not be stored. Only the broker's description shows this: a part of it, the code, and how to fix
-/// it.
+/// The causes of [`STORE_FAILED`], which only the server's description tells apart: a phrase from the description, the
+/// waljet code, and the hint.
 const STORE_FAILURES: [(&str, Code, &str); 5] = [
     ("maximum messages per subject exceeded", STREAM_FULL, "nats stream edit {} --max-msgs-per-subject=N"),
     ("maximum messages exceeded", STREAM_FULL, "nats stream edit {} --max-msgs=N, or nats stream purge {} --keep=N"),
@@ -363,13 +392,16 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
             format!("raise the limit that nats stream info {stream} shows, or nats stream purge {stream} --keep=N")
         }
         STREAM_SEALED => {
-            format!("create another stream: a sealed one never accepts messages again (nats stream info {stream})")
+            format!(
+                "create another stream and set nats.stream: a sealed stream never accepts messages again (nats stream \
+                 info {stream})"
+            )
         }
         STREAM_SUBJECTS => format!(
             "if the stream's subjects cover all of your events, list them in route.subjects; \
-            or give this relay a stream of its own with nats.stream and waljet init; or nats \
-            stream edit {stream} --subjects=SUBJECT,... with the present subjects and the new ones, because it \
-            replaces the list"
+            or give this relay a stream of its own with nats.stream and waljet init; or run nats stream edit {stream} \
+            --subjects=SUBJECT,... with both the existing and the new subjects, because the command replaces the \
+            list"
         ),
         STREAM_LEADERLESS => format!("start the missing servers; see nats stream info {stream}"),
         RESOURCES => {
@@ -382,7 +414,9 @@ pub(crate) fn remedy(code: Code, stream: &str) -> Option<String> {
                 .to_owned()
         }
         MESSAGE_TOO_LARGE => {
-            format!("raise max_payload of the server and: nats stream edit {stream} --max-msg-size=SIZE")
+            format!(
+                "raise the server's max_payload and the stream's limit: nats stream edit {stream} --max-msg-size=SIZE"
+            )
         }
         HEADERS_TOO_LARGE => "write fewer or shorter headers".to_owned(),
         SUBJECT_TOO_LONG => "shorten route.subject or nats.inbox_prefix".to_owned(),
@@ -400,20 +434,24 @@ pub fn size_limit_hint(reason: &str, stream: &str) -> Option<String> {
     remedy(code, stream)
 }
 
-/// Creates the fault for an error answer of the broker; `what` is a verb and its object: `write to the bucket`.
+/// Creates the fault for an error response of the server; `what` is a verb and its object: `write to the bucket`.
 pub(crate) fn broker_fault(err_code: u64, description: &str, what: &str, stream: &str) -> Fault {
     let failure = STORE_FAILURES.iter().find(|(words, ..)| err_code == STORE_FAILED && description.contains(words));
     let (code, hint) = match (err_code, failure) {
         (_, Some((_, code, hint))) => (*code, Some(hint.replace("{}", &shell_word(stream)))),
-        (STORE_FAILED, None) => {
-            (BROKER, Some(format!("see the log of the stream's leader: nats stream info {}", shell_word(stream))))
-        }
+        (STORE_FAILED, None) => (
+            BROKER,
+            Some(format!(
+                "see the log of the stream's leader; to find the leader, run: nats stream info {}",
+                shell_word(stream)
+            )),
+        ),
         (ACCOUNT_FULL, None) => {
             (RESOURCES, Some("raise the account's limits, which nats account info shows, or free space".to_owned()))
         }
         _ => (classify(err_code), remedy(classify(err_code), stream)),
     };
-    Fault::new(code, format!("could not {what}: the broker answered {description:?} (error {err_code})"))
+    Fault::new(code, format!("could not {what}: NATS responded with {description:?} (error {err_code})"))
         .with_advice(hint.map(Hint::from))
 }
 

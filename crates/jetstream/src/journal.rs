@@ -1,4 +1,8 @@
-//! The stream, as the journal and a refill need it.
+//! Implements [`JournaledStream`]: the stream operations that the journal and a refill need.
+//!
+//! The journal records which event is stored at which sequence. If NATS loses messages, a refill publishes the same
+//! events again at their original sequences. A sequence whose event cannot be restored is skipped with a *filler*: an
+//! empty placeholder message that is deleted immediately.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,41 +15,43 @@ use waljet_fault::{Fault, shell_word};
 use waljet_pipeline::error::REFILL;
 use waljet_pipeline::journal::upkeep::LISTED;
 use waljet_pipeline::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
-use waljet_stream::{Message, RefillNote, note_copies, places};
+use waljet_stream::{Message, RefillNote, note_copies, stored_subjects};
 
-use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
+use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
-use crate::publish::guard::check_accepts;
+use crate::publish::barrier::check_accepts;
 use crate::read::durable::ConsumerInfo;
-use crate::read::scan::{Head, Scan};
+use crate::read::scan::{HeaderScan, ScannedMessage};
 use crate::setup::edits;
 use crate::setup::provision::planned;
 use crate::{Client, JetStreamSink, error, subject};
 
-/// The most fillers that are in the stream at a time. A filler uses up a sequence, and is deleted at once.
+/// The maximum number of fillers in the stream at any time.
 const FILLERS: u64 = 64;
 
-/// How many microseconds before a power cut a message may not have reached the disk. NATS syncs every two minutes.
+/// For how many microseconds a message may remain unsynced, and so be lost in a power failure. NATS syncs every two
+/// minutes.
 const UNSYNCED: i64 = 300_000_000;
-/// One message in so many bytes is read to open each file, and at most so many messages. Only the files of a small
-/// stream are smaller, and those have a quarter of it.
+/// NATS detects a damaged block file only when it opens it. One message is read per this many bytes, which touches
+/// every file, up to `PROBES` messages. Only a small stream has smaller files, each of which holds a quarter of the
+/// stream.
 const BYTES_BETWEEN_PROBES: u64 = 1 << 20;
 const PROBES: usize = 256;
 
 /// A stream that is accessed over the connection of its sink.
 #[derive(Debug)]
 pub struct StreamOfJournal {
-    api: watch::Receiver<Option<Api>>,
+    api: watch::Receiver<Option<JetStreamApi>>,
     options: StreamOptions,
-    /// How often the stream has not said its state.
+    /// How many requests for the stream's state have failed.
     failures: AtomicU64,
     /// Whether waljet runs the server, and so may change any setting.
     is_built_in: bool,
 }
 
 impl JetStreamSink {
-    /// Returns its stream, for the journal. That works while the sink is connected.
+    /// Returns the journal's handle to the sink's stream. The handle works while the sink is connected.
     #[must_use]
     pub fn stream_of_journal(&self) -> StreamOfJournal {
         StreamOfJournal {
@@ -61,31 +67,31 @@ impl StreamOfJournal {
     /// Accesses the stream over a client.
     #[must_use]
     pub fn on_client(client: &Client, nats: &NatsOptions, options: &StreamOptions) -> Self {
-        let api = watch::channel(Some(Api::on_client(client, nats, nats.connect_timeout))).1;
+        let api = watch::channel(Some(JetStreamApi::on_client(client, nats, nats.connect_timeout))).1;
         Self { api, options: options.clone(), failures: AtomicU64::new(0), is_built_in: false }
     }
 
-    /// Says that the stream is in the built-in server of `waljet serve`.
+    /// Marks the stream as being in the built-in server of `waljet serve`.
     #[must_use]
     pub fn of_built_in_server(self) -> Self {
         Self { is_built_in: true, ..self }
     }
 
-    /// Returns whether the stream tells its readers that a relay can refill it.
+    /// Returns whether the stream has the note that tells readers that a relay can refill it.
     ///
     /// # Errors
     ///
-    /// Any fault of the request.
+    /// A request failed.
     pub async fn has_note(&self) -> Result<bool, Fault> {
         Ok(self.api()?.state(self.name()).await?.note().is_some())
     }
 
-    /// Gives a refilled stream those [settings](StreamState::settings) of the lost one that would have hindered the
-    /// refill.
+    /// After a refill, restores the lost stream's [settings](StreamState::settings) that would have blocked the refill,
+    /// such as `deny_delete`.
     ///
     /// # Errors
     ///
-    /// The user may not update the stream, `nats.notes` forbids it, or any fault of a request.
+    /// The user may not update the stream, `nats.notes` forbids it, or a request failed.
     pub async fn finish_settings(&self, lost: &Map<String, Value>) -> Result<(), Fault> {
         let mut later = edits::after_refill(lost);
         if !self.options.notes {
@@ -99,16 +105,18 @@ impl StreamOfJournal {
         let hint =
             format!("set them with nats stream edit {}: {}", shell_word(self.name()), Value::from(later.clone()));
         if !self.options.notes {
-            let what = format!("stream {:?} is not changed, because nats.notes is false", self.name());
+            let what =
+                format!("the settings of stream {:?} were not restored, because nats.notes is false", self.name());
             return Err(Fault::new(REFILL, what).hint(hint));
         }
         let add = |settings: &mut Value| later.into_iter().for_each(|(name, value)| settings[name] = value);
-        let edited = self.api()?.apart().await.edit(self.name(), add).await;
-        edited.map_err(|error| error.fault("restore the last settings of the stream", self.name()).hint(hint))
+        let edited = self.api()?.on_new_connection().await.edit(self.name(), add).await;
+        edited.map_err(|error| error.fault("restore the stream's previous settings", self.name()).hint(hint))
     }
 
-    /// Names the present run of the stream's leader, in the same way for each connection if that is possible.
-    fn servers(&self, api: &Api, info: &StreamInfo) -> String {
+    /// Returns a string that changes whenever the stream's leader changes or restarts. Where possible, all connections
+    /// get the same string.
+    fn servers(&self, api: &JetStreamApi, info: &StreamInfo) -> String {
         let (server, ClusterInfo { leader, leader_since, .. }) =
             (api.server(), info.cluster.clone().unwrap_or_default());
         let is_leader = !api.requests().is_remote() && leader.as_ref().is_none_or(|name| *name == server.server_name);
@@ -116,7 +124,7 @@ impl StreamOfJournal {
         match leader_since {
             Some(since) => format!("{leader} since {since}"),
             None if is_leader => server.server_id,
-            // Only a connection on which the leader has always answered shows that it has not restarted.
+            // Only an unbroken series of responses on one connection shows that the leader has not restarted.
             None => {
                 let failures = self.failures.load(Ordering::Relaxed);
                 format!("{leader} behind {} {} {failures}", server.server_id, server.client_id)
@@ -124,7 +132,7 @@ impl StreamOfJournal {
         }
     }
 
-    fn api(&self) -> Result<Api, Fault> {
+    fn api(&self) -> Result<JetStreamApi, Fault> {
         self.api.borrow().clone().ok_or_else(|| Fault::new(error::DISCONNECTED, "there is no connection to the server"))
     }
 
@@ -138,18 +146,24 @@ impl StreamOfJournal {
 
     /// Returns the filters for the subjects under which the stream stores this relay's events.
     fn own_subjects(&self, info: &StreamInfo) -> Vec<String> {
-        places(&self.options.subject_space, info.config.subject_transform.as_ref())
+        stored_subjects(&self.options.subject_space, info.config.subject_transform.as_ref())
     }
 
-    /// Returns whether the stream takes messages outside the relay's subjects.
+    /// Returns whether the stream also stores messages outside the relay's subjects.
     fn is_shared(&self, StreamInfo { config, .. }: &StreamInfo) -> bool {
         let has_other_subjects = config.subjects.iter().any(|filter| !self.options.subject_space.covers(filter));
         !self.is_built_in && (has_other_subjects || config.sources.is_some())
     }
 
     /// Finds the first sequence before `end` whose message was stored at this time or later, by a binary search.
-    async fn first_since(&self, api: &Api, info: &StreamInfo, time: Timestamp, mut end: u64) -> Result<u64, Fault> {
-        let (mut scan, mut first) = (Scan::of_all_subjects(api, self.name(), info), info.state.first_seq);
+    async fn first_since(
+        &self,
+        api: &JetStreamApi,
+        info: &StreamInfo,
+        time: Timestamp,
+        mut end: u64,
+    ) -> Result<u64, Fault> {
+        let (mut scan, mut first) = (HeaderScan::of_all_subjects(api, self.name(), info), info.state.first_seq);
         while first < end {
             let middle = first.midpoint(end);
             match scan.next_head(middle).await?.map(|head| Message::from(head).position) {
@@ -160,17 +174,18 @@ impl StreamOfJournal {
         Ok(end)
     }
 
-    /// Deletes fillers. The last one goes last, since the next refill looks only there for what an interruption has left.
-    async fn delete_fillers(&self, api: &Api, sequences: &[u64]) -> Result<(), Fault> {
+    /// Deletes fillers, the last one last: after an interruption, the next refill checks only the end of the stream for
+    /// leftover fillers.
+    async fn delete_fillers(&self, api: &JetStreamApi, sequences: &[u64]) -> Result<(), Fault> {
         let Some((last, others)) = sequences.split_last() else { return Ok(()) };
-        let failed = self.failed("leave a sequence of the stream empty");
+        let failed = self.failed("skip the sequence of an event that cannot be restored");
         try_join_all(others.iter().map(|sequence| api.delete_message(self.name(), *sequence)))
             .await
             .map_err(&failed)?;
         api.delete_message(self.name(), *last).await.map_err(failed)
     }
 
-    async fn is_filler(&self, api: &Api, sequence: u64) -> Result<bool, Fault> {
+    async fn is_filler(&self, api: &JetStreamApi, sequence: u64) -> Result<bool, Fault> {
         let found = api.head(self.name(), sequence).await.map_err(self.failed("read the end of the stream"))?;
         Ok(found.is_some_and(|head| Message::from(head).is_filler()))
     }
@@ -212,20 +227,21 @@ impl JournaledStream for StreamOfJournal {
         Box::pin(async move {
             let api = self.api()?;
             let StreamInfo { state, config, .. } = api.state(self.name()).await?;
-            // A new leader must not wait for this, and one power cut does not reach several servers.
+            // A replicated stream is not probed: that would delay a leader change, and one power failure does not hit
+            // several servers.
             let probes = if config.num_replicas > 1 || state.messages == 0 { 0 } else { PROBES };
             let step = (state.messages / (state.bytes / BYTES_BETWEEN_PROBES).max(8)).max(1) as usize;
             let mut newest = None;
             for sequence in (state.first_seq..=state.last_seq).rev().step_by(step).chain([state.first_seq]).take(probes)
             {
                 let found = match api.head(self.name(), sequence).await {
-                    // The server has looked at the file, whatever it says about it.
+                    // Even an error response means that the server has opened the file.
                     Err(ApiError::Broker { .. }) => None,
                     found => found.map_err(self.failed("read the end of the stream"))?,
                 };
                 let Some(found) = found else { continue };
                 let written_at = headers::parse_commit_time(&found.time).unwrap_or_default();
-                // A refill may have stored the newest message long after the cut.
+                // A refill may have stored the newest message long after the power failure.
                 if written_at.0 < *newest.get_or_insert(Message::from(found).position.stored_at) - UNSYNCED {
                     break;
                 }
@@ -239,17 +255,17 @@ impl JournaledStream for StreamOfJournal {
             let api = self.api()?;
             let info = api.state(self.name()).await?;
             let (own, mut found) = (self.own_subjects(&info), Messages::default());
-            let mut take = |head: Head| {
+            let mut take = |head: ScannedMessage| {
                 let message = Message::from(head);
                 let row_time = message.headers.get(headers::ROW_TIME).and_then(headers::parse_commit_time);
-                // Any publisher can set this header, and not each database can store each text.
+                // Any publisher can set this header, and not every database encoding can store every character.
                 let replay =
                     message.headers.get(headers::REPLAY).map(|name| name.replace(|c: char| !c.is_ascii_graphic(), "_"));
                 found.copies.extend(replay.map(|name| (message.position.sequence, name)));
                 found.events.extend(entry(&message, &own).map(|entry| (entry, row_time)));
                 ControlFlow::Continue(())
             };
-            Scan::of_all_subjects(&api, self.name(), &info).read_heads(range, &mut take).await?;
+            HeaderScan::of_all_subjects(&api, self.name(), &info).read_heads(range, &mut take).await?;
             Ok(found)
         })
     }
@@ -285,13 +301,13 @@ impl JournaledStream for StreamOfJournal {
             }
             let (first, last) = (first.max(info.state.first_seq), info.state.last_seq);
             let mut next = first;
-            let mut take = |head: Head| {
+            let mut take = |head: ScannedMessage| {
                 let sequence = Message::from(head).position.sequence;
                 ranges.push(std::mem::replace(&mut next, sequence + 1)..=sequence - 1);
                 ranges.pop_if(|range| range.is_empty());
                 ControlFlow::Continue(())
             };
-            Scan::of_all_subjects(&api, self.name(), &info).read_heads(first..=last, &mut take).await?;
+            HeaderScan::of_all_subjects(&api, self.name(), &info).read_heads(first..=last, &mut take).await?;
             // A message that the stream has lost meanwhile was not deleted.
             let now = api.state(self.name()).await?;
             ranges.extend(
@@ -318,24 +334,26 @@ impl JournaledStream for StreamOfJournal {
 
     fn begin_at(&self, sequence: u64) -> Call<'_, ()> {
         Box::pin(async move {
-            // The server would take 1 for "all messages".
+            // The server interprets a purge up to sequence 1 as "purge everything".
             let Some(last) = sequence.checked_sub(1).filter(|last| *last > 0) else { return Ok(()) };
             let api = self.api()?;
-            // Only a purge of all subjects moves the beginning, and another publisher may store a message just before it.
+            // Only a purge of all subjects moves the first sequence, and on a shared stream it could remove a message
+            // that another publisher has just stored.
             if !self.is_built_in {
                 let info = api.state(self.name()).await?;
                 if self.is_shared(&info) {
                     return self.leave_empty(info.state.last_seq + 1..=last).await;
                 }
             }
-            // After a purge beyond its end, nats-server 2.9 refuses each expected sequence until it is restarted.
+            // After a purge beyond its end, nats-server 2.9 rejects each expected sequence until it is restarted.
             if !api.has_metadata() {
                 let unused = api.state(self.name()).await?.state.last_seq + 1..=last;
                 if self.is_built_in && !unused.is_empty() {
                     // In a task, so that a cancelled call cannot leave the stream with the wrong settings.
                     let skipped = tokio::spawn(skip_sequences(api, self.options.clone(), unused)).await;
-                    let ended =
-                        |cause| Fault::new(error::DISCONNECTED, "the stream's sequences were not skipped").cause(cause);
+                    let ended = |cause| {
+                        Fault::new(error::DISCONNECTED, "could not set the first sequence of the stream").cause(cause)
+                    };
                     return skipped.map_err(ended)?.map_err(self.failed("set the first sequence of the stream"));
                 }
                 self.leave_empty(unused).await?;
@@ -352,7 +370,7 @@ impl JournaledStream for StreamOfJournal {
                 Some(time) => self.first_since(&api, &info, time, sequence).await?,
                 None => sequence,
             };
-            // The server would take 1 for "all messages".
+            // The server interprets a purge up to sequence 1 as "purge everything".
             if end <= info.state.first_seq.max(1) {
                 return Ok(());
             }
@@ -377,7 +395,7 @@ impl JournaledStream for StreamOfJournal {
                 let sequences: Vec<u64> = (first..=*range.end().min(&(first + FILLERS - 1))).collect();
                 for sequence in &sequences {
                     let stored = api.publish_filler(self.name(), &subject, *sequence).await;
-                    stored.map_err(self.failed("leave a sequence of the stream empty"))?;
+                    stored.map_err(self.failed("skip the sequence of an event that cannot be restored"))?;
                 }
                 self.delete_fillers(&api, &sequences).await?;
             }
@@ -406,15 +424,15 @@ impl JournaledStream for StreamOfJournal {
             }
             let api = self.api()?;
             let note = |settings: &mut Value| note_copies(copies, settings, api.has_metadata());
-            // `waljet init` has done it for a new stream, and needed no permission to update it.
+            // `waljet init` writes the note when it creates a stream, so the user may not need permission to update it.
             let (_, present) = api.state_and_settings(self.name()).await?;
             let mut wanted = present.clone();
             note(&mut wanted);
             if wanted == present {
                 return Ok(());
             }
-            let noted = api.apart().await.edit(self.name(), note).await;
-            noted.map_err(self.failed("note the copies of replays in the stream"))
+            let noted = api.on_new_connection().await.edit(self.name(), note).await;
+            noted.map_err(self.failed("record the sequences of replayed events in the stream's settings"))
         })
     }
 
@@ -430,20 +448,25 @@ impl JournaledStream for StreamOfJournal {
                 note_copies(&Copies::new(), settings, api.has_metadata());
             };
             let noted = api.edit(self.name(), change).await;
-            noted.map_err(self.failed("change the note of the stream"))
+            noted.map_err(self.failed("update the waljet.journal note in the stream's settings"))
         })
     }
 }
 
-/// Returns a subject that the stream stores. A filter with a wildcard has one that no event uses.
+/// Returns a subject for fillers that the stream captures. If a filter has a wildcard, the subject is one that no event
+/// uses.
 fn filler_subject(options: &StreamOptions) -> String {
     let filter = options.subject_space.filters().iter().max_by_key(|filter| filter.contains(['*', '>']));
     filter.map(|filter| filter.replace(['*', '>'], "_filler")).unwrap_or_default()
 }
 
-/// Empties a stream of nats-server 2.9, and uses up its next sequences without a filler for each. That server takes the
-/// last sequence from its store again when the store has refused a message.
-async fn skip_sequences(api: Api, options: StreamOptions, unused: RangeInclusive<u64>) -> Result<(), ApiError> {
+/// Empties a stream on nats-server 2.9, and skips the `unused` sequences without publishing a filler for each. This
+/// relies on that version reloading the last sequence from its store after the store has rejected a message.
+async fn skip_sequences(
+    api: JetStreamApi,
+    options: StreamOptions,
+    unused: RangeInclusive<u64>,
+) -> Result<(), ApiError> {
     let (name, planned) = (&options.stream, planned(&api, &options));
     api.purge(name, "", Some(*unused.end())).await?;
     api.edit(name, |settings| (settings["max_bytes"], settings["discard"]) = (1.into(), "new".into())).await?;
@@ -452,7 +475,8 @@ async fn skip_sequences(api: Api, options: StreamOptions, unused: RangeInclusive
         .await
 }
 
-/// Returns whether a limit of size or count may have removed the last message that is gone, of at most this size.
+/// Returns whether `max_msgs` or `max_bytes` may have caused the most recent removal of a message of up to `largest`
+/// bytes.
 fn is_full(StreamInfo { config, state, .. }: &StreamInfo, largest: u64) -> bool {
     let reaches = |value: u64, limit: i64| limit > 0 && value >= limit.cast_unsigned();
     config.discard != "new"
@@ -460,13 +484,13 @@ fn is_full(StreamInfo { config, state, .. }: &StreamInfo, largest: u64) -> bool 
         && (reaches(state.messages, config.max_msgs) || reaches(state.bytes + largest, config.max_bytes))
 }
 
-/// Describes a message, if it is an event of any relay. `own` are the subjects of this relay.
+/// Returns the journal entry for a message, if it is an event from any relay. `own` are this relay's subjects.
 fn entry(message: &Message, own: &[String]) -> Option<Entry> {
     let header = |name| message.headers.get(name);
     if header(headers::REPLAY).is_some() {
         return None;
     }
-    // The id of another relay's event must not find a row of this one.
+    // The id of another relay's event must not match a row in this relay's outbox.
     let is_own = own.iter().any(|filter| subject::covers(filter, &message.subject));
     Some(Entry {
         sequence: message.position.sequence,

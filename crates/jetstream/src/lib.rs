@@ -1,15 +1,23 @@
-//! The sink of waljet: one lane to one NATS JetStream stream, in which messages cannot overtake each other.
+//! waljet's sink: publishes events to one NATS JetStream stream, in order and without duplicates.
 //!
-//! This crate must not depend on PostgreSQL. The path of an event: [`JetStreamSink`] opens a generation. For this it
-//! connects (`connect`), reads the stream's last events ([`Tail`]), and reads back by id which events are already
-//! stored (`read`). Then `publish` checks the limits of the message, and sends it with a reply subject of its
-//! generation; in fast mode, as a part of a batch. The answer to that subject is an acknowledgement, or it ends the
-//! generation. The table in [`error`] contains the consequence of each answer.
+//! This crate must not depend on PostgreSQL. The path of an event:
 //!
-//! [`trial`] is only for `waljet test-consumer`.
+//! 1. [`JetStreamSink`] opens a *generation*: a publishing session that lasts until the first failure. It connects
+//!    (`connect`), finds the relay's last event in the stream ([`Tail`]), and reads back which unconfirmed events are
+//!    already stored, so that they are not published again (`read`).
+//! 2. `publish` checks the message against the size limits, and sends it with a reply subject that is unique to the
+//!    generation. In `fast` mode, the message is part of a batch.
+//! 3. The response on that subject is either an acknowledgement, or an error that ends the generation. [`error`] maps
+//!    each JetStream error to what the relay does next.
+//!
+//! Order is protected by fencing: messages carry `Nats-Expected-Last-Sequence`, so NATS rejects any message that
+//! follows a lost one. The `publish` module lists the modes that use fencing, and what the other modes do instead.
+//!
+//! [`test_stream`] is used only by `waljet test-consumer`.
 
 #![forbid(unsafe_code)]
 
+mod compat;
 mod connect;
 mod durables;
 pub mod error;
@@ -20,7 +28,7 @@ mod read;
 mod setup;
 mod store;
 mod subject;
-pub mod trial;
+pub mod test_stream;
 
 pub use async_nats::Client;
 pub use connect::client::connect;
@@ -31,10 +39,10 @@ pub use durables::{
 };
 pub use error::CODES;
 pub use journal::StreamOfJournal;
-pub use options::{Auth, LaneOptions, Matching, ModeChoice, NatsOptions, Secret, StreamOptions, TlsOptions};
-pub use publish::lane::JetStreamSink;
+pub use options::{Auth, Matching, ModeChoice, NatsOptions, PublisherOptions, Secret, StreamOptions, TlsOptions};
 pub use publish::limits::{largest_message, max_payload};
 pub use publish::open::works_with_other_publishers;
+pub use publish::sink_state::JetStreamSink;
 pub use publish::snapshot::SinkWatch;
 pub use read::bulk::{StreamMessage, read_in_bulk};
 pub use read::durable::{DurableConsumer, StuckMessage, durable_consumers};
@@ -42,18 +50,21 @@ pub use read::existing::{ExistingStream, existing_streams};
 pub use read::expiry::{Expiry, duplicate_window, expiry};
 pub use read::find::{SeekResult, SeekTarget, find_commit, find_event};
 pub use read::recent::{RecentMessage, StreamSampler};
-pub use read::removed::remains;
-pub use read::seek::{Consumer, commits, consumer, ids_since, place_consumer};
-pub use read::tail::{Tail, event_at, is_whole, mark, read_tail, stream_of};
-pub use read::{failed, open_stream};
-pub use setup::check::{check, check_with_lane, stream_conflicts};
+pub use read::removed::read_retained_range;
+pub use read::seek::{ExistingConsumer, commits, consumer, ids_since, seek_consumer};
+pub use read::tail::{Tail, event_at, has_all_messages, read_stream_mark, read_tail, stream_of};
+pub use read::{open_stream, read_fault};
+pub use setup::check::{check, check_with_publisher, stream_conflicts};
 pub use setup::copiers::{Copier, copiers};
 pub use setup::edits::removes_consumed;
-pub use setup::provision::{Done, Inherited, Outcome, StreamSettings, check_init, init, plan};
+pub use setup::provision::{InheritedSettings, InitOutcome, InitResult, StreamSettings, check_init, init, plan};
 pub use setup::readers::check_for_readers;
-pub use setup::refill::{check_for_refill, check_room_for_refill};
+pub use setup::refill::{check_capacity_for_refill, check_for_refill};
 pub use setup::removal::delete_stream;
 pub use store::checkpoint::{CHECKPOINT_BUCKET, CheckpointBucket};
 pub use store::dead_letter::{DEAD_LETTER_BUCKET, DeadLetterBucket};
 pub use waljet_stream::RefillNote;
 pub use waljet_stream::gap::Gap;
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

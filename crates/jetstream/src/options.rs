@@ -1,4 +1,4 @@
-//! The options of the sink: the servers, the stream, and the lane.
+//! The options of the sink: the NATS connection, the stream, and the publisher.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,6 +9,9 @@ use waljet_fault::{Action, Fault};
 use waljet_pipeline::PublisherMode;
 
 use crate::error;
+
+#[doc(hidden)]
+pub use crate::compat::options::*;
 
 /// The servers, and how to connect to them.
 #[derive(Clone, PartialEq, Eq)]
@@ -30,22 +33,22 @@ pub struct NatsOptions {
     pub api_prefix: Option<String>,
     /// The prefix of reply subjects, if the user is not allowed to subscribe to `_INBOX.>`.
     pub inbox_prefix: Option<String>,
-    /// How long one server may take to answer, for a connection and for a request.
+    /// How long one server may take to respond, for a connection and for a request.
     pub connect_timeout: Duration,
     /// The interval of pings. The connection ends when two are unanswered and the third is due.
     pub ping_interval: Duration,
 }
 
-/// Less than the 10 s within which readiness must show that the broker does not respond.
+/// The default timeout for connections and requests. Readiness must report an unresponsive server within 10 s.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// While nothing is published, a dead connection is detected after three times this: also less than 10 s.
+/// The default ping interval. A dead idle connection is detected after three intervals, which is also within 10 s.
 pub const DEFAULT_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 impl NatsOptions {
     /// Returns the addresses of the servers, for messages.
     #[must_use]
     pub fn describe(&self) -> String {
-        self.servers.iter().map(|server| shown(server)).collect::<Vec<_>>().join(", ")
+        self.servers.iter().map(|server| without_credentials(server)).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -80,7 +83,7 @@ impl NatsOptions {
 
 impl fmt::Debug for NatsOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let servers: Vec<String> = self.servers.iter().map(|server| shown(server)).collect();
+        let servers: Vec<String> = self.servers.iter().map(|server| without_credentials(server)).collect();
         f.debug_struct("NatsOptions")
             .field("servers", &servers)
             .field("auth", &self.auth)
@@ -97,20 +100,20 @@ impl fmt::Debug for NatsOptions {
 
 /// Returns a server's address without its user and password.
 #[must_use]
-pub fn shown(server: &str) -> String {
+pub fn without_credentials(server: &str) -> String {
     let (scheme, rest) = server.trim().split_once("://").unwrap_or(("nats", server.trim()));
     let host = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
     format!("{scheme}://{host}")
 }
 
-/// A text that logs and messages never contain.
+/// A string that is redacted in logs and error messages.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(Kept);
+pub struct Secret(SecretSource);
 
 /// Where a secret is stored.
 #[derive(Clone, PartialEq, Eq)]
-enum Kept {
-    Here(String),
+enum SecretSource {
+    Inline(String),
     File(PathBuf),
 }
 
@@ -118,14 +121,14 @@ impl Secret {
     /// Creates a secret that is read from a file each time, so that it can be rotated.
     #[must_use]
     pub fn in_file(path: impl Into<PathBuf>) -> Self {
-        Self(Kept::File(path.into()))
+        Self(SecretSource::File(path.into()))
     }
 
     /// Returns the text, without a line break at the end of the file.
     pub(crate) fn read(&self) -> Result<String, Fault> {
         match &self.0 {
-            Kept::Here(text) => Ok(text.clone()),
-            Kept::File(path) => {
+            SecretSource::Inline(text) => Ok(text.clone()),
+            SecretSource::File(path) => {
                 let text = waljet_tls::read_text(path).map_err(|error| {
                     let what = format!("could not read the secret in {:?}", path.display().to_string());
                     Fault::acting(error::OPTIONS, Action::Retry, what)
@@ -140,13 +143,13 @@ impl Secret {
 
 impl From<&str> for Secret {
     fn from(text: &str) -> Self {
-        Self(Kept::Here(text.to_owned()))
+        Self(SecretSource::Inline(text.to_owned()))
     }
 }
 
 impl From<String> for Secret {
     fn from(text: String) -> Self {
-        Self(Kept::Here(text))
+        Self(SecretSource::Inline(text))
     }
 }
 
@@ -187,7 +190,7 @@ pub enum Auth {
 /// Encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// Whether to refuse a server without encryption.
+    /// Whether to reject a server without encryption.
     pub required: bool,
     /// Whether to start encryption before the server's first message (`handshake_first` on the server).
     pub first: bool,
@@ -202,17 +205,17 @@ pub struct TlsOptions {
 /// The stream: `init` creates it with these settings, and `check` compares them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamOptions {
-    /// Its name.
+    /// The stream's name.
     pub stream: String,
     /// The subjects that events are routed to, such as `outbox.>`.
     pub subject_space: SubjectSpace,
     /// How many servers store it.
     pub replicas: usize,
-    /// How long the broker remembers message ids.
+    /// How long the server remembers message ids.
     pub duplicate_window: Duration,
     /// How long messages are kept; `None` means without limit.
     pub max_age: Option<Duration>,
-    /// How many bytes are kept. At this limit, the broker refuses new messages (`discard: new`), and does not remove
+    /// How many bytes are kept. At this limit, the server rejects new messages (`discard: new`), and does not remove
     /// old ones.
     pub max_bytes: Option<u64>,
     /// The largest message, including its headers.
@@ -221,13 +224,15 @@ pub struct StreamOptions {
     pub row_headers: bool,
     /// Whether transactions are stored as a whole ([`ModeChoice::Atomic`]). The stream must allow it.
     pub atomic: bool,
-    /// Whether waljet may write into its settings. A service that creates it at each start fails after any change.
+    /// Whether waljet may write notes into the stream's configuration. A service that declares the stream at each start
+    /// fails if the configuration was changed.
     pub notes: bool,
-    /// Whether the relay is configured to keep a journal of it. Without notes, the stream does not show that.
+    /// Whether the relay is configured to keep a journal of the stream. If `notes` is off, the stream itself does not
+    /// show this.
     pub has_journal: bool,
 }
 
-/// The broker's own default, which is longer than a restart of the relay.
+/// The server's own default, which is longer than a restart of the relay.
 pub const DEFAULT_DUPLICATE_WINDOW: Duration = Duration::from_secs(120);
 
 impl Default for StreamOptions {
@@ -248,13 +253,13 @@ impl Default for StreamOptions {
     }
 }
 
-/// The lane: the number of messages in flight, and their time limit.
+/// How the sink publishes: the mode, the number of messages in flight, and the acknowledgement timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LaneOptions {
+pub struct PublisherOptions {
     /// How messages are kept in order.
     pub mode: ModeChoice,
-    /// Whether the stream belongs to a team that also uses it for other things (`publisher.shared`). No message
-    /// then has a `Nats-Expected-…` header, so `chain` becomes `serial`.
+    /// Whether other applications also use the stream (`publisher.shared`). This turns fencing off: no message has a
+    /// `Nats-Expected-…` header, so `chain` mode becomes `serial`.
     pub shared: bool,
     /// Whether each table has a column for the ordering key. Otherwise only the order of the whole stream is useful.
     pub has_keys: bool,
@@ -266,7 +271,7 @@ pub struct LaneOptions {
     pub matching: Matching,
 }
 
-impl LaneOptions {
+impl PublisherOptions {
     /// Returns the mode that `auto` chooses without batches, if the stream is declared as shared.
     #[must_use]
     pub fn shared_fallback(&self) -> Option<PublisherMode> {
@@ -286,18 +291,19 @@ pub enum Matching {
     /// The id of a copy that a replay publishes, among the messages since the replay began. The relay publishes to the
     /// same stream, so it counts as shared.
     Copies,
-    /// The same among all messages, for a replay that continues an earlier one. Each id takes 32 bytes of memory.
+    /// Like `Copies`, but among all messages, for a replay that resumes an earlier one. Each id takes 32 bytes of
+    /// memory.
     AllCopies,
 }
 
-/// The same as the pipeline's maximum of unacknowledged events.
+/// The default number of messages in flight, which equals the pipeline's limit of unacknowledged events.
 pub const DEFAULT_WINDOW: usize = waljet_pipeline::DEFAULT_MAX_EVENTS;
-/// A larger window would only increase the latency.
+/// The maximum number of messages in flight. A larger window would only increase latency.
 pub const MAX_WINDOW: usize = 4096;
-/// Less than the 10 s within which readiness must show that the broker does not respond.
+/// The default acknowledgement timeout. Readiness must report an unresponsive server within 10 s.
 pub const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Default for LaneOptions {
+impl Default for PublisherOptions {
     fn default() -> Self {
         Self {
             mode: ModeChoice::Auto,
@@ -310,7 +316,7 @@ impl Default for LaneOptions {
     }
 }
 
-/// The configured mode of the lane.
+/// The configured publisher mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ModeChoice {
     /// Fast if server and stream support batches. Otherwise lanes if the stream also stores other subjects. Otherwise
@@ -364,7 +370,7 @@ mod tests {
             ("h:4222", "nats://h:4222"),
             ("token@h", "nats://h"),
         ] {
-            assert_eq!(shown(text), expected);
+            assert_eq!(without_credentials(text), expected);
         }
     }
 

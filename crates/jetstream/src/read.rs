@@ -33,12 +33,13 @@ pub fn open_stream<'a>(
     after: u64,
 ) -> BoxFuture<'a, Result<Stream, Fault>> {
     let requests = Requests::new(client.clone(), &nats.js_prefix()).with_archive(archive);
-    Stream::observe_with(Access::Nats(requests, stream), space, after, failed)
+    Stream::observe_with(Access::Nats(requests, stream), space, after, read_fault)
 }
 
-/// Gives a failure of the shared reader the code that it has in this crate. One of the archive keeps its own.
+/// Converts an error of the `waljet-stream` reader into a fault with this crate's error codes. An error of the archive
+/// keeps its own code.
 #[must_use]
-pub fn failed(refused: Refused, stream: &str) -> Fault {
+pub fn read_fault(refused: Refused, stream: &str) -> Fault {
     ApiError::from(refused).fault("read the stream", stream)
 }
 

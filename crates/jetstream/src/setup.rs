@@ -1,4 +1,4 @@
-//! Creates and checks what the relay needs in the broker.
+//! Creates and checks what the relay needs in the server.
 
 pub(crate) mod check;
 pub(crate) mod copiers;

@@ -1,4 +1,4 @@
-//! The data that the relay stores in buckets of the broker: its checkpoint and the dead letters.
+//! The data that the relay stores in buckets of the server: its checkpoint and the dead letters.
 
 mod bucket;
 pub(crate) mod checkpoint;

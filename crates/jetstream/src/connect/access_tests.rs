@@ -9,13 +9,13 @@ use nkeys::KeyPair;
 use waljet_fault::{Code, Fault};
 use waljet_testbed::{Authority, Nats, NatsOptions as ServerOptions, Operator, Pair, Validity};
 
-use crate::connect::client::{Connection, Reconnect, connect};
-use crate::connect::link;
+use crate::connect::client::{ApiConnection, Reconnect, connect};
+use crate::connect::raw_connection;
 use crate::error::{AUTHENTICATION, OPTIONS, TLS, UNREACHABLE};
 use crate::options::{Auth, NatsOptions, Secret, TlsOptions};
 
-/// The expected result of an attempt: a session, or a code with parts of the message, the causes and the hint.
-type Outcome = Result<(), (Code, &'static [&'static str])>;
+/// The expected result of a login: success, or an error code and phrases from the message, its causes and the hint.
+type ExpectedLogin = Result<(), (Code, &'static [&'static str])>;
 
 async fn start(authority: &Authority, configuration: &str) -> Nats {
     let mut options = ServerOptions::new(&Pair::newest().unwrap());
@@ -25,14 +25,14 @@ async fn start(authority: &Authority, configuration: &str) -> Nats {
     Nats::start(options).await.unwrap()
 }
 
-async fn expect(options: &NatsOptions, expected: Outcome, what: &str) {
+async fn expect(options: &NatsOptions, expected: ExpectedLogin, what: &str) {
     let by_request = connect(options).await.map(drop);
-    let by_link = link::open(options, &[]).await.map(drop);
+    let by_raw_connection = raw_connection::open(options, &[]).await.map(drop);
     let words = |came: &Result<(), Fault>| match came {
         Ok(()) => "let in".to_owned(),
         Err(fault) => format!("{} {} ({:?})", fault.code, fault.message, fault.hint.as_deref().map(without_clock)),
     };
-    assert_eq!(words(&by_request), words(&by_link), "{what}");
+    assert_eq!(words(&by_request), words(&by_raw_connection), "{what}");
     match (by_request, expected) {
         (Ok(()), Ok(())) => {}
         (Err(fault), Err((code, parts))) => {
@@ -46,7 +46,7 @@ async fn expect(options: &NatsOptions, expected: Outcome, what: &str) {
     }
 }
 
-/// The hint at an expired certificate ends with the current time, which changes between two attempts.
+/// Strips the current time from the hint for an expired certificate, because it changes between two attempts.
 fn without_clock(hint: &str) -> &str {
     hint.split_once("; it is ").map_or(hint, |(advice, _)| advice)
 }
@@ -107,7 +107,7 @@ async fn each_login_works_with_each_encryption_and_a_wrong_one_with_none() {
                 expect(&options(auth), Ok(()), &format!("{auth:?} {encryption}")).await;
             }
             for auth in bad {
-                let refused = Err((AUTHENTICATION, &["the server refused the credentials", "nats.credentials"][..]));
+                let refused = Err((AUTHENTICATION, &["the server rejected the credentials", "nats.credentials"][..]));
                 expect(&options(auth), refused, &format!("{auth:?} {encryption}")).await;
             }
         }
@@ -166,7 +166,7 @@ async fn a_refused_certificate_is_reported_with_the_reason() {
 
     let nats = start(&authority, "").await;
     let required = TlsOptions { required: true, ..trusting(&authority) };
-    let clear = Err((TLS, &["did not answer with TLS"][..]));
+    let clear = Err((TLS, &["did not respond with TLS"][..]));
     expect(&at(nats.url(), required), clear, "a server without TLS").await;
     let gone = nats.url();
     drop(nats);
@@ -189,8 +189,8 @@ async fn a_server_announced_by_address_may_have_a_configured_name_in_its_certifi
     // The configured server is down.
     for (configured, reached) in [("tls://localhost:1", true), ("tls://127.0.0.1:1", false)] {
         let options = NatsOptions { servers: vec![configured.into()], tls: tls.clone(), ..NatsOptions::default() };
-        let by_request = Connection::open(&options, &announced, Reconnect::Once).await;
-        let by_link = link::open(&options, &announced).await;
-        assert_eq!((by_request.is_ok(), by_link.is_ok()), (reached, reached), "{configured}");
+        let by_request = ApiConnection::open(&options, &announced, Reconnect::Once).await;
+        let by_raw_connection = raw_connection::open(&options, &announced).await;
+        assert_eq!((by_request.is_ok(), by_raw_connection.is_ok()), (reached, reached), "{configured}");
     }
 }

@@ -1,10 +1,11 @@
-//! Requests to the JetStream API in plain JSON.
+//! A minimal client for the JetStream API, which sends and parses plain JSON.
 //!
 //! async-nats parses replies into types that servers before 2.10 do not fill completely. So the few necessary fields
 //! are parsed here, each with a default.
 //!
-//! `waljet-stream` parses the answers. Its [`Requests`] do not send them, because the relay needs more: a time limit of
-//! its own, an error code for each kind of failure, and the server's report that a permission is missing.
+//! Responses are parsed by `waljet-stream`. Requests are not sent through that crate's [`Requests`], because the relay
+//! also needs a configurable timeout, an error code for each kind of failure, and the server's reports of permission
+//! violations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +20,24 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
-use waljet_stream::answer::{self, EncodedMessage, NO_STREAM, parse};
+use waljet_stream::response::{self, EncodedMessage, NO_STREAM, parse};
 use waljet_stream::{Part, RefillNote, Requests, Selection};
 
-use crate::connect::api_error::{ApiError, silent, unanswered};
-use crate::connect::client::{Connection, ConnectionEvents, Reconnect};
+use crate::connect::api_error::{ApiError, request_fault, timeout_fault};
+use crate::connect::client::{ApiConnection, ConnectionEvents, Reconnect};
 use crate::connect::stored::{MessageHead, StoredHeaders, is_marker};
 use crate::connect::version::{METADATA_SINCE, version};
 use crate::options::NatsOptions;
 use crate::{error, subject};
 
-/// Converts nanoseconds of the API.
+/// Converts a duration in nanoseconds, as the JetStream API reports it. A negative value becomes zero.
 pub(crate) fn nanos(value: i64) -> Duration {
     Duration::from_nanos(u64::try_from(value).unwrap_or(0))
 }
 
 /// The JetStream API of one account.
 #[derive(Clone, Debug)]
-pub(crate) struct Api {
+pub(crate) struct JetStreamApi {
     client: Client,
     events: Option<watch::Receiver<ConnectionEvents>>,
     origin: Option<Arc<(NatsOptions, Vec<String>)>>,
@@ -50,22 +51,24 @@ pub(crate) struct StreamInfo {
     pub(crate) config: StreamConfig,
     #[serde(default)]
     pub(crate) created: String,
-    pub(crate) state: StreamState,
+    pub(crate) state: StreamCounters,
     pub(crate) cluster: Option<ClusterInfo>,
 }
 
 impl StreamInfo {
-    /// Returns the note that a relay can refill the stream, if it has one.
+    /// Returns the note in the stream's settings that says that a relay can refill the stream after a data loss.
     pub(crate) fn note(&self) -> Option<RefillNote> {
         RefillNote::find(&self.config.metadata, &self.config.description)
     }
 
-    /// Returns when the first stream with these sequences was created.
+    /// Returns the creation time of the original stream. A stream that replaces a lost one and continues its sequences
+    /// reports the lost stream's time.
     pub(crate) fn history(&self) -> String {
         self.note().and_then(|note| note.history).unwrap_or_else(|| self.created.clone())
     }
 
-    /// Returns whether the stream removes messages only at its beginning. A refill would bring others back.
+    /// Returns whether the stream only ever removes its oldest messages. The journal requires this, because a refill
+    /// would bring back messages that were removed from the middle.
     pub(crate) fn allows_journal(&self) -> bool {
         !self.removes_consumed() && self.config.max_msgs_per_subject <= 0
     }
@@ -116,7 +119,7 @@ pub(crate) struct StreamConfig {
 /// The content of a stream.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct StreamState {
+pub(crate) struct StreamCounters {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
     pub(crate) first_seq: u64,
@@ -144,10 +147,10 @@ pub(crate) struct ReplicaInfo {
     pub(crate) offline: bool,
 }
 
-impl Api {
-    /// Creates the API on a connection that a lane owns.
-    pub(crate) fn new(connection: &Connection, nats: &NatsOptions, timeout: Duration) -> Self {
-        let Connection { client, events, origin } = connection;
+impl JetStreamApi {
+    /// Creates an API client that also watches the connection for disconnects and permission violations.
+    pub(crate) fn new(connection: &ApiConnection, nats: &NatsOptions, timeout: Duration) -> Self {
+        let ApiConnection { client, events, origin } = connection;
         Self { events: Some(events.clone()), origin: Some(origin.clone()), ..Self::on_client(client, nats, timeout) }
     }
 
@@ -156,35 +159,36 @@ impl Api {
         Self { client: client.clone(), events: None, origin: None, prefix: nats.js_prefix(), timeout }
     }
 
-    /// Returns the way to the shared reader.
+    /// Returns a handle with which the readers of `waljet-stream` use this connection.
     pub(crate) fn requests(&self) -> Requests<Client> {
         Requests::new(self.client.clone(), &self.prefix)
     }
 
-    /// The same for a consumer. The client drops its connection at a header that is not UTF-8, and a lane must not lose
-    /// its own. So it gets another one, if the server allows that.
-    pub(crate) async fn requests_apart(&self) -> Requests<Client> {
-        self.apart().await.requests()
+    /// Like [`requests`](Self::requests), but on a new connection if the server allows one. Use it to read through a
+    /// consumer: async-nats disconnects when it receives a header that is not UTF-8, and the sink must not lose its
+    /// connection that way.
+    pub(crate) async fn requests_on_new_connection(&self) -> Requests<Client> {
+        self.on_new_connection().await.requests()
     }
 
-    /// Returns whether an answer with a whole message of this stream might be too large for a leaf node's connection,
-    /// which it would end. Half of the limit is safe.
-    pub(crate) fn may_end_leaf_connection(&self, info: &StreamInfo) -> bool {
+    /// Returns whether a response that contains a whole message of this stream could exceed `max_payload` on a leaf
+    /// node connection, which would close that connection. A stream smaller than half of the limit is safe.
+    pub(crate) fn may_close_leaf_connection(&self, info: &StreamInfo) -> bool {
         self.requests().is_remote() && info.state.bytes >= self.client.server_info().max_payload as u64 / 2
     }
 
-    /// Reads the headers of the first message at or after a sequence, if the leader's answer with the whole message
-    /// might end a leaf node's connection. After `None` the leader has to be asked.
+    /// Reads the headers of the first message at or after `from` through a consumer, if fetching the whole message from
+    /// the leader could close a leaf node connection. `None` is inconclusive: the caller must ask the leader.
     async fn peek(&self, stream: &str, filter: &str, from: u64) -> Option<MessageHead> {
         if !self.requests().is_remote() {
             return None;
         }
-        // A consumer would be a real one in a stream that removes consumed messages.
+        // On a work-queue or interest stream, a temporary consumer would affect which messages are retained.
         let info = self.stream_info(stream).await.ok()?;
-        if info.removes_consumed() || !self.may_end_leaf_connection(&info) {
+        if info.removes_consumed() || !self.may_close_leaf_connection(&info) {
             return None;
         }
-        let (filters, requests) = ([filter.to_owned()], self.requests_apart().await);
+        let (filters, requests) = ([filter.to_owned()], self.requests_on_new_connection().await);
         let found = Box::pin(requests.peek(Selection { stream, filters: &filters, from, part: Part::Headers })).await;
         found.ok().flatten().map(MessageHead::from)
     }
@@ -215,21 +219,22 @@ impl Api {
         self.request(&format!("STREAM.INFO.{stream}"), Bytes::new()).await
     }
 
-    /// Like [`stream_info`](Self::stream_info), with the usual fault.
+    /// Like [`stream_info`](Self::stream_info), but converts the error into a [`Fault`].
     pub(crate) async fn state(&self, stream: &str) -> Result<StreamInfo, Fault> {
         self.stream_info(stream).await.map_err(|error| error.fault("read the state of the stream", stream))
     }
 
-    /// Like [`state`](Self::state), and adds all settings as the server has them.
+    /// Like [`state`](Self::state), but also returns the complete stream configuration as JSON.
     pub(crate) async fn state_and_settings(&self, stream: &str) -> Result<(StreamInfo, Value), Fault> {
         let read = async {
-            let answer = self.request_raw(&format!("STREAM.INFO.{stream}"), Bytes::new()).await?;
-            Ok((parse(&answer)?, parse::<Value>(&answer)?.get_mut("config").map(Value::take).unwrap_or_default()))
+            let response = self.request_raw(&format!("STREAM.INFO.{stream}"), Bytes::new()).await?;
+            Ok((parse(&response)?, parse::<Value>(&response)?.get_mut("config").map(Value::take).unwrap_or_default()))
         };
         read.await.map_err(|error: ApiError| error.fault("read the state of the stream", stream))
     }
 
-    /// Like [`stream_info`](Self::stream_info); `None` if the stream does not exist. A fault names `what` was done.
+    /// Like [`stream_info`](Self::stream_info), but returns `None` if the stream does not exist. `what` names the
+    /// operation in error messages.
     pub(crate) async fn find_stream(&self, what: &str, stream: &str) -> Result<Option<StreamInfo>, Fault> {
         match self.stream_info(stream).await {
             Err(ApiError::Broker { err_code: NO_STREAM, .. }) => Ok(None),
@@ -237,8 +242,8 @@ impl Api {
         }
     }
 
-    /// Requests the stream's information, with this number of blanks in the request.
-    pub(crate) async fn padded(&self, stream: &str, size: usize) -> Result<(), ApiError> {
+    /// Sends a `STREAM.INFO` request padded to `size` bytes, to probe whether messages of that size reach the stream.
+    pub(crate) async fn probe_with_size(&self, stream: &str, size: usize) -> Result<(), ApiError> {
         self.command(&format!("STREAM.INFO.{stream}"), vec![b' '; size].into()).await
     }
 
@@ -264,17 +269,18 @@ impl Api {
         self.command(&format!("STREAM.MSG.DELETE.{stream}"), query.to_string().into()).await
     }
 
-    /// Stores a message without content, only if it gets this sequence.
+    /// Publishes an empty placeholder (a filler) that uses up `sequence`. NATS rejects it if it would get another
+    /// sequence.
     pub(crate) async fn publish_filler(&self, stream: &str, subject: &str, sequence: u64) -> Result<(), ApiError> {
         let mut headers = HeaderMap::new();
         headers.insert(waljet_event::headers::FILLER, "true");
         headers.insert(NATS_EXPECTED_STREAM, stream);
         headers.insert(NATS_EXPECTED_LAST_SEQUENCE, (sequence - 1).to_string());
         let request = Request::new().headers(headers).timeout(Some(self.timeout));
-        let answer = self.client.send_request(subject.to_owned(), request).await.map_err(|error| {
-            ApiError::Other(Fault::new(error::DISCONNECTED, format!("no answer on {subject:?}")).cause(error))
+        let response = self.client.send_request(subject.to_owned(), request).await.map_err(|error| {
+            ApiError::Other(Fault::new(error::DISCONNECTED, format!("no response on {subject:?}")).cause(error))
         })?;
-        Ok(parse::<Value>(&answer.payload).map(drop)?)
+        Ok(parse::<Value>(&response.payload).map(drop)?)
     }
 
     /// Writes the note about refills into the settings of a stream, or removes it. All other settings stay.
@@ -289,22 +295,23 @@ impl Api {
         self.command(&format!("STREAM.UPDATE.{stream}"), info["config"].to_string().into()).await
     }
 
-    /// Returns what the server has said about itself. Its id is another one after each start.
+    /// Returns the `INFO` of the connected server. The server id changes with every restart.
     pub(crate) fn server(&self) -> async_nats::ServerInfo {
         self.client.server_info()
     }
 
-    /// Returns the API on another connection, if the server allows one. A lane would take a refused request for a
-    /// fault of its own.
-    pub(crate) async fn apart(&self) -> Self {
+    /// Returns a client on a new connection, or on the current one if connecting fails. Use it for requests that may be
+    /// denied: the sink treats any permission violation on its own connection as a publishing failure.
+    pub(crate) async fn on_new_connection(&self) -> Self {
         let Some((options, known)) = self.origin.as_deref() else { return self.clone() };
-        let opened = Connection::open(options, known, Reconnect::Once).await;
+        let opened = ApiConnection::open(options, known, Reconnect::Once).await;
         opened.map_or_else(|_| self.clone(), |connection| Self::new(&connection, options, self.timeout))
     }
 
-    /// Like [`apart`](Self::apart), for a caller that keeps the connection. Its consumers open no further one.
+    /// Like [`on_new_connection`](Self::on_new_connection), for a caller that keeps the new connection. The returned
+    /// client never opens another one.
     pub(crate) async fn dedicated(&self) -> Self {
-        Self { origin: None, ..self.apart().await }
+        Self { origin: None, ..self.on_new_connection().await }
     }
 
     /// Returns whether the server's streams have `metadata`.
@@ -315,7 +322,7 @@ impl Api {
     /// Returns the streams that store subjects of `filter`.
     pub(crate) async fn streams_on(&self, filter: &str) -> Result<Vec<String>, ApiError> {
         #[derive(Deserialize)]
-        struct Page {
+        struct StreamNamesPage {
             #[serde(default)]
             total: usize,
             streams: Option<Vec<String>>,
@@ -323,7 +330,7 @@ impl Api {
         let mut names = Vec::new();
         loop {
             let body = json!({ "subject": filter, "offset": names.len() }).to_string();
-            let Page { total, streams } = self.request("STREAM.NAMES", body.into()).await?;
+            let StreamNamesPage { total, streams } = self.request("STREAM.NAMES", body.into()).await?;
             let page = streams.unwrap_or_default();
             let is_last = page.is_empty();
             names.extend(page);
@@ -376,8 +383,8 @@ impl Api {
 
     /// Reads the last message that matches `filter`, from the stream's leader.
     ///
-    /// This is not a direct get, because any replica may answer that, even if it lacks the latest messages. The answer
-    /// has the whole message: see [`may_end_leaf_connection`](Self::may_end_leaf_connection).
+    /// This is not a direct get, because any replica may serve that, even if it lacks the latest messages. The response
+    /// has the whole message: see [`may_close_leaf_connection`](Self::may_close_leaf_connection).
     pub(crate) async fn last_message(&self, stream: &str, filter: &str) -> Result<Option<StoredHeaders>, ApiError> {
         Ok(self.get_head(stream, &json!({ "last_by_subj": filter })).await?.as_ref().map(MessageHead::stored_headers))
     }
@@ -402,24 +409,24 @@ impl Api {
         Ok(Some((found.seq, found.subject, body)))
     }
 
-    /// Like [`get`](Self::get), and drops the body.
+    /// Like [`get`](Self::get), but discards the body.
     async fn get_head(&self, stream: &str, query: &Value) -> Result<Option<MessageHead>, ApiError> {
         Ok(self.get(stream, query).await?.map(MessageHead::from))
     }
 
     /// Reads the whole message that a query selects, from the stream's leader.
     pub(crate) async fn get(&self, stream: &str, query: &Value) -> Result<Option<EncodedMessage>, ApiError> {
-        Ok(answer::message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)?)
+        Ok(response::message(&self.request_raw(&format!("STREAM.MSG.GET.{stream}"), query.to_string().into()).await?)?)
     }
 
     /// Reads the sequences between the stream's first and last one that were removed.
     pub(crate) async fn removed(&self, stream: &str) -> Result<Vec<u64>, ApiError> {
         #[derive(Deserialize)]
         struct Info {
-            state: State,
+            state: DeletedSequences,
         }
         #[derive(Deserialize)]
-        struct State {
+        struct DeletedSequences {
             deleted: Option<Vec<u64>>,
         }
         let body = json!({ "deleted_details": true }).to_string();
@@ -427,8 +434,7 @@ impl Api {
         Ok(info.state.deleted.unwrap_or_default())
     }
 
-    /// Creates a consumer that is removed when it is not used. Returns its name, and how many messages one request may
-    /// ask for.
+    /// Creates an ephemeral consumer. Returns its name, and the maximum batch size of a pull request.
     pub(crate) async fn create_consumer(&self, stream: &str, config: &Value) -> Result<(String, u64), ApiError> {
         #[derive(Deserialize)]
         struct Created {
@@ -438,20 +444,20 @@ impl Api {
         }
         let body = json!({ "stream_name": stream, "config": config });
         let created: Created = self.request(&format!("CONSUMER.CREATE.{stream}"), body.to_string().into()).await?;
-        let most = created.config["max_batch"].as_u64().filter(|most| *most > 0);
-        Ok((created.name, most.unwrap_or(u64::MAX)))
+        let max_batch = created.config["max_batch"].as_u64().filter(|max_batch| *max_batch > 0);
+        Ok((created.name, max_batch.unwrap_or(u64::MAX)))
     }
 
     /// Reads all consumers of a stream.
     pub(crate) async fn consumers<T: DeserializeOwned>(&self, stream: &str) -> Result<Vec<T>, ApiError> {
         #[derive(Deserialize)]
-        struct Page<T> {
+        struct ConsumerListPage<T> {
             total: usize,
             consumers: Option<Vec<T>>,
         }
         let mut consumers = Vec::new();
         loop {
-            let Page { total, consumers: page } = self.consumer_page(stream, consumers.len()).await?;
+            let ConsumerListPage { total, consumers: page } = self.consumer_page(stream, consumers.len()).await?;
             let page = page.unwrap_or_default();
             let is_last = page.is_empty();
             consumers.extend(page);
@@ -477,7 +483,7 @@ impl Api {
         self.command(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.into()).await
     }
 
-    /// Lets a consumer continue at a sequence, and forget what it has delivered.
+    /// Resets a consumer's delivery state, so that it resumes at `sequence`.
     pub(crate) async fn reset_consumer(&self, stream: &str, name: &str, sequence: u64) -> Result<(), ApiError> {
         let body = json!({ "seq": sequence }).to_string();
         self.command(&format!("CONSUMER.RESET.{stream}.{name}"), body.into()).await
@@ -492,36 +498,36 @@ impl Api {
         Ok(parse(&self.request_raw(subject, body).await?)?)
     }
 
-    /// Sends a request whose answer matters only if it is an error.
+    /// Sends a request and checks only that the response is not an error.
     async fn command(&self, subject: &str, body: Bytes) -> Result<(), ApiError> {
         self.request::<Value>(subject, body).await.map(drop)
     }
 
-    /// Sends a request, and waits for the answer, the time limit, or the server's error that the user lacks the
-    /// permission.
+    /// Sends a request, and waits for the response, the timeout, or a permission violation.
     fn request_raw<'a>(&'a self, request: &'a str, body: Bytes) -> BoxFuture<'a, Result<Bytes, ApiError>> {
         Box::pin(async move {
             let subject = format!("{}.{request}", self.prefix);
-            let answer = tokio::time::timeout(self.timeout, self.client.request(subject.clone(), body));
-            let refused = refused(self.events.clone(), request);
+            let response = tokio::time::timeout(self.timeout, self.client.request(subject.clone(), body));
+            let refused = wait_for_violation(self.events.clone(), request);
             let result = tokio::select! {
                 biased;
-                // If both are available, the answer counts, not the refusal.
-                result = answer => result,
+                // If both are ready, the response takes precedence over the violation.
+                result = response => result,
                 fault = refused => return Err(ApiError::Other(fault)),
             };
             let fault = match result {
                 Ok(Ok(message)) => return Ok(message.payload),
-                Ok(Err(error)) => unanswered(error, &subject, self.timeout),
-                Err(_) => silent(&subject, self.timeout),
+                Ok(Err(error)) => request_fault(error, &subject, self.timeout),
+                Err(_) => timeout_fault(&subject, self.timeout),
             };
             Err(ApiError::Other(fault))
         })
     }
 }
 
-/// Waits until the server refuses the request (`request`) or its replies to this user, or until the connection is lost.
-async fn refused(events: Option<watch::Receiver<ConnectionEvents>>, request: &str) -> Fault {
+/// Waits until the server reports a permission violation for `request` or for the reply inbox, or until the connection
+/// is lost.
+async fn wait_for_violation(events: Option<watch::Receiver<ConnectionEvents>>, request: &str) -> Fault {
     let Some(mut events) = events else { return std::future::pending().await };
     loop {
         {
@@ -533,8 +539,8 @@ async fn refused(events: Option<watch::Receiver<ConnectionEvents>>, request: &st
                 Some(violation) if violation.permission == "subscribe" => {
                     return violation.fault(&inbox_filter(&violation.subject));
                 }
-                // The server of a domain knows the subject without the domain, and its permissions must name that
-                // subject.
+                // Within a JetStream domain, the server reports the subject without the domain, and the permission must
+                // be granted for that subject.
                 Some(violation) if violation.subject.ends_with(request) => return violation.fault(&violation.subject),
                 _ => {}
             }
@@ -545,7 +551,7 @@ async fn refused(events: Option<watch::Receiver<ConnectionEvents>>, request: &st
     }
 }
 
-/// Returns the subject that the user must be allowed to subscribe to, for one of many inboxes.
+/// Returns the wildcard subject that the user needs permission to subscribe to, given one concrete inbox.
 pub(crate) fn inbox_filter(inbox: &str) -> String {
     match inbox.split_once('.') {
         Some((prefix, _)) => format!("{prefix}.>"),
@@ -560,13 +566,13 @@ mod tests {
 
     #[test]
     fn an_error_answer_is_distinguished_from_a_reply() {
-        let answer = br#"{"type":"x","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
-        match parse::<StreamInfo>(answer).map_err(ApiError::from) {
+        let response = br#"{"type":"x","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
+        match parse::<StreamInfo>(response).map_err(ApiError::from) {
             Err(ApiError::Broker { err_code: 10059, description }) => assert_eq!(description, "stream not found"),
             other => panic!("{other:?}"),
         }
         assert!(matches!(
-            parse::<Value>(answer).map_err(ApiError::from),
+            parse::<Value>(response).map_err(ApiError::from),
             Err(ApiError::Broker { err_code: 10059, .. })
         ));
         assert!(matches!(parse::<StreamInfo>(b"{}").map_err(ApiError::from), Err(ApiError::Other(_))));
@@ -574,9 +580,9 @@ mod tests {
 
     #[test]
     fn an_answer_of_an_old_server_can_be_parsed() {
-        let answer = br#"{"config":{"name":"S","subjects":["a.>"],"retention":"limits","num_replicas":1,
+        let response = br#"{"config":{"name":"S","subjects":["a.>"],"retention":"limits","num_replicas":1,
             "max_consumers":-1,"duplicate_window":120000000000},"created":"2026-01-01T00:00:00Z","state":{"last_seq":7}}"#;
-        let info: StreamInfo = parse(answer).unwrap();
+        let info: StreamInfo = parse(response).unwrap();
         assert_eq!((info.state.last_seq, info.config.subjects.len()), (7, 1));
         assert!(info.cluster.is_none() && !info.config.sealed);
     }

@@ -1,11 +1,11 @@
-//! Why a request to the JetStream API failed, and the fault for that.
+//! Errors of JetStream API requests, and their conversion into a [`Fault`].
 
 use std::error::Error;
 use std::time::Duration;
 
 use async_nats::{RequestError, RequestErrorKind};
 use waljet_fault::Fault;
-use waljet_stream::answer::{AnswerError, NO_STREAM};
+use waljet_stream::response::{NO_STREAM, ResponseError};
 use waljet_stream::{Refused, Silence};
 
 use crate::error;
@@ -14,7 +14,7 @@ use crate::options::DEFAULT_CONNECT_TIMEOUT;
 /// Why a request failed.
 #[derive(Debug)]
 pub(crate) enum ApiError {
-    /// The broker answered with an error.
+    /// The server responded with an error.
     Broker { err_code: u64, description: String },
     /// Any other reason.
     Other(Fault),
@@ -37,11 +37,11 @@ impl ApiError {
     }
 }
 
-impl From<AnswerError> for ApiError {
-    fn from(error: AnswerError) -> Self {
+impl From<ResponseError> for ApiError {
+    fn from(error: ResponseError) -> Self {
         match error {
-            AnswerError::Server { err_code, description } => Self::Broker { err_code, description },
-            AnswerError::Unreadable(cause) => Self::Other(unreadable(cause)),
+            ResponseError::Server { err_code, description } => Self::Broker { err_code, description },
+            ResponseError::Unreadable(cause) => Self::Other(unreadable(cause)),
         }
     }
 }
@@ -51,41 +51,46 @@ impl From<Refused> for ApiError {
         match refused {
             Refused::NotFound => Self::Broker { err_code: NO_STREAM, description: String::new() },
             Refused::Answered(err_code, description) => Self::Broker { err_code, description },
-            Refused::NotRefilled(_) => Self::Other(Fault::new(error::DISCONNECTED, "the stream is not refilled yet")),
-            Refused::Failed(cause) => Self::Other(of_reader(cause)),
+            Refused::NotRefilled(_) => Self::Other(Fault::new(
+                error::DISCONNECTED,
+                "NATS has lost messages, and the relay is still restoring them",
+            )),
+            Refused::Failed(cause) => Self::Other(reader_fault(cause)),
         }
     }
 }
 
-fn of_reader(cause: Box<dyn Error + Send + Sync>) -> Fault {
+fn reader_fault(cause: Box<dyn Error + Send + Sync>) -> Fault {
     if let Some(Silence(subject)) = cause.downcast_ref() {
-        return silent(subject, DEFAULT_CONNECT_TIMEOUT);
+        return timeout_fault(subject, DEFAULT_CONNECT_TIMEOUT);
     }
     match cause.downcast::<Fault>().map_err(|cause| cause.downcast::<RequestError>()) {
         Ok(of_archive) => *of_archive,
-        Err(Ok(error)) => unanswered(*error, "JetStream", DEFAULT_CONNECT_TIMEOUT),
+        Err(Ok(error)) => request_fault(*error, "JetStream", DEFAULT_CONNECT_TIMEOUT),
         Err(Err(cause)) if cause.is::<serde_json::Error>() => unreadable(cause),
-        Err(Err(cause)) => Fault::new(error::DISCONNECTED, "no answer").cause(cause),
+        Err(Err(cause)) => Fault::new(error::DISCONNECTED, "no response").cause(cause),
     }
 }
 
 fn unreadable(cause: Box<dyn Error + Send + Sync>) -> Fault {
-    Fault::new(error::UNEXPECTED_ANSWER, "the answer is not a valid JetStream answer").cause(cause)
+    Fault::new(error::UNEXPECTED_RESPONSE, "NATS sent a response that is not a valid JetStream response").cause(cause)
 }
 
-/// Creates the fault for a request that the client has given up.
-pub(crate) fn unanswered(error: RequestError, subject: &str, limit: Duration) -> Fault {
+/// Creates the fault for a request that async-nats reported as failed.
+pub(crate) fn request_fault(error: RequestError, subject: &str, limit: Duration) -> Fault {
     match error.kind() {
-        RequestErrorKind::NoResponders => Fault::new(error::JETSTREAM_UNAVAILABLE, "nobody answers JetStream requests")
-            .hint(error::remedy(error::JETSTREAM_UNAVAILABLE, "").unwrap_or_default()),
-        RequestErrorKind::TimedOut => silent(subject, limit),
+        RequestErrorKind::NoResponders => {
+            Fault::new(error::JETSTREAM_UNAVAILABLE, "JetStream is not available (no responders)")
+                .hint(error::remedy(error::JETSTREAM_UNAVAILABLE, "").unwrap_or_default())
+        }
+        RequestErrorKind::TimedOut => timeout_fault(subject, limit),
         RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
             Fault::new(error::DISCONNECTED, format!("could not send a request to {subject:?}")).cause(error)
         }
     }
 }
 
-/// Creates the fault for a request without an answer.
-pub(crate) fn silent(subject: &str, limit: Duration) -> Fault {
-    Fault::new(error::TIMEOUT, format!("no answer on {subject:?} within {limit:?}")).hint(error::SILENCE_HINT)
+/// Creates the fault for a request that timed out.
+pub(crate) fn timeout_fault(subject: &str, limit: Duration) -> Fault {
+    Fault::new(error::TIMEOUT, format!("no response on {subject:?} within {limit:?}")).hint(error::SILENCE_HINT)
 }

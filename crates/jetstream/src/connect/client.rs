@@ -1,4 +1,4 @@
-//! One attempt to connect, and the events of the connection after that.
+//! Opens an async-nats connection, and tracks its disconnects and permission violations.
 
 use std::error::Error;
 use std::future::ready;
@@ -14,21 +14,21 @@ use async_nats::{
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use waljet_fault::Fault;
-use waljet_tls::{FailureExplainer, Names, Prepared, Session, Verify};
+use waljet_tls::{FailureExplainer, PreparedTls, SettingNames, TlsSettings, Verify};
 
 use crate::connect::credentials::Credentials;
 use crate::connect::encryption::{self, with_tls};
 use crate::error;
-use crate::options::{NatsOptions, Secret, shown};
+use crate::options::{NatsOptions, Secret, without_credentials};
 
 /// Connects once.
 ///
 /// # Errors
 ///
-/// Names the server that could not be reached, or the reason for its refusal. Most of these faults are retried, because
-/// credentials and certificates may be corrected while the relay waits. Options that cannot be used at all are not.
+/// The server is unreachable or rejects the connection. Most of these faults are retryable, because credentials and
+/// certificates may be corrected while the relay waits. Invalid options are not retryable.
 pub fn connect(options: &NatsOptions) -> BoxFuture<'_, Result<Client, Fault>> {
-    Box::pin(async move { Ok(Connection::open(options, &[], Reconnect::Unlimited).await?.client) })
+    Box::pin(async move { Ok(ApiConnection::open(options, &[], Reconnect::Unlimited).await?.client) })
 }
 
 /// Whether the client reconnects by itself.
@@ -36,34 +36,34 @@ pub fn connect(options: &NatsOptions) -> BoxFuture<'_, Result<Client, Fault>> {
 pub(crate) enum Reconnect {
     /// Without limit, the default of async-nats.
     Unlimited,
-    /// As little as async-nats allows: one immediate attempt for each server. So messages that the client still holds
-    /// are either sent soon or never.
+    /// The minimum that async-nats allows: one immediate attempt per server. Messages that are still buffered in the
+    /// client are therefore sent either soon or never.
     Once,
 }
 
-/// A client, and the events of its connection.
+/// The connection for JetStream API requests.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct ApiConnection {
     /// The client.
     pub(crate) client: Client,
-    /// The events of the connection.
+    /// Disconnects and permission violations on this connection.
     pub(crate) events: watch::Receiver<ConnectionEvents>,
-    /// How it was made, and which other servers were known.
+    /// The options and the discovered servers that were used to connect, for opening another connection.
     pub(crate) origin: Arc<(NatsOptions, Vec<String>)>,
 }
 
-/// The events of a connection since it was made.
+/// What has happened on a connection since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConnectionEvents {
-    /// Whether it was lost, even if it was restored.
+    /// Whether the connection was ever lost, even if the client has reconnected since.
     pub(crate) lost: bool,
-    /// The last operation that the server refused.
+    /// The last operation that the server rejected.
     pub(crate) violation: Option<Violation>,
-    /// How many operations the server refused.
+    /// How many operations the server rejected.
     pub(crate) violations: u64,
 }
 
-/// A missing permission of the user.
+/// A permission violation, as reported by the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     /// `publish` or `subscribe`, as in the server's configuration.
@@ -95,7 +95,7 @@ impl Violation {
     }
 }
 
-impl Connection {
+impl ApiConnection {
     /// Connects once, to a configured server or to one that the cluster has announced earlier.
     pub(crate) fn open<'a>(
         options: &'a NatsOptions,
@@ -113,14 +113,15 @@ impl Connection {
             if reconnect == Reconnect::Once {
                 connect = connect.max_reconnects(servers.len().max(1));
             }
-            // While TLS is optional, the library would log in to announced servers in plain text. A greeting inside of
-            // TLS can be trusted.
+            // While TLS is optional, async-nats would log in to advertised servers in plain text. The server's `INFO`
+            // can be trusted only if it arrives inside the TLS session.
             let distrusts_greeting = encryption::is_expected(options, &servers) && !options.tls.first;
             if distrusts_greeting {
                 connect = connect.ignore_discovered_servers();
             }
             let limit = options.connect_timeout * (servers.len().max(1) as u32) + Duration::from_millis(500);
-            let connected = tokio::time::timeout(limit, connect.connect(servers)).await.map_err(|_| silent(options))?;
+            let connected =
+                tokio::time::timeout(limit, connect.connect(servers)).await.map_err(|_| timeout_fault(options))?;
             let client = connected.map_err(|error| fault(options, &explainer, error))?;
             let connection = Self { client, events, origin: Arc::new((options.clone(), known.to_vec())) };
             let announced = connection.announced();
@@ -133,7 +134,7 @@ impl Connection {
         })
     }
 
-    /// Returns the servers that this one has announced. They need TLS if it does.
+    /// Returns the cluster addresses that the server advertises. They require TLS if this server does.
     pub(crate) fn announced(&self) -> Vec<String> {
         let info = self.client.server_info();
         if info.tls_required { info.connect_urls.iter().map(|url| with_tls(url)).collect() } else { info.connect_urls }
@@ -147,7 +148,7 @@ impl Connection {
     }
 }
 
-/// Stores the information of an event.
+/// Records a disconnect or a permission violation.
 fn note(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
     match event {
         Event::Disconnected | Event::Closed => sender.send_modify(|events| events.lost = true),
@@ -163,12 +164,12 @@ fn note(sender: &watch::Sender<ConnectionEvents>, event: &Event) {
     }
 }
 
-/// Returns the servers to try: the configured ones, and those that the cluster has announced. A command that has found
-/// a built-in server elsewhere has no address.
+/// Returns the servers to try: the configured ones, and those that the cluster has advertised (`known`). No address is
+/// configured if the command has found that `waljet serve` runs its built-in server somewhere else.
 pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<ServerAddr>, Fault> {
     if options.servers.is_empty() && options.servers_file.is_none() {
         let what = "the built-in NATS server of waljet serve cannot be reached from here";
-        let hint = "repeat this command in the folder of the running process; to use another server, set NATS_URL";
+        let hint = "run this command in the working directory of that process, or set NATS_URL to use another server";
         return Err(Fault::new(error::UNREACHABLE, what).hint(hint));
     }
     let read = options.servers_file.clone().map(|path| Secret::in_file(path).read()).transpose()?;
@@ -189,18 +190,18 @@ pub(crate) fn addresses(options: &NatsOptions, known: &[String]) -> Result<Vec<S
 /// Parses a server's address.
 fn address(server: &str) -> Result<ServerAddr, Fault> {
     server.trim().parse().map_err(|error: std::io::Error| {
-        Fault::new(error::OPTIONS, format!("could not parse the server address {:?}", shown(server)))
-            .hint("nats://host:4222")
+        Fault::new(error::OPTIONS, format!("could not parse the server address {:?}", without_credentials(server)))
+            .hint("use the form nats://host:4222")
             .cause(error)
     })
 }
 
-/// Converts the options.
+/// Converts waljet's options into those of async-nats.
 fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOptions, FailureExplainer), Fault> {
     // Report unreadable credentials now; they are read again for each connection.
-    Credentials::read(options, servers)?.answer(b"")?;
+    Credentials::read(options, servers)?.into_auth(b"")?;
     let verified = Arc::new(AtomicBool::new(false));
-    let Prepared { config, explainer } = tls_session(options, Arc::clone(&verified))?;
+    let PreparedTls { config, explainer } = tls_session(options, Arc::clone(&verified))?;
     let (of_client, first_servers) = (options.clone(), servers.to_vec());
     let connect = ConnectOptions::with_auth_callback(move |nonce| {
         if !verified.swap(false, Ordering::Relaxed) {
@@ -208,8 +209,8 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
         }
         // The addresses are read again, too: they may be in a file, and contain the login.
         let credentials = addresses(&of_client, &[]).and_then(|servers| Credentials::read(&of_client, &servers));
-        let proof = credentials.and_then(|credentials| credentials.answer(&nonce));
-        ready(proof.map_err(|fault| AuthError::new(fault.summary())))
+        let auth = credentials.and_then(|credentials| credentials.into_auth(&nonce));
+        ready(auth.map_err(|fault| AuthError::new(fault.summary())))
     });
     let mut connect = connect
         .name(&options.name)
@@ -233,11 +234,15 @@ fn settings(options: &NatsOptions, servers: &[ServerAddr]) -> Result<(ConnectOpt
 }
 
 /// The configuration keys for error messages.
-const NAMES: Names =
-    Names { code: error::TLS, authorities: "nats.tls.ca", identity: ("nats.tls.cert", "nats.tls.key"), any_name: None };
+const NAMES: SettingNames = SettingNames {
+    code: error::TLS,
+    authorities: "nats.tls.ca",
+    identity: ("nats.tls.cert", "nats.tls.key"),
+    any_name: None,
+};
 
 /// Reads certificates and keys, for both connections. Each handshake sets `verified`.
-pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> Result<Prepared, Fault> {
+pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> Result<PreparedTls, Fault> {
     let tls = &options.tls;
     let identity = match (&tls.cert_file, &tls.key_file) {
         (Some(certificate), Some(key)) => Some((certificate.as_path(), key.as_path())),
@@ -247,12 +252,12 @@ pub(crate) fn tls_session(options: &NatsOptions, verified: Arc<AtomicBool>) -> R
             return Err(fault.hint("set both nats.tls.cert and nats.tls.key"));
         }
     };
-    let session = Session { verify: Verify::Name, authorities: tls.ca_file.as_deref(), identity, names: &NAMES };
+    let session = TlsSettings { verify: Verify::Name, authorities: tls.ca_file.as_deref(), identity, names: &NAMES };
     // A cluster announces the addresses of its servers, but their certificates contain the configured names.
     let servers = addresses(options, &[])?;
     let hosts: Vec<&str> =
         servers.iter().map(ServerAddr::host).filter(|host| host.parse::<IpAddr>().is_err()).collect();
-    session.prepare_lasting(&hosts, verified)
+    session.prepare_reloading(&hosts, verified)
 }
 
 /// Converts an error of a connection attempt.
@@ -267,30 +272,30 @@ fn fault(options: &NatsOptions, explainer: &FailureExplainer, error: ConnectErro
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => unauthorized(options, error),
         ConnectErrorKind::Tls => tls(options, error),
-        ConnectErrorKind::TimedOut => silent(options),
+        ConnectErrorKind::TimedOut => timeout_fault(options),
         ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
             Fault::new(error::OPTIONS, format!("could not parse the server addresses {}", options.describe()))
                 .cause(error)
         }
-        // The server may refuse for another reason, and its message names it: the maximum of connections, or an expired
+        // The server may reject for another reason, and its message names it: the maximum of connections, or an expired
         // JWT.
         _ if source_contains(&error, "authentication") => unauthorized(options, error),
         _ => unreachable(options, error),
     }
 }
 
-/// Creates the fault for servers that do not answer in time.
-pub(crate) fn silent(options: &NatsOptions) -> Fault {
-    let fault = unreachable(options, "no answer within the time limit");
+/// Creates the fault for servers that do not respond in time.
+pub(crate) fn timeout_fault(options: &NatsOptions) -> Fault {
+    let fault = unreachable(options, "the connection attempt timed out");
     if options.tls.first {
         return fault;
     }
-    fault.hint("start the server, or correct nats.url; one with handshake_first needs nats.tls.first = true")
+    fault.hint("start the server, or correct nats.url; if the server uses handshake_first, set nats.tls.first = true")
 }
 
-/// Creates the fault for refused credentials.
+/// Creates the fault for rejected credentials.
 pub(crate) fn unauthorized(options: &NatsOptions, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Fault {
-    let what = format!("could not connect to {}: the server refused the credentials", options.describe());
+    let what = format!("could not connect to {}: the server rejected the credentials", options.describe());
     Fault::new(error::AUTHENTICATION, what)
         .hint("correct nats.user and nats.password, nats.token, nats.nkey or nats.credentials")
         .cause(cause)
@@ -311,7 +316,7 @@ pub(crate) fn tls(options: &NatsOptions, cause: impl Into<Box<dyn Error + Send +
         .cause(cause)
 }
 
-/// Searches the causes for a word.
+/// Returns whether any cause of `error` contains `word`, which must be lowercase.
 fn source_contains(error: &ConnectError, word: &str) -> bool {
     let mut causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.any(|cause| cause.to_string().to_lowercase().contains(word))

@@ -1,6 +1,6 @@
 //! The client's credentials, from the configuration or from a server address.
 
-use async_nats::{Auth as Proof, ServerAddr};
+use async_nats::{Auth as ConnectAuth, ServerAddr};
 use nkeys::KeyPair;
 use percent_encoding::percent_decode_str;
 use waljet_fault::{Action, Fault};
@@ -25,7 +25,7 @@ pub(crate) enum Credentials {
 }
 
 impl Credentials {
-    /// Reads them from the options; files are read again each time.
+    /// Reads the credentials from the options. Files are read again on every call.
     ///
     /// # Errors
     ///
@@ -45,20 +45,20 @@ impl Credentials {
                 let fault = || {
                     let what = format!("could not read the credentials file {:?}", path.display().to_string());
                     Fault::acting(error::OPTIONS, Action::Retry, what)
-                        .hint("use a file that `nsc generate creds` has written and that waljet may read")
+                        .hint("use a file that `nsc generate creds` has written and that this process can read")
                 };
                 let text = waljet_tls::read_text(path).map_err(|error| fault().cause(error))?;
-                decorated(&text).ok_or_else(fault)?
+                parse_creds_file(&text).ok_or_else(fault)?
             }
         })
     }
 
-    /// Creates the answer to a server that wants `nonce` to be signed.
+    /// Converts the credentials into the login fields of `CONNECT`. An nkey or JWT login signs the server's `nonce`.
     ///
     /// # Errors
     ///
     /// The seed is invalid.
-    pub(crate) fn answer(self, nonce: &[u8]) -> Result<Proof, Fault> {
+    pub(crate) fn into_auth(self, nonce: &[u8]) -> Result<ConnectAuth, Fault> {
         let signed = |seed: &str| {
             let key = KeyPair::from_seed(seed.trim()).and_then(|key| Ok((key.public_key(), key.sign(nonce)?)));
             key.map_err(|error| {
@@ -68,25 +68,25 @@ impl Credentials {
                     .cause(error)
             })
         };
-        let mut proof = Proof::new();
+        let mut auth = ConnectAuth::new();
         match self {
             Self::None => {}
-            Self::Token(token) => proof.token = Some(token),
-            Self::UserPassword(user, password) => (proof.username, proof.password) = (Some(user), Some(password)),
+            Self::Token(token) => auth.token = Some(token),
+            Self::UserPassword(user, password) => (auth.username, auth.password) = (Some(user), Some(password)),
             Self::NKey(seed) => {
                 let (key, signature) = signed(&seed)?;
-                (proof.nkey, proof.signature) = (Some(key), Some(signature));
+                (auth.nkey, auth.signature) = (Some(key), Some(signature));
             }
             Self::Jwt { jwt, seed } => {
-                (proof.jwt, proof.signature) = (Some(jwt.trim().to_owned()), Some(signed(&seed)?.1));
+                (auth.jwt, auth.signature) = (Some(jwt.trim().to_owned()), Some(signed(&seed)?.1));
             }
         }
-        Ok(proof)
+        Ok(auth)
     }
 }
 
-/// Reads the JWT and the seed between their marker lines.
-fn decorated(text: &str) -> Option<Credentials> {
+/// Parses a `.creds` file, which has the JWT and the seed between marker lines.
+fn parse_creds_file(text: &str) -> Option<Credentials> {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let mut behind = |mark: &str| {
         lines.by_ref().find(|line| line.starts_with("---") && line.contains("BEGIN") && line.contains(mark))?;
@@ -118,8 +118,8 @@ mod tests {
                     ************************* IMPORTANT *************************\r\nSecret.\r\n\r\n\
                     -----BEGIN USER NKEY SEED-----\nSUAA\n------END USER NKEY SEED------\n";
         let expected = Credentials::Jwt { jwt: "eyJ0".into(), seed: "SUAA".into() };
-        assert!(decorated(text) == Some(expected));
-        assert!(decorated("eyJ0\nSUAA").is_none() && decorated("").is_none());
+        assert!(parse_creds_file(text) == Some(expected));
+        assert!(parse_creds_file("eyJ0\nSUAA").is_none() && parse_creds_file("").is_none());
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Which servers may get the login without TLS.
+//! Prevents TLS downgrades: decides whether credentials may be sent to a server without TLS.
 //!
-//! A server announces the others of its cluster in its greeting, which usually comes before TLS. So anybody on the
-//! network may have written these addresses, and they must never turn the encryption off.
+//! A server advertises the other members of its cluster in its `INFO`, which usually arrives before the TLS handshake.
+//! Anyone on the network could have forged these addresses, so they must never turn encryption off.
 
 use async_nats::ServerAddr;
 use waljet_tls::Weakness;
@@ -19,7 +19,7 @@ pub(super) fn with_tls(server: &str) -> String {
     format!("tls://{}", server.split_once("://").map_or(server, |(_, host)| host))
 }
 
-/// Warns of a login without TLS, if the settings suggest that there is none.
+/// Logs a warning, once, about an unencrypted login when the settings suggest that TLS is expected.
 pub(super) fn warn_of_plain_text(options: &NatsOptions, servers: &[ServerAddr]) {
     let weakness = Weakness {
         end: "nats",

@@ -1,32 +1,34 @@
-//! What the relay needs to know of a stored message: its place, and the headers that identify its event.
+//! Parses what the relay needs from a stored message: its sequence, and the headers that identify its event.
 
 use memchr::memmem;
 use waljet_event::{Position, Timestamp, headers, kept_copy_key};
 use waljet_pipeline::IdDigest;
-use waljet_stream::answer::{self, AnswerError, EncodedMessage};
 use waljet_stream::headers::value as header;
+use waljet_stream::response::{self, EncodedMessage, ResponseError};
 
 use super::foreign_id::ForeignId;
 
 /// The information about a stored message that a publisher needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredHeaders {
-    /// Its sequence.
+    /// The message's stream sequence.
     pub(crate) sequence: u64,
-    /// The position in its header, if it is one of ours.
+    /// The event's WAL position, if waljet published the message.
     pub(crate) position: Option<Position>,
-    /// Whether its position is unreadable, because another version of the relay wrote it.
+    /// Whether the message has a position that cannot be used, for example because another relay version wrote it.
     pub(crate) unreadable: bool,
-    /// When its event was committed, if it contains that.
+    /// The event's commit time, if the message has that header.
     pub(crate) commit_time: Option<Timestamp>,
-    /// Its event id, in whichever form its publisher has sent it.
+    /// The digest of the event id, in whichever header its publisher sent it.
     pub(crate) id: Option<IdDigest>,
-    /// Whether that id is a number which NATS does not deduplicate by. The tables of other services have the same numbers.
+    /// Whether `id` is a number that is not the `Nats-Msg-Id`. Such ids are not globally unique: the tables of other
+    /// services use the same numbers.
     pub(crate) is_id_local: bool,
-    /// What identifies the message within its run, if it is a copy that a replay published. A copy never counts as
-    /// its event, even if it has the same id.
+    /// For a copy that a replay published: the digest that identifies the copy within that replay. A copy never counts
+    /// as the original event, even if it has the same id.
     pub(crate) copy: Option<IdDigest>,
-    /// The position of an event that was a dead letter. It does not show the message's place in the stream.
+    /// The WAL position of a retried dead letter. It was published late, so the position says nothing about its order
+    /// in the stream.
     pub(crate) late: Option<Position>,
 }
 
@@ -60,16 +62,16 @@ impl StoredHeaders {
         Self { sequence, position: parsed, unreadable, commit_time, id, is_id_local, ..Self::default() }
     }
 
-    /// Returns the digest under which a message without a position counts as an event. With `compares_subjects`, or
-    /// with a local id, the event must have this subject, too.
+    /// Returns the digest by which a message without a position is matched to an event. With `compares_subjects`, or
+    /// for a local id, the digest includes the subject.
     pub(crate) fn foreign_digest(&self, subject: &str, compares_subjects: bool) -> Option<IdDigest> {
         self.id.map(|id| if compares_subjects || self.is_id_local { id.under(subject) } else { id })
     }
 }
 
-/// Parses an answer to `STREAM.MSG.GET` into the information that a publisher needs.
-pub(crate) fn stored(answer: &[u8]) -> Result<Option<StoredHeaders>, AnswerError> {
-    Ok(answer::message(answer)?.map(|found| MessageHead::from(found).stored_headers()))
+/// Parses a response to `STREAM.MSG.GET` into the information that a publisher needs.
+pub(crate) fn stored(response: &[u8]) -> Result<Option<StoredHeaders>, ResponseError> {
+    Ok(response::message(response)?.map(|found| MessageHead::from(found).stored_headers()))
 }
 
 /// Returns whether these are the headers of a marker, which the server writes for a removed message
@@ -84,7 +86,7 @@ pub(crate) fn is_marker(block: &[u8]) -> bool {
 pub(crate) struct MessageHead {
     pub(crate) seq: u64,
     pub(crate) subject: String,
-    /// When the stream first stored it, also after a refill, as in RFC 3339.
+    /// When the message was first stored, in RFC 3339 format. A refill preserves this time.
     pub(crate) time: String,
     /// The header block in the form of NATS.
     pub(crate) headers: Vec<u8>,
@@ -182,7 +184,7 @@ mod tests {
     #[test]
     fn markers_of_the_server_are_distinguished_from_published_messages() {
         let is_marker = |text: &[u8]| {
-            answer::message(text).ok().flatten().is_some_and(|found| is_marker(&MessageHead::from(found).headers))
+            response::message(text).ok().flatten().is_some_and(|found| is_marker(&MessageHead::from(found).headers))
         };
         let of = |headers: &str| {
             let text = STANDARD.encode(format!("NATS/1.0\r\n{headers}\r\n\r\n"));

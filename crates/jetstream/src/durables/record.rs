@@ -1,4 +1,4 @@
-//! What the relay stores about the durable consumers. Its JSON is part of the stored format.
+//! The relay's backup of the stream's durable consumers. Its JSON is part of the stored format.
 
 use std::collections::BTreeMap;
 
@@ -60,11 +60,11 @@ impl RecordedConsumer {
     /// Converts a listed consumer, unless it is ephemeral or feeds another stream.
     pub(super) fn if_durable(info: ConsumerInfo<Box<RawValue>>) -> Option<(String, Self)> {
         #[derive(Deserialize)]
-        struct Kind {
+        struct DurabilityConfig {
             durable_name: Option<String>,
             sourcing: Option<bool>,
         }
-        let kind: Kind = serde_json::from_str(info.config.get()).ok()?;
+        let kind: DurabilityConfig = serde_json::from_str(info.config.get()).ok()?;
         let name = kind.durable_name.filter(|name| !name.is_empty() && kind.sourcing != Some(true))?;
         Some((name, Self { ack_floor: info.position(), is_caught_up: info.waiting() == 0, config: info.config }))
     }
@@ -93,8 +93,8 @@ impl RecordedConsumer {
         matches!(&*self.deliver_policy(), "all" | "by_start_sequence" | "by_start_time")
     }
 
-    /// Returns whether this consumer has already reached the position of `lost`. With a policy such as `new`, it may
-    /// have skipped messages on the way.
+    /// Returns whether this consumer has already reached the position of its predecessor, `lost`. This is never assumed
+    /// for a deliver policy such as `new`, which may have skipped messages.
     #[must_use]
     pub fn continues(&self, lost: &Self) -> bool {
         self.can_be_reset() && self.ack_floor >= lost.ack_floor

@@ -11,15 +11,15 @@ use super::RecordedConsumer;
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct ConsumerReport {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// It had acknowledged all its messages up to this sequence of the lost stream.
+    /// The sequence of the lost stream up to which the consumer had acknowledged all messages.
     pub ack_floor: u64,
-    /// Its configuration, in the format of the JetStream API.
+    /// The consumer's configuration, in the format of the JetStream API.
     pub settings: Value,
-    /// Why waljet cannot restore it; `None` if it can.
+    /// Why waljet cannot restore the consumer; `None` if it can.
     pub obstacle: Option<String>,
-    /// What its service has to do in that case.
+    /// What the consumer's owner has to do if waljet cannot restore it.
     pub action: Option<Hint>,
 }
 
@@ -48,7 +48,7 @@ impl ConsumerReport {
     pub fn without_position(stream: &str, name: &str, consumer: &RecordedConsumer, removes_consumed: bool) -> Self {
         if removes_consumed {
             // Deleting a consumer would remove the messages that wait for it.
-            let obstacle = "the stream removes consumed messages, so it cannot be refilled".to_owned();
+            let obstacle = "the stream removes consumed messages, so its events cannot be restored".to_owned();
             let action = "start the service before any replay, so that it creates its consumer as usual; it must skip \
                 the ids that it has processed";
             return Self { obstacle: Some(obstacle), action: Some(action.into()), ..Self::restored(name, consumer) };
@@ -59,12 +59,13 @@ impl ConsumerReport {
             removal(stream, name),
             command(format!("seek --time TIME --consumer {} --yes", shell_word(name)))
         );
-        let obstacle = "the stream cannot be refilled, so its events get new sequences".to_owned();
+        let obstacle = "the events cannot be restored at their original sequences, so they get new ones".to_owned();
         Self { obstacle: Some(obstacle), action: Some(action), ..Self::restored(name, consumer) }
     }
 }
 
-/// NATS rejects a change of the deliver policy, so a consumer that the service has recreated is in the way.
+/// Returns instructions for deleting the consumer. NATS rejects a change of the deliver policy, so a consumer that the
+/// service has already recreated must be deleted first.
 fn removal(stream: &str, name: &str) -> String {
     format!(
         "keep its service stopped during the repair, and afterwards delete the consumer if it exists: \

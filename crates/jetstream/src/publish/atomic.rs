@@ -1,4 +1,4 @@
-//! Atomic mode: all events of a transaction are in one batch, which the broker stores completely or not at all (ADR-50,
+//! Atomic mode: all events of a transaction are in one batch, which the server stores completely or not at all (ADR-50,
 //! nats-server 2.12.1).
 //!
 //! ```text
@@ -6,18 +6,19 @@
 //!
 //! headers         Nats-Batch-Id, Nats-Batch-Sequence, and Nats-Batch-Commit with the last message
 //! reply subject   <prefix><token>
-//! answers         nothing at all for a message that is held until the commit; { seq, count } for the commit
+//! responses       nothing at all for a message that is held until the commit; { seq, count } for the commit
 //! ```
 //!
-//! A unit of one message needs no batch, because it cannot be stored partly. If the stream has no other publisher,
-//! units are sent without waiting for each other: the first message of each one names the expected last sequence of the
-//! stream, so that all units after a failed one are refused. With other publishers, only one unit is in flight at a
-//! time.
+//! A *unit* is a group of messages that are stored together. A unit of one message needs no batch, because it cannot be
+//! stored partially. If the relay is the only publisher, units are pipelined with fencing: the first message of each
+//! unit carries the expected last sequence, so the server rejects every unit after a failed one. With other publishers,
+//! only one unit is in flight at a time.
 //!
-//! Before a batch is sent again, the stream is read back: the broker refuses a batch that it has already stored, but
-//! also one with an id of another event. If the broker refuses a batch because of its ids although the stream does not
-//! contain its events, they are sent one by one. Directly after a duplicate, this happens without another read-back: a
-//! stream that has removed the unconfirmed events causes such a refusal for each of their transactions.
+//! The server rejects a batch that contains a known id. That happens if the batch is already stored, but also if
+//! another event has the same id. So the relay reads the stream back before it resends a batch. If the stream does not
+//! contain the events and the server still rejects the batch, the events are sent one by one. Right after a duplicate,
+//! the relay skips that read-back: a stream that has removed the unconfirmed events rejects each of their transactions
+//! in this way.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,20 +29,20 @@ use waljet_fault::Fault;
 use waljet_pipeline::{Ack, OutboundMessage, Placement};
 
 use crate::connect::api::StreamInfo;
-use crate::connect::link::Outgoing;
+use crate::connect::raw_connection::OutgoingMessage;
 use crate::connect::version::{ATOMIC_SINCE, version};
 use crate::error;
-use crate::publish::ack::Answer;
+use crate::publish::ack::PublishResponse;
 use crate::publish::encode;
-use crate::publish::in_flight::InFlight;
+use crate::publish::in_flight::InFlightMessages;
 
 /// The maximum size of a batch, unless the server is configured for less.
-const MOST: usize = 1000;
+const MAX_BATCH_LEN: usize = 1000;
 /// The maximum number of batches in flight. More would not be faster, and the server accepts at most 50 for a stream.
-const BATCHES: usize = 4;
-/// After this many refusals of a batch because of its ids, with a read-back of the stream in between, its events are
-/// sent one by one. The first refusal may be caused by an earlier copy that was still being stored.
-const REFUSALS: u32 = 2;
+const MAX_BATCHES_IN_FLIGHT: usize = 4;
+/// After a batch was rejected this many times for duplicate ids, with a read-back in between, its events are sent one
+/// by one. The first rejection may be caused by an earlier copy that was still being stored.
+const MAX_REJECTIONS: u32 = 2;
 
 /// The error for a batch with a duplicate id.
 const DUPLICATE: u64 = 10201;
@@ -69,33 +70,33 @@ pub(crate) fn unsupported(server: &str, info: &StreamInfo, stream: &str) -> Opti
     None
 }
 
-/// What the lane remembers from one generation to the next.
+/// The state of atomic mode that carries over from one generation to the next.
 #[derive(Debug)]
-pub(crate) struct Memory {
+pub(crate) struct AtomicModeState {
     /// The maximum size of a batch, as far as the server has reported it.
-    pub(crate) most: usize,
-    /// The first event of a batch that was refused because of its ids, and how often.
-    refused: Option<(Position, u32)>,
+    pub(crate) max_batch: usize,
+    /// The first event of a batch that was rejected because of its ids, and how often.
+    rejected: Option<(Position, u32)>,
     /// The last event of a transaction that was not stored as a whole.
     split: Option<Position>,
 }
 
-impl Default for Memory {
+impl Default for AtomicModeState {
     fn default() -> Self {
-        Self { most: MOST, refused: None, split: None }
+        Self { max_batch: MAX_BATCH_LEN, rejected: None, split: None }
     }
 }
 
-impl Memory {
-    /// Takes the result of a generation.
-    pub(crate) fn ended(&mut self, units: &Units) {
-        if let Some(most) = units.too_large {
-            self.most = most.clamp(1, MOST);
+impl AtomicModeState {
+    /// Records what an ended generation found out: a lower batch size limit, or a batch with duplicate ids.
+    pub(crate) fn note_generation_end(&mut self, units: &AtomicUnits) {
+        if let Some(max_batch) = units.too_large {
+            self.max_batch = max_batch.clamp(1, MAX_BATCH_LEN);
         }
-        let Some(position) = units.refused else { return };
-        let before = self.refused.filter(|(refused, _)| *refused == position).map_or(0, |(_, times)| times);
-        self.refused = Some((position, before + 1));
-        if before + 1 == REFUSALS {
+        let Some(position) = units.rejected else { return };
+        let before = self.rejected.filter(|(rejected, _)| *rejected == position).map_or(0, |(_, times)| times);
+        self.rejected = Some((position, before + 1));
+        if before + 1 == MAX_REJECTIONS {
             tracing::warn!(
                 %position,
                 code = %error::BATCH_DUPLICATE,
@@ -107,10 +108,10 @@ impl Memory {
 
     /// Returns the first event of a transaction that cannot be stored as a whole.
     pub(crate) fn singly(&self) -> Option<Position> {
-        self.refused.filter(|(_, times)| *times >= REFUSALS).map(|(position, _)| position)
+        self.rejected.filter(|(_, times)| *times >= MAX_REJECTIONS).map(|(position, _)| position)
     }
 
-    /// Counts stored transactions: complete ones, and those in parts.
+    /// Returns the increments for the counters of whole and split transactions. A split transaction counts only once.
     pub(crate) fn count(&mut self, stored: StoredUnit) -> (u64, u64) {
         let StoredUnit { last, whole } = stored;
         if whole {
@@ -131,7 +132,7 @@ pub(crate) struct StoredUnit {
 
 /// How units are created and sent.
 #[derive(Debug)]
-pub(crate) struct Rules {
+pub(crate) struct AtomicOptions {
     /// The prefix of the batch ids, which no other client may use.
     pub(crate) id: String,
     /// Whether others publish to the stream, so that its next sequence cannot be predicted.
@@ -140,25 +141,25 @@ pub(crate) struct Rules {
     pub(crate) singly: Option<Position>,
 }
 
-/// The consequence of an answer.
+/// What the caller must do after a response.
 #[derive(Debug)]
 pub(crate) enum AtomicOutcome {
-    /// None.
-    On,
+    /// Nothing: keep waiting.
+    Continue,
     /// A batch is stored.
     Stored(Ack),
-    /// Handle it like the answer to a message without a batch.
-    Alone,
+    /// Handle the response as if the message had been sent without a batch.
+    Unbatched,
     /// The batch has failed.
     Failed(Fault),
 }
 
 /// The units of one generation.
 #[derive(Debug)]
-pub(crate) struct Units {
-    rules: Rules,
-    waiting: VecDeque<Unit>,
-    under_way: VecDeque<Sent>,
+pub(crate) struct AtomicUnits {
+    options: AtomicOptions,
+    waiting: VecDeque<AtomicUnit>,
+    unacked: VecDeque<SentUnit>,
     /// The token of the next message.
     next: u64,
     begun: u64,
@@ -166,16 +167,16 @@ pub(crate) struct Units {
     expected: u64,
     /// Whether the last acknowledged message was a duplicate.
     pub(crate) follows_duplicate: bool,
-    /// The first event of a batch that was refused because of its ids.
-    refused: Option<Position>,
-    /// The maximum size of a batch that the server reported when it refused one.
+    /// The first event of a batch that was rejected because of its ids.
+    rejected: Option<Position>,
+    /// The maximum size of a batch that the server reported when it rejected one.
     too_large: Option<usize>,
     stored: Option<StoredUnit>,
 }
 
 /// Messages that are stored together.
 #[derive(Debug)]
-struct Unit {
+struct AtomicUnit {
     /// How many of its messages were not sent. Their tokens follow those of the unit before.
     unsent: usize,
     complete: bool,
@@ -186,7 +187,7 @@ struct Unit {
 
 /// A unit in flight.
 #[derive(Debug)]
-struct Sent {
+struct SentUnit {
     /// The token of its first message.
     first: u64,
     len: u64,
@@ -198,37 +199,37 @@ struct Sent {
     at: Instant,
 }
 
-impl Units {
+impl AtomicUnits {
     /// Creates the units of a generation, for a stream whose last sequence is `base`.
-    pub(crate) fn new(rules: Rules, base: u64) -> Self {
+    pub(crate) fn new(options: AtomicOptions, base: u64) -> Self {
         Self {
-            rules,
+            options,
             waiting: VecDeque::new(),
-            under_way: VecDeque::new(),
+            unacked: VecDeque::new(),
             next: 0,
             begun: 0,
             expected: base,
             follows_duplicate: false,
-            refused: None,
+            rejected: None,
             too_large: None,
             stored: None,
         }
     }
 
-    /// Notes that the stream has other publishers.
-    pub(crate) fn share(&mut self) {
-        self.rules.shared = true;
+    /// Turns fencing off, because the stream has other publishers.
+    pub(crate) fn disable_fencing(&mut self) {
+        self.options.shared = true;
     }
 
-    /// Returns whether units name the expected last sequence of the stream.
+    /// Returns whether fencing is on: each unit carries the expected last sequence of the stream.
     pub(crate) fn is_fenced(&self) -> bool {
-        !self.rules.shared
+        !self.options.shared
     }
 
     pub(crate) fn push(&mut self, message: &OutboundMessage, placement: Placement) {
         if placement.first || self.waiting.back().is_none_or(|unit| unit.complete) {
-            let singly = self.rules.singly == Some(message.position);
-            let unit = Unit { unsent: 0, complete: false, whole: placement.whole && !singly, singly };
+            let singly = self.options.singly == Some(message.position);
+            let unit = AtomicUnit { unsent: 0, complete: false, whole: placement.whole && !singly, singly };
             self.waiting.push_back(unit);
         }
         let Some(unit) = self.waiting.back_mut() else { return };
@@ -237,15 +238,20 @@ impl Units {
     }
 
     /// Passes the messages of all units that can be sent now to `send`.
-    pub(crate) fn begin(&mut self, messages: &InFlight, now: Instant, mut send: impl FnMut(Outgoing<'_>)) {
+    pub(crate) fn send_ready(
+        &mut self,
+        messages: &InFlightMessages,
+        now: Instant,
+        mut send: impl FnMut(OutgoingMessage<'_>),
+    ) {
         while let Some(unit) = self.waiting.front_mut().filter(|unit| unit.complete) {
-            let batches = self.under_way.iter().filter(|sent| sent.len > 1).count();
+            let batches = self.unacked.iter().filter(|sent| sent.len > 1).count();
             // A single message may be a duplicate, which gets no sequence.
-            let alone = self.under_way.back().is_some_and(|sent| sent.singly);
-            let free = match (self.rules.shared || unit.singly || alone, unit.unsent) {
-                (true, _) => self.under_way.is_empty(),
+            let alone = self.unacked.back().is_some_and(|sent| sent.singly);
+            let free = match (self.options.shared || unit.singly || alone, unit.unsent) {
+                (true, _) => self.unacked.is_empty(),
                 (false, 1) => true,
-                (false, _) => batches < BATCHES,
+                (false, _) => batches < MAX_BATCHES_IN_FLIGHT,
             };
             if !free {
                 break;
@@ -259,113 +265,132 @@ impl Units {
             let unit: Vec<_> =
                 (self.next..).take(len).filter_map(|token| Some(&*messages.get(token)?.message)).collect();
             self.send(&unit, whole, now, &mut send);
-            if let Some(sent) = self.under_way.back_mut() {
+            if let Some(sent) = self.unacked.back_mut() {
                 sent.singly = singly;
             }
         }
     }
 
-    /// Sends the messages of a unit, with their numbers.
-    fn send(&mut self, messages: &[&OutboundMessage], whole: bool, now: Instant, send: &mut impl FnMut(Outgoing<'_>)) {
+    /// Sends the messages of a unit, with the fencing and batch headers.
+    fn send(
+        &mut self,
+        messages: &[&OutboundMessage],
+        whole: bool,
+        now: Instant,
+        send: &mut impl FnMut(OutgoingMessage<'_>),
+    ) {
         let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return };
         let (len, position) = (messages.len(), first.position);
         let stored = StoredUnit { last: last.position, whole };
-        self.under_way.push_back(Sent { first: self.next, len: len as u64, position, stored, singly: false, at: now });
+        self.unacked.push_back(SentUnit {
+            first: self.next,
+            len: len as u64,
+            position,
+            stored,
+            singly: false,
+            at: now,
+        });
         self.begun += 1;
-        let id = format!("{}-{}", self.rules.id, self.begun);
+        let id = format!("{}-{}", self.options.id, self.begun);
         let mut added = String::new();
         for (index, message) in messages.iter().enumerate() {
             added.clear();
-            if index == 0 && !self.rules.shared {
-                encode::expect(&mut added, self.expected);
+            if index == 0 && !self.options.shared {
+                encode::add_fencing_header(&mut added, self.expected);
             }
             if len > 1 {
-                number(&mut added, &id, index + 1, len);
+                add_batch_headers(&mut added, &id, index + 1, len);
             }
             if !whole {
-                encode::header(&mut added, headers::ATOMIC, "split");
+                encode::add_header(&mut added, headers::ATOMIC, "split");
             }
-            send(Outgoing::event(message, ("", &self.next.to_string()), &added));
+            send(OutgoingMessage::event(message, ("", &self.next.to_string()), &added));
             self.next += 1;
         }
         self.expected += len as u64;
     }
 
-    /// Returns when the answer to the oldest unit will be late.
+    /// Returns when the acknowledgement of the oldest unit times out.
     pub(crate) fn deadline(&self, ack_timeout: Duration) -> Option<Instant> {
-        self.under_way.front().map(|sent| sent.at + ack_timeout)
+        self.unacked.front().map(|sent| sent.at + ack_timeout)
     }
 
-    /// Handles an answer to the message of `token`; `silent` means that the answer is empty.
-    pub(crate) fn take(&mut self, token: u64, answer: &Answer, silent: bool, now: Instant) -> AtomicOutcome {
-        let oldest = self.under_way.front().map(|sent| sent.first);
-        let may_repeat = self.follows_duplicate && self.under_way.len() == 1;
-        let Some(sent) = self.under_way.iter_mut().find(|sent| (sent.first..sent.first + sent.len).contains(&token))
+    /// Handles the response to the message with `token`. `silent` means that the response has no body.
+    pub(crate) fn handle_response(
+        &mut self,
+        token: u64,
+        response: &PublishResponse,
+        silent: bool,
+        now: Instant,
+    ) -> AtomicOutcome {
+        let oldest = self.unacked.front().map(|sent| sent.first);
+        let may_repeat = self.follows_duplicate && self.unacked.len() == 1;
+        let Some(sent) = self.unacked.iter_mut().find(|sent| (sent.first..sent.first + sent.len).contains(&token))
         else {
-            return AtomicOutcome::Alone;
+            return AtomicOutcome::Unbatched;
         };
         let (position, last) = (sent.position, sent.first + sent.len - 1);
-        match answer {
-            _ if sent.len == 1 => AtomicOutcome::Alone,
-            Answer::Unknown if silent && token != last => {
+        match response {
+            _ if sent.len == 1 => AtomicOutcome::Unbatched,
+            PublishResponse::Unknown if silent && token != last => {
                 sent.at = now;
-                AtomicOutcome::On
+                AtomicOutcome::Continue
             }
-            Answer::BatchOver { count, sequence, .. } if *count == sent.len && token == last => {
+            PublishResponse::BatchEnd { count, sequence, .. } if *count == sent.len && token == last => {
                 if oldest != Some(sent.first) {
-                    let what = "a batch was acknowledged before the one that was sent before it";
+                    let what = "NATS acknowledged two batches out of order";
                     return AtomicOutcome::Failed(Fault::new(error::ACK_ORDER, what));
                 }
                 AtomicOutcome::Stored(Ack { token, sequence: *sequence, duplicate: false })
             }
-            // A server without atomic batches answers to each message.
-            Answer::Stored { .. } => AtomicOutcome::Failed(
+            // A server without atomic batches responds to each message.
+            PublishResponse::Stored { .. } => AtomicOutcome::Failed(
                 Fault::new(
                     error::STREAM_NOT_ATOMIC,
                     "the server that leads the stream does not support atomic batches",
                 )
                 .hint("upgrade all nats-servers of the cluster to 2.12.1 or newer, or set publisher.mode to auto"),
             ),
-            Answer::Error { err_code: DUPLICATE, .. } if may_repeat && token == last => {
+            PublishResponse::Error { err_code: DUPLICATE, .. } if may_repeat && token == last => {
                 self.repeat_singly();
-                AtomicOutcome::On
+                AtomicOutcome::Continue
             }
-            Answer::Error { err_code: DUPLICATE, .. } => {
-                self.refused = Some(position);
-                AtomicOutcome::Alone
+            PublishResponse::Error { err_code: DUPLICATE, .. } => {
+                self.rejected = Some(position);
+                AtomicOutcome::Unbatched
             }
-            Answer::Error { err_code: TOO_LARGE, description } => {
-                let len = usize::try_from(sent.len).unwrap_or(MOST);
+            PublishResponse::Error { err_code: TOO_LARGE, description } => {
+                let len = usize::try_from(sent.len).unwrap_or(MAX_BATCH_LEN);
                 let limit = description.rsplit(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok());
-                self.too_large = Some(limit.filter(|most| *most < len).unwrap_or(len / 2));
-                AtomicOutcome::Alone
+                self.too_large = Some(limit.filter(|max_batch| *max_batch < len).unwrap_or(len / 2));
+                AtomicOutcome::Unbatched
             }
-            _ => AtomicOutcome::Alone,
+            _ => AtomicOutcome::Unbatched,
         }
     }
 
-    /// Takes back the only unit in flight, which the broker has refused, to send it message by message.
+    /// Requeues the only unit in flight, which the server has rejected, to be sent one message at a time.
     fn repeat_singly(&mut self) {
-        let Some(Sent { first, len, .. }) = self.under_way.pop_front() else { return };
+        let Some(SentUnit { first, len, .. }) = self.unacked.pop_front() else { return };
         self.next = first;
         self.expected -= len;
-        let unsent = usize::try_from(len).unwrap_or(MOST);
-        self.waiting.push_front(Unit { unsent, complete: true, whole: false, singly: true });
+        let unsent = usize::try_from(len).unwrap_or(MAX_BATCH_LEN);
+        self.waiting.push_front(AtomicUnit { unsent, complete: true, whole: false, singly: true });
     }
 
     /// Removes stored units.
     pub(crate) fn acknowledged(&mut self, token: u64, now: Instant) {
-        while self.under_way.front().is_some_and(|sent| sent.first + sent.len <= token + 1) {
-            self.stored = self.under_way.pop_front().map(|sent| sent.stored);
+        while self.unacked.front().is_some_and(|sent| sent.first + sent.len <= token + 1) {
+            self.stored = self.unacked.pop_front().map(|sent| sent.stored);
         }
-        if let Some(next) = self.under_way.front_mut() {
+        if let Some(next) = self.unacked.front_mut() {
             next.at = next.at.max(now);
         }
     }
 
-    /// Lets the next unit expect the stream's last sequence, if no unit is under way.
-    pub(crate) fn realign(&mut self, last_sequence: u64) {
-        if self.under_way.is_empty() {
+    /// Resets the expected sequence to the stream's actual last sequence, if no unit is in flight.
+    pub(crate) fn reset_expected_sequence(&mut self, last_sequence: u64) {
+        if self.unacked.is_empty() {
             self.expected = last_sequence;
         }
     }
@@ -377,11 +402,11 @@ impl Units {
 }
 
 /// Adds the batch headers to a message.
-fn number(added: &mut String, id: &str, n: usize, len: usize) {
-    encode::header(added, "Nats-Batch-Id", id);
-    encode::header(added, "Nats-Batch-Sequence", n);
+fn add_batch_headers(added: &mut String, id: &str, n: usize, len: usize) {
+    encode::add_header(added, "Nats-Batch-Id", id);
+    encode::add_header(added, "Nats-Batch-Sequence", n);
     if n == len {
-        encode::header(added, "Nats-Batch-Commit", 1);
+        encode::add_header(added, "Nats-Batch-Commit", 1);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests with scripted answers to atomic batches.
+//! Tests with scripted responses to atomic batches.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test may stop at the first surprise")]
 
@@ -11,17 +11,17 @@ use crate::connect::api::StreamConfig;
 const BASE: u64 = 100;
 
 /// Units with their messages.
-struct Tested {
-    units: Units,
-    messages: InFlight,
+struct AtomicFixture {
+    units: AtomicUnits,
+    messages: InFlightMessages,
 }
 
-fn units(shared: bool) -> Tested {
-    tested(Units::new(Rules { id: "id".into(), shared, singly: None }, BASE))
+fn units(shared: bool) -> AtomicFixture {
+    tested(AtomicUnits::new(AtomicOptions { id: "id".into(), shared, singly: None }, BASE))
 }
 
-fn tested(units: Units) -> Tested {
-    Tested { units, messages: InFlight::default() }
+fn tested(units: AtomicUnits) -> AtomicFixture {
+    AtomicFixture { units, messages: InFlightMessages::default() }
 }
 
 fn position(commit: u64, ordinal: u64) -> Position {
@@ -29,7 +29,7 @@ fn position(commit: u64, ordinal: u64) -> Position {
 }
 
 /// Adds a transaction, or the first part of one.
-fn push(units: &mut Tested, commit: u64, len: u64, whole: bool, complete: bool) {
+fn push(units: &mut AtomicFixture, commit: u64, len: u64, whole: bool, complete: bool) {
     for ordinal in 0..len {
         let placement = Placement { first: ordinal == 0, last: complete && ordinal + 1 == len, whole };
         let message = message(position(commit, ordinal), &ordinal.to_string());
@@ -40,11 +40,11 @@ fn push(units: &mut Tested, commit: u64, len: u64, whole: bool, complete: bool) 
 
 /// A sent message: reply subject, batch sequence, whether it commits, expected sequence, and whether it has the header
 /// for a split transaction.
-type Shown = (String, Option<String>, bool, Option<String>, bool);
+type SentMessage = (String, Option<String>, bool, Option<String>, bool);
 
-fn begin(units: &mut Tested) -> Vec<Shown> {
+fn begin(units: &mut AtomicFixture) -> Vec<SentMessage> {
     let mut all = Vec::new();
-    units.units.begin(&units.messages, Instant::now(), |message| {
+    units.units.send_ready(&units.messages, Instant::now(), |message| {
         let value = |name: &str| {
             let line = message.added.split("\r\n").find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
             line.map(str::to_owned)
@@ -56,12 +56,12 @@ fn begin(units: &mut Tested) -> Vec<Shown> {
     all
 }
 
-fn take(units: &mut Tested, token: u64, answer: &Answer) -> AtomicOutcome {
-    units.units.take(token, answer, *answer == Answer::Unknown, Instant::now())
+fn take(units: &mut AtomicFixture, token: u64, response: &PublishResponse) -> AtomicOutcome {
+    units.units.handle_response(token, response, *response == PublishResponse::Unknown, Instant::now())
 }
 
-fn over(count: u64, sequence: u64) -> Answer {
-    Answer::BatchOver { count, sequence, duplicate: false }
+fn over(count: u64, sequence: u64) -> PublishResponse {
+    PublishResponse::BatchEnd { count, sequence, duplicate: false }
 }
 
 fn some(text: &str) -> Option<String> {
@@ -81,7 +81,7 @@ fn a_transaction_is_one_batch_with_an_expected_sequence_and_a_commit() {
         ("3".to_owned(), None, false, some("103"), false),
     ];
     assert_eq!(begin(&mut units), expected);
-    assert!(matches!(take(&mut units, 0, &Answer::Unknown), AtomicOutcome::On));
+    assert!(matches!(take(&mut units, 0, &PublishResponse::Unknown), AtomicOutcome::Continue));
     assert!(matches!(take(&mut units, 2, &over(3, 103)), AtomicOutcome::Stored(Ack { token: 2, sequence: 103, .. })));
 }
 
@@ -101,44 +101,45 @@ fn a_part_of_a_transaction_is_marked_as_split() {
 
 #[test]
 fn at_most_four_batches_are_in_flight_and_one_with_another_publisher() {
-    for (shared, most) in [(false, 4), (true, 1)] {
+    for (shared, max_batch) in [(false, 4), (true, 1)] {
         let mut units = units(shared);
         for commit in 1..=6 {
             push(&mut units, commit * 16, 2, true, true);
         }
-        assert_eq!(begin(&mut units).len(), most * 2);
+        assert_eq!(begin(&mut units).len(), max_batch * 2);
         assert_eq!(begin(&mut units), []);
         units.units.acknowledged(1, Instant::now());
-        units.units.realign(BASE + 2);
+        units.units.reset_expected_sequence(BASE + 2);
         let next = begin(&mut units);
-        let expected = (!shared).then(|| (BASE + most as u64 * 2).to_string());
+        let expected = (!shared).then(|| (BASE + max_batch as u64 * 2).to_string());
         assert_eq!((next.len(), &next[0].3), (2, &expected));
     }
 }
 
 #[test]
 fn a_batch_refused_twice_because_of_its_ids_is_sent_message_by_message() {
-    let mut memory = Memory::default();
-    let duplicate = Answer::Error { err_code: 10201, description: String::new() };
+    let mut memory = AtomicModeState::default();
+    let duplicate = PublishResponse::Error { err_code: 10201, description: String::new() };
     for _ in 0..2 {
         assert_eq!(memory.singly(), None);
         let mut units = units(false);
         push(&mut units, 10, 2, true, true);
         begin(&mut units);
-        assert!(matches!(take(&mut units, 1, &duplicate), AtomicOutcome::Alone));
-        memory.ended(&units.units);
+        assert!(matches!(take(&mut units, 1, &duplicate), AtomicOutcome::Unbatched));
+        memory.note_generation_end(&units.units);
     }
     assert_eq!(memory.singly(), Some(position(10, 0)));
-    let mut units = tested(Units::new(Rules { id: "id".into(), shared: false, singly: memory.singly() }, BASE));
+    let mut units =
+        tested(AtomicUnits::new(AtomicOptions { id: "id".into(), shared: false, singly: memory.singly() }, BASE));
     push(&mut units, 10, 2, true, true);
     push(&mut units, 20, 2, true, true);
     assert_eq!(begin(&mut units), [("0".to_owned(), None, false, some("100"), true)]);
     // A duplicate gets no sequence.
     units.units.acknowledged(0, Instant::now());
-    units.units.realign(BASE);
+    units.units.reset_expected_sequence(BASE);
     assert_eq!(begin(&mut units), [("1".to_owned(), None, false, some("100"), true)]);
     units.units.acknowledged(1, Instant::now());
-    units.units.realign(BASE + 1);
+    units.units.reset_expected_sequence(BASE + 1);
     assert_eq!(begin(&mut units)[0].3, some("101"));
     assert_eq!(memory.count(units.units.take_stored().unwrap()), (0, 1));
 }
@@ -149,24 +150,24 @@ fn after_a_duplicate_a_batch_that_is_refused_because_of_its_ids_is_repeated_at_o
     units.units.follows_duplicate = true;
     push(&mut units, 10, 2, true, true);
     begin(&mut units);
-    let duplicate = Answer::Error { err_code: 10201, description: String::new() };
-    assert!(matches!(take(&mut units, 1, &duplicate), AtomicOutcome::On));
+    let duplicate = PublishResponse::Error { err_code: 10201, description: String::new() };
+    assert!(matches!(take(&mut units, 1, &duplicate), AtomicOutcome::Continue));
     assert_eq!(begin(&mut units), [("0".to_owned(), None, false, some("100"), true)]);
     units.units.acknowledged(0, Instant::now());
-    units.units.realign(BASE);
+    units.units.reset_expected_sequence(BASE);
     assert_eq!(begin(&mut units), [("1".to_owned(), None, false, some("100"), true)]);
 }
 
 #[test]
 fn the_maximum_batch_size_of_the_server_is_used() {
-    for (description, most) in [("atomic publish batch is too large: 50", 50), ("too large", 100)] {
-        let mut memory = Memory::default();
+    for (description, max_batch) in [("atomic publish batch is too large: 50", 50), ("too large", 100)] {
+        let mut memory = AtomicModeState::default();
         let mut units = units(false);
         push(&mut units, 10, 200, true, true);
         begin(&mut units);
-        take(&mut units, 60, &Answer::Error { err_code: 10199, description: description.into() });
-        memory.ended(&units.units);
-        assert_eq!(memory.most, most);
+        take(&mut units, 60, &PublishResponse::Error { err_code: 10199, description: description.into() });
+        memory.note_generation_end(&units.units);
+        assert_eq!(memory.max_batch, max_batch);
     }
 }
 
@@ -175,7 +176,7 @@ fn a_server_that_acknowledges_each_message_does_not_support_atomic_batches() {
     let mut units = units(false);
     push(&mut units, 10, 2, true, true);
     begin(&mut units);
-    match take(&mut units, 0, &Answer::Stored { sequence: 101, duplicate: false }) {
+    match take(&mut units, 0, &PublishResponse::Stored { sequence: 101, duplicate: false }) {
         AtomicOutcome::Failed(fault) => {
             assert_eq!((fault.code, fault.action), (error::STREAM_NOT_ATOMIC, Action::Retry));
         }

@@ -1,4 +1,4 @@
-//! The end of a generation: its reason, and the connections that must be closed.
+//! Ends a generation after a failure: determines the cause, and closes the connections if they cannot be reused.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use waljet_fault::{Action, Code, Fault};
 use waljet_pipeline::{PublisherMode, Rejection};
 
 use crate::error;
-use crate::publish::explain::{Explaining, Unanswered};
-use crate::publish::generation::Ending;
-use crate::publish::lane::{JetStreamSink, no_generation};
+use crate::publish::diagnosis::{RunningDiagnosis, UnackedMessage};
+use crate::publish::generation::GenerationEnd;
 use crate::publish::limits;
+use crate::publish::sink_state::{JetStreamSink, no_generation};
 
-/// How long to search for the reason before the fault is reported without it.
-const EXPLAIN: Duration = Duration::from_secs(1);
+/// The timeout for diagnosing a missing acknowledgement. After it, the fault is reported without a cause.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After these faults, commands may be stuck in the client or bytes in the socket, or a refused subscription would not
-/// be reported.
+/// Faults that require new connections: requests may be stuck in the client or bytes in the socket, or a denied
+/// subscription would not be reported again.
 const FRESH_CONNECTION: [Code; 6] = [
     error::DISCONNECTED,
     error::TIMEOUT,
@@ -27,56 +27,56 @@ const FRESH_CONNECTION: [Code; 6] = [
 ];
 
 impl JetStreamSink {
-    /// Returns why the generation ended, and leaves it.
+    /// Discards the ended generation, and returns why it ended.
     ///
     /// # Cancel safety
     ///
     /// A cancelled call changes nothing; the next one returns the reason.
     pub(crate) async fn end_reason(&mut self) -> Rejection {
-        let reason = self.explain_silence().await;
+        let reason = self.diagnose_missing_ack().await;
         let Some(generation) = &mut self.generation else {
             return Rejection { token: None, fault: no_generation() };
         };
         let (token, fault) = match (reason, &mut generation.ending) {
             (Some((token, fault)), _) => (token, fault),
-            (None, Some(Ending::Known { token, fault, fence })) => {
+            (None, Some(GenerationEnd::Known { token, fault, fence })) => {
                 if *fence {
-                    // At the next opening, the tail shows whether there is another publisher. A changing leader also
-                    // causes repeated refusals. If a batch then omitted the expected sequence, messages of an older
-                    // batch could duplicate its events.
-                    self.modes.fence(generation.stored);
+                    // A fencing failure does not prove that there is another publisher, since leader changes cause it
+                    // too. The next generation finds out from the stream's tail. Turning fencing off here would let the
+                    // messages of a stale batch duplicate events.
+                    self.modes.note_fencing_failure(generation.stored);
                     self.watch.send_modify(|watch| watch.fence_failures += 1);
                 }
                 (*token, fault.take().unwrap_or_else(no_generation))
             }
             (None, _) => (None, no_generation()),
         };
-        self.end(&fault);
+        self.end_generation(&fault);
         Rejection { token, fault }
     }
 
-    /// If the generation ended because the broker did not answer, finds out why.
-    async fn explain_silence(&mut self) -> Option<(Option<u64>, Fault)> {
-        let api = self.api(EXPLAIN)?;
+    /// Diagnoses the cause if the generation ended because an acknowledgement is missing.
+    async fn diagnose_missing_ack(&mut self) -> Option<(Option<u64>, Fault)> {
+        let api = self.api(DIAGNOSIS_TIMEOUT)?;
         let generation = self.generation.as_mut()?;
-        let Some(Ending::Silent { token, silence, .. }) = &generation.ending else { return None };
+        let Some(GenerationEnd::Silent { token, silence, .. }) = &generation.ending else { return None };
         let (token, silence) = (*token, *silence);
-        let event = generation.event(token.unwrap_or(generation.in_flight.first_token()));
-        let Some(Ending::Silent { explaining, .. }) = &mut generation.ending else { return None };
+        let event = generation.describe_event(token.unwrap_or(generation.in_flight.first_token()));
+        let Some(GenerationEnd::Silent { diagnosis, .. }) = &mut generation.ending else { return None };
         let (stream, space) = (self.stream.stream.clone(), self.stream.subject_space.clone());
-        let unanswered = Unanswered { event, stream, space, silence };
-        let explaining = explaining.get_or_insert_with(|| Explaining::begin(api, unanswered));
-        Some((token, explaining.done().await))
+        let unacked = UnackedMessage { event, stream, space, silence };
+        let diagnosis = diagnosis.get_or_insert_with(|| RunningDiagnosis::begin(api, unacked));
+        Some((token, diagnosis.result().await))
     }
 
-    /// Leaves the generation, and also the connection if it is no longer reliable.
-    pub(crate) fn end(&mut self, fault: &Fault) {
+    /// Discards the generation, and closes the connections if `fault` makes them unreliable.
+    pub(crate) fn end_generation(&mut self, fault: &Fault) {
         self.doubt = fault.code == error::DUPLICATE_IN_PROCESS;
         if let Some(generation) = self.generation.as_ref().filter(|generation| generation.mode == PublisherMode::Fast) {
             self.modes.batches_ended(fault.code, generation.in_flight.first_token(), Instant::now());
         }
         if let Some(units) = self.generation.as_ref().and_then(|generation| generation.units.as_ref()) {
-            self.atomic.ended(units);
+            self.atomic.note_generation_end(units);
         }
         if let Some(generation) = &self.generation {
             match generation.unacknowledged() {
@@ -85,38 +85,39 @@ impl JetStreamSink {
                 None => {}
             }
         }
-        self.leave();
+        self.discard_generation();
         if FRESH_CONNECTION.contains(&fault.code) {
             self.disconnect();
         }
     }
 
-    /// Refuses a message, unless the limit that it exceeds has changed since the generation began. The server reports
-    /// limits only to new connections, so this check needs one.
-    pub(crate) async fn refused(&mut self, fault: Fault) -> Fault {
+    /// Returns the fault for a message that failed validation. A size error becomes retryable if the limit has changed
+    /// since the generation began. The server reports its limit only to new connections, so this opens one.
+    pub(crate) async fn recheck_size_limit(&mut self, fault: Fault) -> Fault {
         let known = self.generation.as_ref().map(|generation| generation.limits);
         if fault.code != error::MESSAGE_TOO_LARGE {
             return fault;
         }
-        let now = limits::now(&self.nats, &self.known_servers, &self.stream.stream).await;
+        let now = limits::fetch_current(&self.nats, &self.known_servers, &self.stream.stream).await;
         let now = now.map(|now| now.lowered_to(self.path_limit.limit(Instant::now())));
         if now.is_none() || now == known {
             return fault;
         }
-        let fault = Fault::acting(fault.code, Action::Retry, format!("{}, and was changed since", fault.message));
-        self.leave();
+        let fault =
+            Fault::acting(fault.code, Action::Retry, format!("{}, but that limit has just changed", fault.message));
+        self.discard_generation();
         self.disconnect();
         fault
     }
 
-    /// Ends the generation because of a fault in `send`.
-    pub(crate) fn fail(&mut self, fault: Fault) -> Fault {
-        self.end(&fault);
+    /// Ends the generation because of a fault in `send` or `flush`, and returns the fault.
+    pub(crate) fn fail_generation(&mut self, fault: Fault) -> Fault {
+        self.end_generation(&fault);
         fault
     }
 
-    /// Leaves the current generation.
-    pub(crate) fn leave(&mut self) {
+    /// Discards the current generation, including its messages in flight.
+    pub(crate) fn discard_generation(&mut self) {
         self.generation = None;
     }
 }

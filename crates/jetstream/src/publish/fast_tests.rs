@@ -1,4 +1,4 @@
-//! Tests with scripted answers to batches.
+//! Tests with scripted responses to batches.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test may stop at the first surprise")]
 
@@ -13,13 +13,13 @@ use crate::connect::api::StreamConfig;
 const BASE: u64 = 100;
 
 /// Batches with their messages.
-struct Tested {
-    batches: Batches,
-    messages: InFlight,
+struct FastFixture {
+    batches: FastBatches,
+    messages: InFlightMessages,
 }
 
-impl Tested {
-    fn continue_sending(&mut self, base: u64, now: Instant, send: impl FnMut(Outgoing<'_>) -> bool) {
+impl FastFixture {
+    fn continue_sending(&mut self, base: u64, now: Instant, send: impl FnMut(OutgoingMessage<'_>) -> bool) {
         self.batches.continue_sending(&self.messages, base, now, send);
     }
 
@@ -28,26 +28,32 @@ impl Tested {
     }
 }
 
-impl Deref for Tested {
-    type Target = Batches;
+impl Deref for FastFixture {
+    type Target = FastBatches;
 
-    fn deref(&self) -> &Batches {
+    fn deref(&self) -> &FastBatches {
         &self.batches
     }
 }
 
-impl DerefMut for Tested {
-    fn deref_mut(&mut self) -> &mut Batches {
+impl DerefMut for FastFixture {
+    fn deref_mut(&mut self) -> &mut FastBatches {
         &mut self.batches
     }
 }
 
-fn batches(window: usize, replicated: bool) -> Tested {
-    rules(Rules { id: "id".into(), window, replicated, shared: false, duplicate_window: ROOMY_WINDOW })
+fn batches(window: usize, replicated: bool) -> FastFixture {
+    with_options(FastBatchOptions {
+        id: "id".into(),
+        window,
+        replicated,
+        shared: false,
+        duplicate_window: SAFE_DUPLICATE_WINDOW,
+    })
 }
 
-fn rules(rules: Rules) -> Tested {
-    Tested { batches: Batches::new(rules), messages: InFlight::default() }
+fn with_options(with_options: FastBatchOptions) -> FastFixture {
+    FastFixture { batches: FastBatches::new(with_options), messages: InFlightMessages::default() }
 }
 
 fn position(ordinal: u64) -> Position {
@@ -55,7 +61,7 @@ fn position(ordinal: u64) -> Position {
 }
 
 /// Adds `count` messages.
-fn push(batches: &mut Tested, count: u64) {
+fn push(batches: &mut FastFixture, count: u64) {
     let first = batches.messages.next_token();
     for ordinal in first..first + count {
         batches.messages.push(message(position(ordinal), &ordinal.to_string()).into());
@@ -63,12 +69,12 @@ fn push(batches: &mut Tested, count: u64) {
 }
 
 /// Starts a batch, and returns its reply subjects.
-fn begin(batches: &mut Tested) -> Vec<String> {
+fn begin(batches: &mut FastFixture) -> Vec<String> {
     begin_with(batches).into_iter().map(|(reply, _)| reply).collect()
 }
 
 /// Starts a batch, and returns its reply subjects and the added headers.
-fn begin_with(batches: &mut Tested) -> Vec<(String, String)> {
+fn begin_with(batches: &mut FastFixture) -> Vec<(String, String)> {
     let mut all = Vec::new();
     batches.continue_sending(BASE, Instant::now(), |message| {
         all.push((message.reply.1.to_owned(), message.added.to_owned()));
@@ -77,13 +83,13 @@ fn begin_with(batches: &mut Tested) -> Vec<(String, String)> {
     all
 }
 
-fn take(batches: &mut Tested, reply: &str, answer: Answer) -> FastOutcome {
-    batches.take(reply, answer, Instant::now())
+fn take(batches: &mut FastFixture, reply: &str, response: PublishResponse) -> FastOutcome {
+    batches.handle_response(reply, response, Instant::now())
 }
 
-/// The answer to the end of a complete batch.
-fn over(count: u64, sequence: u64) -> Answer {
-    Answer::BatchOver { count, sequence, duplicate: false }
+/// The response to the end of a complete batch.
+fn batch_end(count: u64, sequence: u64) -> PublishResponse {
+    PublishResponse::BatchEnd { count, sequence, duplicate: false }
 }
 
 fn stored(outcome: FastOutcome) -> (u64, u64) {
@@ -116,11 +122,12 @@ fn a_batch_begins_continues_and_commits_with_its_last_message() {
 fn a_batch_names_the_expected_sequence_once_or_in_every_message_if_ids_are_soon_forgotten() {
     let short = Duration::from_secs(1);
     for (shared, duplicate_window, named) in [
-        (false, ROOMY_WINDOW, [Some("100"), None, None]),
+        (false, SAFE_DUPLICATE_WINDOW, [Some("100"), None, None]),
         (false, short, [Some("100"), Some("101"), Some("102")]),
         (true, short, [None; 3]),
     ] {
-        let mut batches = rules(Rules { id: "id".into(), window: 16, replicated: false, shared, duplicate_window });
+        let mut batches =
+            with_options(FastBatchOptions { id: "id".into(), window: 16, replicated: false, shared, duplicate_window });
         push(&mut batches, 3);
         for ((_, added), named) in begin_with(&mut batches).into_iter().zip(named) {
             let named = named.map(|sequence| format!("Nats-Expected-Last-Sequence: {sequence}\r\n"));
@@ -134,7 +141,7 @@ fn a_single_message_is_a_complete_batch() {
     let mut batches = batches(1024, false);
     push(&mut batches, 1);
     assert_eq!(begin(&mut batches), ["id-1.256.fail.1.2.$FI"]);
-    assert_eq!(stored(take(&mut batches, "id-1.256.fail.1.2.$FI", over(1, 101))), (0, 101));
+    assert_eq!(stored(take(&mut batches, "id-1.256.fail.1.2.$FI", batch_end(1, 101))), (0, 101));
 }
 
 #[test]
@@ -144,11 +151,14 @@ fn the_next_batch_waits_for_the_end_of_the_one_before() {
     assert_eq!(begin(&mut batches).len(), 2);
     push(&mut batches, 3);
     assert!(begin(&mut batches).is_empty());
-    assert!(matches!(take(&mut batches, "id-1.256.fail.1.0.$FI", Answer::BatchFlow { count: 0 }), FastOutcome::On));
+    assert!(matches!(
+        take(&mut batches, "id-1.256.fail.1.0.$FI", PublishResponse::BatchProgress { count: 0 }),
+        FastOutcome::Continue
+    ));
     assert!(begin(&mut batches).is_empty());
-    assert_eq!(stored(take(&mut batches, "id-1.256.fail.2.2.$FI", over(2, 102))), (1, 102));
+    assert_eq!(stored(take(&mut batches, "id-1.256.fail.2.2.$FI", batch_end(2, 102))), (1, 102));
     assert_eq!(begin(&mut batches), ["id-2.256.fail.1.0.$FI", "id-2.256.fail.2.1.$FI", "id-2.256.fail.3.2.$FI"]);
-    assert_eq!(stored(take(&mut batches, "id-2.256.fail.3.2.$FI", over(3, 105))), (4, 105));
+    assert_eq!(stored(take(&mut batches, "id-2.256.fail.3.2.$FI", batch_end(3, 105))), (4, 105));
     assert!(begin(&mut batches).is_empty() && batches.deadline(Duration::ZERO).is_none());
 }
 
@@ -157,11 +167,14 @@ fn acknowledgements_within_a_batch_are_cumulative_if_one_server_stores_it() {
     let mut batches = batches(16, false);
     push(&mut batches, 16);
     begin(&mut batches);
-    assert_eq!(stored(take(&mut batches, "id-1.4.fail.4.1.$FI", Answer::BatchFlow { count: 4 })).0, 3);
-    assert_eq!(stored(take(&mut batches, "id-1.4.fail.12.1.$FI", Answer::BatchFlow { count: 12 })).0, 11);
-    // If asked again, the broker repeats the answer.
-    assert!(matches!(take(&mut batches, "id-1.4.fail.16.4.$FI", Answer::BatchFlow { count: 12 }), FastOutcome::On));
-    assert_eq!(stored(take(&mut batches, "id-1.4.fail.16.2.$FI", over(16, 116))).0, 15);
+    assert_eq!(stored(take(&mut batches, "id-1.4.fail.4.1.$FI", PublishResponse::BatchProgress { count: 4 })).0, 3);
+    assert_eq!(stored(take(&mut batches, "id-1.4.fail.12.1.$FI", PublishResponse::BatchProgress { count: 12 })).0, 11);
+    // If asked again, the server repeats the response.
+    assert!(matches!(
+        take(&mut batches, "id-1.4.fail.16.4.$FI", PublishResponse::BatchProgress { count: 12 }),
+        FastOutcome::Continue
+    ));
+    assert_eq!(stored(take(&mut batches, "id-1.4.fail.16.2.$FI", batch_end(16, 116))).0, 15);
 }
 
 #[test]
@@ -172,8 +185,11 @@ fn with_replicas_only_a_complete_batch_is_confirmed_and_half_a_window_fills_it()
     push(&mut batches, 3);
     assert!(batches.is_full());
     assert_eq!(begin(&mut batches).len(), 4);
-    assert!(matches!(take(&mut batches, "id-1.2.fail.2.1.$FI", Answer::BatchFlow { count: 2 }), FastOutcome::On));
-    assert_eq!(stored(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 104))), (3, 104));
+    assert!(matches!(
+        take(&mut batches, "id-1.2.fail.2.1.$FI", PublishResponse::BatchProgress { count: 2 }),
+        FastOutcome::Continue
+    ));
+    assert_eq!(stored(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 104))), (3, 104));
     assert_eq!(begin(&mut batches), ["id-2.2.fail.1.0.$FI", "id-2.2.fail.2.2.$FI"]);
 }
 
@@ -181,14 +197,14 @@ fn with_replicas_only_a_complete_batch_is_confirmed_and_half_a_window_fills_it()
 fn a_batch_with_duplicates_is_confirmed_only_by_its_last_message() {
     let found =
         |ordinal| StoredHeaders { sequence: 103, position: Some(position(ordinal)), ..StoredHeaders::default() };
-    for (found, proven) in [(Some(found(3)), true), (Some(found(2)), false), (None, false)] {
+    for (found, verified) in [(Some(found(3)), true), (Some(found(2)), false), (None, false)] {
         let mut batches = batches(8, true);
         push(&mut batches, 4);
         begin(&mut batches);
-        assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 103)), FastOutcome::Prove(103)));
-        assert!(begin(&mut batches).is_empty() && batches.ask_at().is_none());
-        let outcome = batches.prove(found.as_ref());
-        if proven {
+        assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 103)), FastOutcome::VerifyEnd(103)));
+        assert!(begin(&mut batches).is_empty() && batches.next_progress_poll().is_none());
+        let outcome = batches.verify_end(found.as_ref());
+        if verified {
             assert_eq!(stored(outcome), (3, 103));
         } else {
             assert_eq!(failure(outcome), error::DUPLICATE_IN_PROCESS);
@@ -199,12 +215,12 @@ fn a_batch_with_duplicates_is_confirmed_only_by_its_last_message() {
 #[test]
 fn copies_of_a_replay_are_confirmed_by_their_ids() {
     let copy = |id: &str| StoredHeaders { sequence: 103, copy: Some(IdDigest::of(id)), ..StoredHeaders::default() };
-    for (found, proven) in [(copy("3"), true), (copy("2"), false)] {
+    for (found, verified) in [(copy("3"), true), (copy("2"), false)] {
         let mut batches = batches(8, true);
         push(&mut batches, 4);
         begin(&mut batches);
-        assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 103)), FastOutcome::Prove(103)));
-        assert_eq!(matches!(batches.prove(Some(&found)), FastOutcome::Stored(_)), proven);
+        assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 103)), FastOutcome::VerifyEnd(103)));
+        assert_eq!(matches!(batches.verify_end(Some(&found)), FastOutcome::Stored(_)), verified);
     }
 }
 
@@ -213,11 +229,11 @@ fn with_replicas_a_batch_of_only_duplicates_is_not_confirmed() {
     let mut batches = batches(8, true);
     push(&mut batches, 4);
     begin(&mut batches);
-    assert_eq!(failure(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 0))), error::DUPLICATE_IN_PROCESS);
+    assert_eq!(failure(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 0))), error::DUPLICATE_IN_PROCESS);
     let mut batches = self::batches(8, false);
     push(&mut batches, 4);
     begin(&mut batches);
-    assert_eq!(stored(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 0))), (3, BASE));
+    assert_eq!(stored(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 0))), (3, BASE));
 }
 
 #[test]
@@ -225,11 +241,11 @@ fn with_other_publishers_the_sequence_alone_confirms_nothing() {
     let mut batches = batches(8, true);
     push(&mut batches, 8);
     begin(&mut batches);
-    assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", over(4, 105)), FastOutcome::Prove(105)));
+    assert!(matches!(take(&mut batches, "id-1.2.fail.4.2.$FI", batch_end(4, 105)), FastOutcome::VerifyEnd(105)));
     assert!(batches.take_other_publisher() && !batches.take_other_publisher());
-    batches.prove(Some(&StoredHeaders { sequence: 105, position: Some(position(3)), ..StoredHeaders::default() }));
+    batches.verify_end(Some(&StoredHeaders { sequence: 105, position: Some(position(3)), ..StoredHeaders::default() }));
     assert_eq!(begin(&mut batches).len(), 4);
-    assert!(matches!(take(&mut batches, "id-2.2.fail.4.2.$FI", over(4, BASE + 4)), FastOutcome::Prove(_)));
+    assert!(matches!(take(&mut batches, "id-2.2.fail.4.2.$FI", batch_end(4, BASE + 4)), FastOutcome::VerifyEnd(_)));
 }
 
 #[test]
@@ -238,7 +254,7 @@ fn a_batch_with_fewer_sequences_than_messages_had_duplicates() {
         let mut batches = batches(8, false);
         push(&mut batches, 3);
         let replies = begin(&mut batches);
-        match take(&mut batches, &replies[2], over(3, sequence)) {
+        match take(&mut batches, &replies[2], batch_end(3, sequence)) {
             FastOutcome::Stored(ack) => ack.duplicate,
             other => panic!("{other:?}"),
         }
@@ -253,8 +269,8 @@ fn a_single_duplicate_is_acknowledged_as_a_duplicate() {
     let mut batches = batches(8, true);
     push(&mut batches, 1);
     begin(&mut batches);
-    let answer = Answer::BatchOver { count: 1, sequence: 77, duplicate: true };
-    match take(&mut batches, "id-1.2.fail.1.2.$FI", answer) {
+    let response = PublishResponse::BatchEnd { count: 1, sequence: 77, duplicate: true };
+    match take(&mut batches, "id-1.2.fail.1.2.$FI", response) {
         FastOutcome::Stored(ack) => assert_eq!(ack, Ack { token: 0, sequence: 77, duplicate: true }),
         other => panic!("{other:?}"),
     }
@@ -262,11 +278,11 @@ fn a_single_duplicate_is_acknowledged_as_a_duplicate() {
 
 #[test]
 fn whatever_ends_a_batch_early_ends_the_generation() {
-    for answer in [Answer::BatchGap { expected: 3, found: 4 }, over(2, 102), over(0, 0)] {
+    for response in [PublishResponse::BatchGap { expected: 3, found: 4 }, batch_end(2, 102), batch_end(0, 0)] {
         let mut batches = batches(16, false);
         push(&mut batches, 4);
         begin(&mut batches);
-        assert_eq!(failure(take(&mut batches, "id-1.4.fail.4.2.$FI", answer)), error::BATCH);
+        assert_eq!(failure(take(&mut batches, "id-1.4.fail.4.2.$FI", response)), error::BATCH);
     }
 }
 
@@ -275,8 +291,8 @@ fn a_server_without_batches_is_detected() {
     let mut batches = batches(16, false);
     push(&mut batches, 4);
     begin(&mut batches);
-    let answer = Answer::Stored { sequence: 101, duplicate: false };
-    assert_eq!(failure(take(&mut batches, "id-1.4.fail.1.0.$FI", answer)), error::STREAM_NO_BATCHES);
+    let response = PublishResponse::Stored { sequence: 101, duplicate: false };
+    assert_eq!(failure(take(&mut batches, "id-1.4.fail.1.0.$FI", response)), error::STREAM_NO_BATCHES);
 }
 
 #[test]
@@ -284,12 +300,12 @@ fn an_error_is_about_the_message_that_its_reply_subject_names() {
     let mut batches = batches(16, false);
     push(&mut batches, 2);
     begin(&mut batches);
-    stored(take(&mut batches, "id-1.4.fail.2.2.$FI", over(2, 102)));
+    stored(take(&mut batches, "id-1.4.fail.2.2.$FI", batch_end(2, 102)));
     push(&mut batches, 5);
     begin(&mut batches);
-    let error = Answer::Error { err_code: 10054, description: "message size exceeds maximum allowed".into() };
+    let error = PublishResponse::Error { err_code: 10054, description: "message size exceeds maximum allowed".into() };
     match take(&mut batches, "id-2.4.fail.3.1.$FI", error.clone()) {
-        FastOutcome::Other(token, answer) => assert_eq!((token, answer), (Some(4), error)),
+        FastOutcome::Other(token, response) => assert_eq!((token, response), (Some(4), error)),
         other => panic!("{other:?}"),
     }
 }
@@ -299,18 +315,18 @@ fn answers_without_a_batch_are_unknown_and_those_of_earlier_batches_are_ignored(
     let mut batches = batches(16, false);
     push(&mut batches, 2);
     begin(&mut batches);
-    stored(take(&mut batches, "id-1.4.fail.2.2.$FI", over(2, 102)));
-    let error = || Answer::Error { err_code: 10208, description: "batch publish ID unknown".into() };
-    assert!(matches!(take(&mut batches, "id-1.4.fail.2.4.$FI", error()), FastOutcome::On));
+    stored(take(&mut batches, "id-1.4.fail.2.2.$FI", batch_end(2, 102)));
+    let error = || PublishResponse::Error { err_code: 10208, description: "batch publish ID unknown".into() };
+    assert!(matches!(take(&mut batches, "id-1.4.fail.2.4.$FI", error()), FastOutcome::Continue));
     push(&mut batches, 2);
     begin(&mut batches);
-    assert!(matches!(take(&mut batches, "id-1.4.fail.2.4.$FI", error()), FastOutcome::On));
+    assert!(matches!(take(&mut batches, "id-1.4.fail.2.4.$FI", error()), FastOutcome::Continue));
     for reply in ["id-2.4.fail.3.1.$FI", "id-3.4.fail.1.1.$FI", "id-2.4.fail.0.1.$FI", "xx-2.4.fail.1.1.$FI", "7", ""] {
-        let outcome = take(&mut batches, reply, Answer::BatchFlow { count: 1 });
-        assert!(matches!(outcome, FastOutcome::Other(None, Answer::Unknown)), "{reply}: {outcome:?}");
+        let outcome = take(&mut batches, reply, PublishResponse::BatchProgress { count: 1 });
+        assert!(matches!(outcome, FastOutcome::Other(None, PublishResponse::Unknown)), "{reply}: {outcome:?}");
     }
-    let outcome = take(&mut batches, "id-2.4.fail.2.2.$FI", over(3, 105));
-    assert!(matches!(outcome, FastOutcome::Other(_, Answer::BatchOver { .. })), "{outcome:?}");
+    let outcome = take(&mut batches, "id-2.4.fail.2.2.$FI", batch_end(3, 105));
+    assert!(matches!(outcome, FastOutcome::Other(_, PublishResponse::BatchEnd { .. })), "{outcome:?}");
 }
 
 #[test]
@@ -318,17 +334,20 @@ fn the_progress_of_a_silent_batch_is_requested_and_moves_its_deadline() {
     let start = Instant::now();
     let limit = Duration::from_secs(5);
     let mut batches = batches(16, false);
-    assert!(batches.ask_at().is_none() && batches.progress_request(start).is_none());
+    assert!(batches.next_progress_poll().is_none() && batches.progress_request(start).is_none());
     push(&mut batches, 16);
     batches.continue_sending(BASE, start, |_| true);
-    assert_eq!((batches.ask_at(), batches.deadline(limit)), (Some(start + ASK_AFTER), Some(start + limit)));
-    let (subject, reply) = batches.progress_request(start + ASK_AFTER).unwrap();
+    assert_eq!(
+        (batches.next_progress_poll(), batches.deadline(limit)),
+        (Some(start + PROGRESS_POLL_DELAY), Some(start + limit))
+    );
+    let (subject, reply) = batches.progress_request(start + PROGRESS_POLL_DELAY).unwrap();
     assert_eq!((subject.as_str(), reply.as_str()), ("outbox.order.created", "id-1.4.fail.16.4.$FI"));
-    assert_eq!(batches.ask_at(), Some(start + ASK_AFTER * 2));
+    assert_eq!(batches.next_progress_poll(), Some(start + PROGRESS_POLL_DELAY * 2));
     let later = start + Duration::from_secs(3);
-    batches.take("id-1.4.fail.16.4.$FI", Answer::BatchFlow { count: 0 }, later);
+    batches.handle_response("id-1.4.fail.16.4.$FI", PublishResponse::BatchProgress { count: 0 }, later);
     assert_eq!(batches.deadline(limit), Some(start + limit));
-    batches.take("id-1.4.fail.4.1.$FI", Answer::BatchFlow { count: 4 }, later);
+    batches.handle_response("id-1.4.fail.4.1.$FI", PublishResponse::BatchProgress { count: 4 }, later);
     assert_eq!(batches.deadline(limit), Some(later + limit));
 }
 
@@ -378,7 +397,7 @@ fn a_batch_that_is_sent_slowly_does_not_time_out() {
 fn a_batch_is_sent_as_far_as_there_is_space() {
     let mut batches = batches(4, false);
     push(&mut batches, 6);
-    let continue_sending = |batches: &mut Tested| {
+    let continue_sending = |batches: &mut FastFixture| {
         let mut all = Vec::new();
         // There is space for two messages at a time.
         batches.continue_sending(BASE, Instant::now(), |message| {
@@ -389,11 +408,11 @@ fn a_batch_is_sent_as_far_as_there_is_space() {
     };
     assert_eq!(continue_sending(&mut batches), ["id-1.1.fail.1.0.$FI", "id-1.1.fail.2.1.$FI"]);
     assert_eq!((batches.unsent(), batches.is_full()), (2, false));
-    // A request in between reports the present progress.
+    // A request in between reports the current progress.
     let asked = batches.progress_request(Instant::now()).unwrap().1;
     assert_eq!(asked, "id-1.1.fail.2.4.$FI");
     assert_eq!(continue_sending(&mut batches), ["id-1.1.fail.3.1.$FI", "id-1.1.fail.4.2.$FI"]);
     assert!(continue_sending(&mut batches).is_empty() && batches.unsent() == 0);
-    assert_eq!(stored(take(&mut batches, "id-1.1.fail.4.2.$FI", over(4, BASE + 4))), (3, BASE + 4));
+    assert_eq!(stored(take(&mut batches, "id-1.1.fail.4.2.$FI", batch_end(4, BASE + 4))), (3, BASE + 4));
     assert_eq!(continue_sending(&mut batches), ["id-2.1.fail.1.0.$FI", "id-2.1.fail.2.2.$FI"]);
 }

@@ -1,27 +1,28 @@
-//! Finds the events that an earlier process has stored and not confirmed, if the relay's subjects have changed since.
+//! Finds events that an earlier process stored but did not confirm, in case the relay's subjects have changed since.
 //!
-//! The checkpoint does not record the subjects. If the event that it names is under a subject that is no longer the
-//! relay's, they have certainly changed, and the rest of the stream is read. If the stream has other subjects, only
-//! some may have changed. Then the messages near the relay's last event are read, because a crash leaves its
-//! unconfirmed events there.
+//! The checkpoint does not record the subjects. If the checkpoint's last event is stored under a subject that the relay
+//! no longer uses, the subjects have certainly changed, and the rest of the stream is read. Otherwise, on a stream with
+//! other subjects, some of them may have changed. Then only the messages near the relay's last event are read, because
+//! that is where a crash leaves unconfirmed events.
 
 use waljet_event::{Position, SubjectSpace};
 use waljet_fault::Fault;
 use waljet_pipeline::{IdDigest, StreamMark};
-use waljet_stream::places;
+use waljet_stream::stored_subjects;
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::StreamOptions;
-use crate::publish::lane::JetStreamSink;
-use crate::publish::open::shared;
-use crate::read::readback::{DISORDER, read_any_subject};
+use crate::publish::open::has_foreign_subjects;
+use crate::publish::sink_state::JetStreamSink;
+use crate::read::readback::{MAX_REORDERING, read_any_subject};
 use crate::read::tail::{Tail, search};
 
 impl JetStreamSink {
-    /// Returns the digests of such events at or past `from`. Only the first generation reads them from the stream.
+    /// Returns the digests of the events at or after `from` that are stored under former subjects. Only the first
+    /// generation reads them from the stream.
     pub(super) async fn former_events(
         &mut self,
-        api: &Api,
+        api: &JetStreamApi,
         (info, tail): (&StreamInfo, &Tail),
         seen: Option<&StreamMark>,
         from: &Position,
@@ -37,7 +38,7 @@ impl JetStreamSink {
 }
 
 async fn read(
-    api: &Api,
+    api: &JetStreamApi,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     (info, tail): (&StreamInfo, &Tail),
     seen: &StreamMark,
@@ -45,15 +46,15 @@ async fn read(
 ) -> Result<Vec<(IdDigest, Position)>, Fault> {
     let Some(event) = seen.event else { return Ok(Vec::new()) };
     let named = api.head(stream, event.sequence).await.map_err(|error| error.fault("read back the stream", stream))?;
-    let subjects = SubjectSpace::from(places(space, info.config.subject_transform.as_ref()));
+    let subjects = SubjectSpace::from(stored_subjects(space, info.config.subject_transform.as_ref()));
     let last = info.state.last_seq;
     let end = if named.is_some_and(|named| !subjects.covers(&named.subject)) {
         last
-    } else if last > seen.last_sequence && (tail.other_publisher || shared(info, space)) {
+    } else if last > seen.last_sequence && (tail.other_publisher || has_foreign_subjects(info, space)) {
         last.min(seen.last_sequence.max(tail.sequence) + search::LIMIT)
     } else {
         return Ok(Vec::new());
     };
-    let start = seen.last_sequence.saturating_sub(DISORDER as u64).max(info.state.first_seq).max(1);
+    let start = seen.last_sequence.saturating_sub(MAX_REORDERING as u64).max(info.state.first_seq).max(1);
     read_any_subject(api, (stream, info), start..=end, from).await
 }

@@ -1,4 +1,4 @@
-//! The messages of a generation that are not acknowledged, by token.
+//! The unacknowledged messages of a generation, indexed by token. A token is a message's number within its generation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use waljet_pipeline::OutboundMessage;
 
 /// A message that was received for sending.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingMessage {
     pub(crate) message: Arc<OutboundMessage>,
     /// When it was sent, or received if it waits for its batch.
     pub(crate) sent_at: Instant,
@@ -16,22 +16,22 @@ pub(crate) struct Pending {
 
 /// The messages in flight, and those that wait for their batch. Their tokens are consecutive, starting with 0.
 #[derive(Debug, Default)]
-pub(crate) struct InFlight {
+pub(crate) struct InFlightMessages {
     /// Oldest first. In lanes mode, acknowledged messages between others are `None`.
-    messages: VecDeque<Option<Pending>>,
+    messages: VecDeque<Option<PendingMessage>>,
     /// The token of the front message.
     first: u64,
     count: usize,
 }
 
-impl InFlight {
+impl InFlightMessages {
     pub(crate) fn with_capacity(capacity: usize) -> Self {
         Self { messages: VecDeque::with_capacity(capacity), ..Self::default() }
     }
 
     /// Adds a message, with the next token.
     pub(crate) fn push(&mut self, message: Arc<OutboundMessage>) {
-        self.messages.push_back(Some(Pending { message, sent_at: Instant::now() }));
+        self.messages.push_back(Some(PendingMessage { message, sent_at: Instant::now() }));
         self.count += 1;
     }
 
@@ -40,7 +40,7 @@ impl InFlight {
         self.first + self.messages.len() as u64
     }
 
-    /// The token of the oldest unacknowledged message: as many messages left the front.
+    /// The token of the oldest unacknowledged message, which is also the number of messages removed from the front.
     pub(crate) fn first_token(&self) -> u64 {
         self.first
     }
@@ -54,17 +54,17 @@ impl InFlight {
         self.count == 0
     }
 
-    pub(crate) fn get(&self, token: u64) -> Option<&Pending> {
+    pub(crate) fn get(&self, token: u64) -> Option<&PendingMessage> {
         self.messages.get(self.index(token)?)?.as_ref()
     }
 
-    pub(crate) fn get_mut(&mut self, token: u64) -> Option<&mut Pending> {
+    pub(crate) fn get_mut(&mut self, token: u64) -> Option<&mut PendingMessage> {
         let index = self.index(token)?;
         self.messages.get_mut(index)?.as_mut()
     }
 
     /// Returns the unacknowledged messages, oldest first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Pending> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &PendingMessage> {
         self.messages.iter().flatten()
     }
 

@@ -1,4 +1,7 @@
-//! Chooses the mode of the next generation.
+//! Chooses the publisher mode of the next generation.
+//!
+//! `auto` prefers `fast` mode, then `chain`. It falls back to a slower mode after repeated batch or fencing failures,
+//! or when it detects another publisher, and tries the faster mode again after a cooldown.
 
 use std::time::Duration;
 
@@ -10,8 +13,8 @@ use waljet_pipeline::PublisherMode;
 use crate::error;
 use crate::options::ModeChoice;
 
-/// After this many generations in a row that were refused because of the expected sequence and stored nothing, the
-/// stream probably has another publisher.
+/// After this many consecutive generations that ended in a fencing failure without storing anything, the stream
+/// probably has another publisher.
 const FENCES_BEFORE_SERIAL: u32 = 3;
 /// After this many acknowledgements without another publisher, the stream counts as exclusive again.
 const CLEAN_BEFORE_CHAIN: u32 = 1024;
@@ -19,22 +22,22 @@ const CLEAN_BEFORE_CHAIN: u32 = 1024;
 /// unusable here.
 const UNCLEAR_BEFORE_FALLBACK: u32 = 3;
 
-/// Chain mode is used again only after no other publisher was seen for this long, because each of its messages could
-/// come between two of ours. Unusable batches are also tried again after this time.
-const QUIET: Duration = Duration::from_secs(600);
+/// How long after another publisher was last seen `chain` mode is tried again: any foreign message between two of ours
+/// causes a fencing failure. Failed batches are retried after the same period.
+const COOLDOWN_PERIOD: Duration = Duration::from_secs(600);
 
-/// After a replay, chain mode waits for this long. A replay announces itself, so its copies say little about other
-/// publishers.
-const QUIET_AFTER_COPIES: Duration = Duration::from_secs(30);
+/// How long after a replay `chain` mode is tried again. This is short, because a replay announces itself, so its copies
+/// are no evidence of other publishers.
+const REPLAY_COOLDOWN_PERIOD: Duration = Duration::from_secs(30);
 
 /// Failures of a batch generation that have no clear reason.
-const UNCLEAR: [Code; 4] = [error::BATCH, error::DUPLICATE_IN_PROCESS, error::UNEXPECTED_ANSWER, error::ACK_TIMEOUT];
+const UNCLEAR: [Code; 4] = [error::BATCH, error::DUPLICATE_IN_PROCESS, error::UNEXPECTED_RESPONSE, error::ACK_TIMEOUT];
 
 /// Chooses between atomic, fast, chain, lanes and serial.
 #[derive(Debug)]
 pub(crate) struct ModeChooser {
     choice: ModeChoice,
-    /// The number of generations in a row that were refused because of the expected sequence and stored nothing.
+    /// The number of consecutive generations that ended in a fencing failure without storing anything.
     fences: u32,
     /// Whether automatic mode has changed from chain to serial.
     fallen_back: bool,
@@ -46,7 +49,7 @@ pub(crate) struct ModeChooser {
     unclear: u32,
     /// When automatic mode stopped using batches.
     slow_since: Option<Instant>,
-    stream: Traits,
+    stream: StreamTraits,
     /// The mode without batches, if the stream is declared as shared. Chain mode is never used then.
     pub(crate) shared_fallback: Option<PublisherMode>,
     /// Whether a replay publishes to the stream.
@@ -55,7 +58,7 @@ pub(crate) struct ModeChooser {
 
 /// The properties of the stream that determine the modes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Traits {
+pub(crate) struct StreamTraits {
     /// Whether it is declared as shared or stores subjects of others, so that it is meant to have other publishers.
     pub(crate) shared: bool,
     /// Whether it accepts batches.
@@ -72,14 +75,14 @@ impl ModeChooser {
             quiet_until: None,
             unclear: 0,
             slow_since: None,
-            stream: Traits::default(),
+            stream: StreamTraits::default(),
             shared_fallback: None,
             replays: watch::channel(false).1,
         }
     }
 
     /// Returns the mode of the next generation.
-    pub(crate) fn next(&mut self, stream: Traits, now: Instant) -> PublisherMode {
+    pub(crate) fn next(&mut self, stream: StreamTraits, now: Instant) -> PublisherMode {
         self.stream = stream;
         match self.choice {
             ModeChoice::Atomic => PublisherMode::Atomic,
@@ -105,9 +108,8 @@ impl ModeChooser {
         }
     }
 
-    /// Notes that a generation was refused because of the expected sequence. If this is repeated, there must be another
-    /// publisher.
-    pub(crate) fn fence(&mut self, stored: u64) {
+    /// Records a fencing failure after `stored` messages. Repeated failures without progress imply another publisher.
+    pub(crate) fn note_fencing_failure(&mut self, stored: u64) {
         self.fences = if stored == 0 { self.fences + 1 } else { 1 };
         if self.fences >= FENCES_BEFORE_SERIAL {
             self.fall_back();
@@ -129,13 +131,13 @@ impl ModeChooser {
     }
 
     /// Notes that another publisher wrote to the stream.
-    pub(crate) fn other_publisher(&mut self, now: Instant) {
-        self.wait_until(now + QUIET);
+    pub(crate) fn note_other_publisher(&mut self, now: Instant) {
+        self.wait_until(now + COOLDOWN_PERIOD);
     }
 
     /// Notes that the last message of the stream is a copy that a replay published.
-    pub(crate) fn copies(&mut self, now: Instant) {
-        self.wait_until(now + QUIET_AFTER_COPIES);
+    pub(crate) fn note_replay_copies(&mut self, now: Instant) {
+        self.wait_until(now + REPLAY_COOLDOWN_PERIOD);
     }
 
     /// Returns whether a replay has run since the last call, and notes its copies.
@@ -145,13 +147,14 @@ impl ModeChooser {
             *runs || runs.has_changed()
         };
         if has_run {
-            self.copies(now);
+            self.note_replay_copies(now);
         }
         has_run
     }
 
-    /// Returns whether a generation in this mode has to end at once, because a replay waits for that.
-    pub(crate) fn hinders_replay(&self, mode: PublisherMode) -> bool {
+    /// Returns whether a generation in `mode` must end at once, because a replay is waiting for the relay to leave
+    /// `chain` mode.
+    pub(crate) fn blocks_replay(&self, mode: PublisherMode) -> bool {
         mode == PublisherMode::Chain && self.choice == ModeChoice::Auto && *self.replays.borrow()
     }
 
@@ -165,20 +168,21 @@ impl ModeChooser {
         self.clean = self.clean.saturating_add(1);
     }
 
-    /// Returns the better mode for which a generation in mode `now_in` should end.
-    pub(crate) fn wants(&self, now_in: PublisherMode, now: Instant) -> Option<PublisherMode> {
+    /// Returns a faster mode than `current_mode`, if `auto` should switch to it now.
+    pub(crate) fn faster_mode(&self, current_mode: PublisherMode, now: Instant) -> Option<PublisherMode> {
         if self.choice != ModeChoice::Auto {
             return None;
         }
-        if now_in != PublisherMode::Fast && self.batches_work(now) {
+        if current_mode != PublisherMode::Fast && self.batches_work(now) {
             return Some(PublisherMode::Fast);
         }
-        let chain = now_in == PublisherMode::Serial && self.fallen_back && !self.stream.shared && self.is_clean(now);
+        let chain =
+            current_mode == PublisherMode::Serial && self.fallen_back && !self.stream.shared && self.is_clean(now);
         chain.then_some(PublisherMode::Chain)
     }
 
     fn batches_work(&self, now: Instant) -> bool {
-        let slow = self.slow_since.is_some_and(|since| now.saturating_duration_since(since) < QUIET);
+        let slow = self.slow_since.is_some_and(|since| now.saturating_duration_since(since) < COOLDOWN_PERIOD);
         self.stream.batches && !slow
     }
 
@@ -198,33 +202,33 @@ impl ModeChooser {
 mod tests {
     use super::*;
 
-    const OWN: Traits = Traits { shared: false, batches: false };
-    const SHARED: Traits = Traits { shared: true, batches: false };
+    const OWN: StreamTraits = StreamTraits { shared: false, batches: false };
+    const SHARED: StreamTraits = StreamTraits { shared: true, batches: false };
 
     #[test]
     fn three_refused_generations_lead_to_serial_and_later_acks_back_to_chain() {
         let now = Instant::now();
         let mut modes = ModeChooser::new(ModeChoice::Auto);
         for _ in 0..2 {
-            modes.fence(0);
+            modes.note_fencing_failure(0);
             assert_eq!(modes.next(OWN, now), PublisherMode::Chain);
         }
-        modes.fence(0);
+        modes.note_fencing_failure(0);
         assert_eq!(modes.next(OWN, now), PublisherMode::Serial);
         (1..CLEAN_BEFORE_CHAIN).for_each(|_| modes.clean_ack());
-        assert_eq!(modes.wants(PublisherMode::Serial, now), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now), None);
         modes.clean_ack();
-        assert_eq!(modes.wants(PublisherMode::Serial, now), Some(PublisherMode::Chain));
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now), Some(PublisherMode::Chain));
         assert_eq!(modes.next(OWN, now), PublisherMode::Chain);
-        assert_eq!(modes.wants(PublisherMode::Chain, now), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Chain, now), None);
     }
 
     #[test]
     fn a_refusal_after_progress_restarts_the_count() {
         let mut modes = ModeChooser::new(ModeChoice::Auto);
         for _ in 0..10 {
-            modes.fence(0);
-            modes.fence(5);
+            modes.note_fencing_failure(0);
+            modes.note_fencing_failure(5);
             assert_eq!(modes.next(OWN, Instant::now()), PublisherMode::Chain);
         }
     }
@@ -233,29 +237,29 @@ mod tests {
     fn another_publisher_leads_to_serial_until_it_was_silent_for_long() {
         let now = Instant::now();
         let mut modes = ModeChooser::new(ModeChoice::Auto);
-        modes.other_publisher(now);
+        modes.note_other_publisher(now);
         assert_eq!(modes.next(OWN, now), PublisherMode::Serial);
         (0..CLEAN_BEFORE_CHAIN * 2).for_each(|_| modes.clean_ack());
-        assert_eq!(modes.wants(PublisherMode::Serial, now), None);
-        assert_eq!(modes.wants(PublisherMode::Serial, now + QUIET), Some(PublisherMode::Chain));
-        modes.other_publisher(now + QUIET);
-        assert_eq!(modes.wants(PublisherMode::Serial, now + QUIET), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now + COOLDOWN_PERIOD), Some(PublisherMode::Chain));
+        modes.note_other_publisher(now + COOLDOWN_PERIOD);
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now + COOLDOWN_PERIOD), None);
     }
 
     #[test]
     fn copies_of_a_replay_delay_chain_mode_only_for_seconds() {
         let now = Instant::now();
         let mut modes = ModeChooser::new(ModeChoice::Auto);
-        modes.copies(now);
+        modes.note_replay_copies(now);
         assert_eq!(modes.next(OWN, now), PublisherMode::Serial);
         (0..CLEAN_BEFORE_CHAIN).for_each(|_| modes.clean_ack());
-        assert_eq!(modes.wants(PublisherMode::Serial, now), None);
-        assert_eq!(modes.wants(PublisherMode::Serial, now + QUIET_AFTER_COPIES), Some(PublisherMode::Chain));
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now + REPLAY_COOLDOWN_PERIOD), Some(PublisherMode::Chain));
         // Another publisher causes a longer delay.
-        modes.other_publisher(now);
-        modes.copies(now);
+        modes.note_other_publisher(now);
+        modes.note_replay_copies(now);
         (0..CLEAN_BEFORE_CHAIN).for_each(|_| modes.clean_ack());
-        assert_eq!(modes.wants(PublisherMode::Serial, now + QUIET_AFTER_COPIES), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Serial, now + REPLAY_COOLDOWN_PERIOD), None);
     }
 
     #[test]
@@ -264,12 +268,12 @@ mod tests {
         assert_eq!(ModeChooser::new(ModeChoice::Auto).next(SHARED, now), PublisherMode::Lanes);
         assert_eq!(ModeChooser::new(ModeChoice::Lanes).next(OWN, now), PublisherMode::Lanes);
         let mut chain = ModeChooser::new(ModeChoice::Chain);
-        chain.other_publisher(now);
-        assert_eq!(chain.next(Traits { batches: true, ..SHARED }, now), PublisherMode::Chain);
+        chain.note_other_publisher(now);
+        assert_eq!(chain.next(StreamTraits { batches: true, ..SHARED }, now), PublisherMode::Chain);
         let mut serial = ModeChooser::new(ModeChoice::Serial);
         (0..5000).for_each(|_| serial.clean_ack());
-        assert_eq!(serial.next(Traits { batches: true, ..OWN }, now), PublisherMode::Serial);
-        assert_eq!(serial.wants(PublisherMode::Serial, now), None);
+        assert_eq!(serial.next(StreamTraits { batches: true, ..OWN }, now), PublisherMode::Serial);
+        assert_eq!(serial.faster_mode(PublisherMode::Serial, now), None);
         let mut fast = ModeChooser::new(ModeChoice::Fast);
         (0..9).for_each(|_| fast.batches_ended(error::BATCH, 0, now));
         assert_eq!(fast.next(OWN, now), PublisherMode::Fast);
@@ -285,10 +289,10 @@ mod tests {
             (ModeChoice::Chain, PublisherMode::Lanes, true, PublisherMode::Serial),
         ] {
             let mut modes = ModeChooser { shared_fallback: Some(fallback), ..ModeChooser::new(choice) };
-            modes.other_publisher(now);
-            assert_eq!(modes.next(Traits { batches, ..SHARED }, now), expected);
+            modes.note_other_publisher(now);
+            assert_eq!(modes.next(StreamTraits { batches, ..SHARED }, now), expected);
             (0..CLEAN_BEFORE_CHAIN).for_each(|_| modes.clean_ack());
-            assert_eq!(modes.wants(expected, now + QUIET), None);
+            assert_eq!(modes.faster_mode(expected, now + COOLDOWN_PERIOD), None);
         }
     }
 
@@ -297,15 +301,15 @@ mod tests {
         let now = Instant::now();
         for shared in [false, true] {
             let mut modes = ModeChooser::new(ModeChoice::Auto);
-            modes.other_publisher(now);
-            assert_eq!(modes.next(Traits { shared, batches: true }, now), PublisherMode::Fast);
+            modes.note_other_publisher(now);
+            assert_eq!(modes.next(StreamTraits { shared, batches: true }, now), PublisherMode::Fast);
         }
     }
 
     #[test]
     fn after_three_unclear_failures_batches_are_not_used_for_a_while() {
         let now = Instant::now();
-        let with = Traits { batches: true, ..OWN };
+        let with = StreamTraits { batches: true, ..OWN };
         let mut modes = ModeChooser::new(ModeChoice::Auto);
         for _ in 0..10 {
             for acknowledged in [0, 0, 7] {
@@ -316,19 +320,19 @@ mod tests {
         }
         (0..3).for_each(|_| modes.batches_ended(error::ACK_TIMEOUT, 0, now));
         assert_eq!(modes.next(with, now), PublisherMode::Chain);
-        assert_eq!(modes.wants(PublisherMode::Chain, now), None);
-        assert_eq!(modes.wants(PublisherMode::Chain, now + QUIET), Some(PublisherMode::Fast));
-        assert_eq!(modes.next(with, now + QUIET), PublisherMode::Fast);
+        assert_eq!(modes.faster_mode(PublisherMode::Chain, now), None);
+        assert_eq!(modes.faster_mode(PublisherMode::Chain, now + COOLDOWN_PERIOD), Some(PublisherMode::Fast));
+        assert_eq!(modes.next(with, now + COOLDOWN_PERIOD), PublisherMode::Fast);
     }
 
     #[test]
     fn a_leader_without_batches_ends_their_use_at_once() {
         let now = Instant::now();
-        let with = Traits { batches: true, ..OWN };
+        let with = StreamTraits { batches: true, ..OWN };
         let mut modes = ModeChooser::new(ModeChoice::Auto);
         modes.batches_ended(error::STREAM_NO_BATCHES, 0, now);
         assert_eq!(modes.next(with, now), PublisherMode::Chain);
-        assert_eq!(modes.next(Traits { shared: true, ..with }, now), PublisherMode::Lanes);
-        assert_eq!(modes.next(with, now + QUIET), PublisherMode::Fast);
+        assert_eq!(modes.next(StreamTraits { shared: true, ..with }, now), PublisherMode::Lanes);
+        assert_eq!(modes.next(with, now + COOLDOWN_PERIOD), PublisherMode::Fast);
     }
 }

@@ -11,60 +11,66 @@ use waljet_event::{Position, SubjectSpace};
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Missing, Opened, PublisherMode, ReadBack, StreamMark, StreamReading};
 
-use crate::connect::api::{Api, StreamInfo, nanos};
-use crate::connect::client::{Connection, Reconnect, addresses};
-use crate::connect::link::{self, Link};
+use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
+use crate::connect::client::{ApiConnection, Reconnect, addresses};
+use crate::connect::raw_connection::{self, RawConnection};
 use crate::error;
-use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, shown};
-use crate::publish::atomic::Units;
-use crate::publish::fast::{Batches, Rules, Verification};
+use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, ModeChoice, NatsOptions, StreamOptions, without_credentials};
+use crate::publish::atomic::AtomicUnits;
+use crate::publish::fast::{FastBatchOptions, FastBatches, Verification};
 use crate::publish::generation::Generation;
-use crate::publish::in_flight::InFlight;
-use crate::publish::lane::{JetStreamSink, no_generation};
-use crate::publish::limits::Limits;
-use crate::publish::mode::Traits;
+use crate::publish::in_flight::InFlightMessages;
+use crate::publish::limits::SizeLimits;
+use crate::publish::mode::StreamTraits;
+use crate::publish::sink_state::{JetStreamSink, no_generation};
 use crate::publish::snapshot::SinkWatch;
 use crate::publish::verifier::{SharedStream, Verifier};
 use crate::publish::{atomic, fast};
-use crate::read::readback::{Scope, read_back_within, read_copies};
+use crate::read::readback::{ReadBackScope, read_back_within, read_copies};
 use crate::read::removed::front_removed;
 use crate::read::tail;
 use crate::read::tail::Tail;
 
-/// How long connecting to the stream's leader may delay a generation. Any other server will do, too.
+/// How long connecting to the stream's leader may delay a generation. Any other server works too, only more slowly.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl JetStreamSink {
     /// Opens a generation.
-    pub(crate) async fn begin(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
+    pub(crate) async fn open_generation(
+        &mut self,
+        from: &Position,
+        seen: Option<&StreamMark>,
+    ) -> Result<Opened, Fault> {
         // All events from the start of the first generation on may already be stored, even if that generation failed.
         let first_from = *self.first_from.get_or_insert(*from);
-        let api = self.connected().await?;
+        let api = self.ensure_connected().await?;
         self.generations += 1;
         let inbox = self.connection.as_ref().ok_or_else(no_generation)?.client.new_inbox();
         let prefix = format!("{inbox}.{}.", self.generations);
-        // This comes before the stream is read, so that everything that was sent over the link has arrived by then.
-        let max_payload = self.subscribed_link(&format!("{prefix}>")).await?;
+        // Subscribe before reading the stream: the round trip ensures that everything sent earlier on this connection
+        // has arrived.
+        let max_payload = self.subscribe_to_replies(&format!("{prefix}>")).await?;
         let began = Instant::now();
-        let copies = matches!(self.lane.matching, Matching::Copies | Matching::AllCopies);
-        let (info, tail) = if copies { self.state(&api).await? } else { self.read_state(&api, seen).await? };
+        let copies = matches!(self.publisher.matching, Matching::Copies | Matching::AllCopies);
+        let (info, tail) =
+            if copies { self.read_state_for_replay(&api).await? } else { self.read_state(&api, seen).await? };
         if tail.other_publisher {
             self.note_other_publisher();
         }
         if tail.copies {
-            self.modes.copies(Instant::now());
+            self.modes.note_replay_copies(Instant::now());
         }
         let StreamOptions { stream, subject_space, .. } = &self.stream;
         let started_at = *self.first_sequence.get_or_insert(info.state.last_seq);
         let seen = seen.filter(|seen| seen.stream == *stream);
-        let scope = Scope {
+        let scope = ReadBackScope {
             known: seen.and_then(|seen| seen.event),
             // A stream that has lost messages gives their sequences to later events.
             first: if tail.sequence >= self.history_end { self.history_end } else { 0 },
-            compares_subjects: self.lane.shared && info.config.subject_transform.is_none(),
+            compares_subjects: self.publisher.shared && info.config.subject_transform.is_none(),
         };
         self.history_end = tail.history.as_ref().map_or(scope.first, |history| history.first);
-        let (mut stored, mut read_back) = match self.lane.matching {
+        let (mut stored, mut read_back) = match self.publisher.matching {
             matching @ (Matching::Position | Matching::Id) => {
                 let from = if matching == Matching::Id { &first_from } else { from };
                 read_back_within(&api, (stream, subject_space), (&info, &tail), (from, matching), scope).await?
@@ -72,7 +78,7 @@ impl JetStreamSink {
             Matching::Copies => read_copies(&api, stream, subject_space, &info, started_at).await?,
             Matching::AllCopies => read_copies(&api, stream, subject_space, &info, 0).await?,
         };
-        let shared = copies || self.lane.shared || shared(&info, subject_space);
+        let shared = copies || self.publisher.shared || has_foreign_subjects(&info, subject_space);
         let verified = SharedStream {
             api: api.clone(),
             name: stream.clone(),
@@ -84,7 +90,7 @@ impl JetStreamSink {
             reader: OnceCell::new(),
             is_consumer_refused: false.into(),
         };
-        if self.lane.matching == Matching::Position {
+        if self.publisher.matching == Matching::Position {
             stored.ids.extend(Box::pin(self.former_events(&api, (&info, &tail), seen, from)).await?);
         }
         if !copies && read_back.missing != Some(Missing::Everything) && self.was_duplicate_consumed(&api, &info).await?
@@ -93,14 +99,14 @@ impl JetStreamSink {
         }
         self.recognized.retain(|(_, position)| from.at_or_before(position));
         stored.ids.extend(self.recognized.iter().map(|(id, _)| *id));
-        let mode = self.choose(&info, shared)?;
+        let mode = self.choose_mode(&info, shared)?;
         let id = inbox.rsplit('.').next().unwrap_or_default();
         let others = shared || tail.copies || self.watch.borrow().foreign_publisher;
         let removes_at_once = info.removes_consumed() || info.config.max_msgs_per_subject > 0;
         let batches = (mode == PublisherMode::Fast).then(|| {
-            Batches::new(Rules {
+            FastBatches::new(FastBatchOptions {
                 id: id.to_owned(),
-                window: self.lane.window,
+                window: self.publisher.window,
                 replicated: info.config.num_replicas > 1,
                 shared: others,
                 duplicate_window: nanos(info.config.duplicate_window),
@@ -112,29 +118,29 @@ impl JetStreamSink {
             })
         });
         let units = (mode == PublisherMode::Atomic).then(|| {
-            let rules = atomic::Rules { id: id.to_owned(), shared: others, singly: self.atomic.singly() };
-            Units::new(rules, info.state.last_seq)
+            let options = atomic::AtomicOptions { id: id.to_owned(), shared: others, singly: self.atomic.singly() };
+            AtomicUnits::new(options, info.state.last_seq)
         });
         let base = info.state.last_seq;
-        let max_in_flight = if mode == PublisherMode::Serial { 1 } else { self.lane.window };
+        let max_in_flight = if mode == PublisherMode::Serial { 1 } else { self.publisher.window };
         self.generation = Some(Generation {
             prefix,
             mode,
             batches,
             units,
-            verifier: (!copies).then(|| Verifier::new(verified, self.lane.window, Instant::now())),
+            verifier: (!copies).then(|| Verifier::new(verified, self.publisher.window, Instant::now())),
             has_other_publishers: others,
             base,
             expected: base,
-            limits: Limits::of(max_payload, &info),
+            limits: SizeLimits::of(max_payload, &info),
             max_in_flight,
-            in_flight: InFlight::with_capacity(max_in_flight),
+            in_flight: InFlightMessages::with_capacity(max_in_flight),
             stored: 0,
             last_sequence: base,
             last_event: tail.event(),
             ending: None,
         });
-        self.watch.send_modify(|watch| show(watch, &info, mode));
+        self.watch.send_modify(|watch| update_snapshot(watch, &info, mode));
         Ok(Opened {
             stream: self.stream.stream.clone(),
             mode,
@@ -144,13 +150,13 @@ impl JetStreamSink {
             stored,
             read_back: ReadBack { took: began.elapsed(), has_other_publishers: others, removes_at_once, ..read_back },
             max_in_flight,
-            max_batch: if mode == PublisherMode::Atomic { self.atomic.most } else { 1 },
+            max_batch: if mode == PublisherMode::Atomic { self.atomic.max_batch } else { 1 },
         })
     }
 
-    /// Returns whether consumers may have removed the message that has caused the last duplicate. They do so in any
-    /// order, and also during a read-back, so the events that it has found do not prove that no other one was stored.
-    async fn was_duplicate_consumed(&self, api: &Api, info: &StreamInfo) -> Result<bool, Fault> {
+    /// Returns whether consumers may have removed the message that caused the last duplicate. Consumers remove messages
+    /// in any order, even during a read-back, so an event that the read-back did not find may still have been stored.
+    async fn was_duplicate_consumed(&self, api: &JetStreamApi, info: &StreamInfo) -> Result<bool, Fault> {
         let Some(sequence) = self.last_duplicate.filter(|_| info.removes_consumed()) else { return Ok(false) };
         let stream = &self.stream.stream;
         if api.head(stream, sequence).await.map_err(|error| error.fault("read back the stream", stream))?.is_none() {
@@ -164,11 +170,11 @@ impl JetStreamSink {
         Ok(now.num_deleted > 0 || now.first_seq != info.state.first_seq)
     }
 
-    /// Returns a working connection.
-    async fn connected(&mut self) -> Result<Api, Fault> {
+    /// Returns an API client, reconnecting first if necessary.
+    async fn ensure_connected(&mut self) -> Result<JetStreamApi, Fault> {
         if self.connection.as_ref().is_none_or(|connection| !connection.is_intact()) {
             self.disconnect();
-            let connection = Connection::open(&self.nats, &self.known_servers, Reconnect::Once).await?;
+            let connection = ApiConnection::open(&self.nats, &self.known_servers, Reconnect::Once).await?;
             let info = connection.client.server_info();
             self.remember_servers(&connection.announced());
             self.watch.send_modify(|watch| {
@@ -182,33 +188,36 @@ impl JetStreamSink {
         self.api(self.nats.connect_timeout).ok_or_else(no_generation)
     }
 
-    /// Subscribes to this filter over a working link. Returns the largest message that its server accepts.
-    async fn subscribed_link(&mut self, filter: &str) -> Result<usize, Fault> {
+    /// Subscribes to `filter` on the raw connection, reconnecting first if necessary. Returns the server's
+    /// `max_payload`.
+    async fn subscribe_to_replies(&mut self, filter: &str) -> Result<usize, Fault> {
         let limit = self.nats.connect_timeout;
-        if let Some(mut link) = self.link.take() {
+        if let Some(mut raw_connection) = self.raw_connection.take() {
             // Data of an earlier generation that was not written yet must never be written.
-            if link.is_idle() && link.subscribe(filter, limit).await.is_ok() {
-                return Ok(self.link.insert(link).max_payload);
+            if raw_connection.is_idle() && raw_connection.subscribe(filter, limit).await.is_ok() {
+                return Ok(self.raw_connection.insert(raw_connection).max_payload);
             }
-            self.remember_servers(&link.servers);
+            self.remember_servers(&raw_connection.servers);
         }
-        let mut link = link::open(&self.nats, &self.known_servers).await?;
-        if let Ok(Some(direct)) = timeout(LEADER_TIMEOUT, Box::pin(self.link_to_leader(&link.server_name))).await {
-            link = direct;
+        let mut raw_connection = raw_connection::open(&self.nats, &self.known_servers).await?;
+        if let Ok(Some(direct)) =
+            timeout(LEADER_TIMEOUT, Box::pin(self.connect_to_leader(&raw_connection.server_name))).await
+        {
+            raw_connection = direct;
         }
-        link.subscribe(filter, limit).await?;
-        Ok(self.link.insert(link).max_payload)
+        raw_connection.subscribe(filter, limit).await?;
+        Ok(self.raw_connection.insert(raw_connection).max_payload)
     }
 
     /// Connects to the server that leads the stream, unless it is the `current` one. Any other server must forward each
     /// event to it.
-    async fn link_to_leader(&mut self, current: &str) -> Option<Link> {
+    async fn connect_to_leader(&mut self, current: &str) -> Option<RawConnection> {
         if addresses(&self.nats, &self.known_servers).ok()?.len() < 2 {
             return None;
         }
         let info = self.api(LEADER_TIMEOUT)?.stream_info(&self.stream.stream).await.ok()?;
         let leader = info.cluster?.leader.filter(|leader| leader != current)?;
-        link::open_named(&self.nats, &self.known_servers, &leader).await
+        raw_connection::open_named(&self.nats, &self.known_servers, &leader).await
     }
 
     /// Remembers the servers that the cluster has announced, without the configured ones.
@@ -216,33 +225,36 @@ impl JetStreamSink {
         if servers.is_empty() {
             return;
         }
-        let is_listed = |url: &String| self.nats.servers.iter().any(|server| shown(server) == shown(url));
+        let is_listed = |url: &String| {
+            self.nats.servers.iter().any(|server| without_credentials(server) == without_credentials(url))
+        };
         self.known_servers = servers.iter().filter(|url| !is_listed(url)).cloned().collect();
     }
 
-    pub(crate) fn api(&self, limit: Duration) -> Option<Api> {
-        self.connection.as_ref().map(|connection| Api::new(connection, &self.nats, limit))
+    pub(crate) fn api(&self, limit: Duration) -> Option<JetStreamApi> {
+        self.connection.as_ref().map(|connection| JetStreamApi::new(connection, &self.nats, limit))
     }
 
     pub(crate) fn disconnect(&mut self) {
         // By now, all servers that existed at the start may have been replaced.
-        if let Some(link) = self.link.take() {
-            self.remember_servers(&link.servers);
+        if let Some(raw_connection) = self.raw_connection.take() {
+            self.remember_servers(&raw_connection.servers);
         }
         self.connection = None;
         self.shared_api.send_replace(None);
         self.watch.send_if_modified(|watch| std::mem::replace(&mut watch.connected, false));
     }
 
-    /// Reads the state for a replay, whose copies have no position among the events of the stream.
-    async fn state(&self, api: &Api) -> Result<(StreamInfo, Tail), Fault> {
+    /// Reads the stream's state for a replay. The tail is left empty, because a replay's copies are not ordered by
+    /// position.
+    async fn read_state_for_replay(&self, api: &JetStreamApi) -> Result<(StreamInfo, Tail), Fault> {
         let name = &self.stream.stream;
         let info = api.state(name).await?;
         Ok((info, Tail::default()))
     }
 
     /// Reads the state and the tail, and compares them with the last known state.
-    async fn read_state(&self, api: &Api, seen: Option<&StreamMark>) -> Result<(StreamInfo, Tail), Fault> {
+    async fn read_state(&self, api: &JetStreamApi, seen: Option<&StreamMark>) -> Result<(StreamInfo, Tail), Fault> {
         let (name, space) = (&self.stream.stream, &self.stream.subject_space);
         // If the last known state is of another stream, the configuration was changed, and there is nothing to compare.
         let seen = seen.filter(|seen| seen.stream == *name);
@@ -257,13 +269,18 @@ impl JetStreamSink {
                 tokio::time::sleep(pause).await;
                 (info, tail) = tail::info_and_tail_since(api, name, space, known).await?;
             }
-            self.compare(api, seen, (&info, &tail)).await?;
+            self.compare_with_mark(api, seen, (&info, &tail)).await?;
         }
         Ok((info, tail))
     }
 
     /// Compares the stream with its last known state: its sequences, and the last event that it acknowledged.
-    async fn compare(&self, api: &Api, seen: &StreamMark, (info, tail): (&StreamInfo, &Tail)) -> Result<(), Fault> {
+    async fn compare_with_mark(
+        &self,
+        api: &JetStreamApi,
+        seen: &StreamMark,
+        (info, tail): (&StreamInfo, &Tail),
+    ) -> Result<(), Fault> {
         let (stream, created) = (seen.stream.clone(), info.created.clone());
         let now = StreamMark { stream, created, last_sequence: info.state.last_seq, event: tail.event() };
         let found = match seen.to_look_for(&now) {
@@ -274,11 +291,11 @@ impl JetStreamSink {
     }
 
     /// Chooses the mode.
-    fn choose(&mut self, info: &StreamInfo, shared: bool) -> Result<PublisherMode, Fault> {
+    fn choose_mode(&mut self, info: &StreamInfo, shared: bool) -> Result<PublisherMode, Fault> {
         let version = self.watch.borrow().server_version.clone().unwrap_or_default();
         let unsupported = fast::unsupported(&version, info, &self.stream.stream);
-        let traits = Traits { shared, batches: unsupported.is_none() };
-        let missing = match self.lane.mode {
+        let traits = StreamTraits { shared, batches: unsupported.is_none() };
+        let missing = match self.publisher.mode {
             ModeChoice::Fast => unsupported.map(|why| (error::STREAM_NO_BATCHES, "fast", why)),
             ModeChoice::Atomic => {
                 let unsupported = atomic::unsupported(&version, info, &self.stream.stream);
@@ -304,31 +321,32 @@ pub async fn works_with_other_publishers(
     mode: ModeChoice,
 ) -> Result<bool, Fault> {
     let StreamOptions { stream, subject_space, .. } = options;
-    let bears = match mode {
+    let keeps_order = match mode {
         ModeChoice::Fast | ModeChoice::Lanes | ModeChoice::Serial => true,
         // Each message or batch in flight names the sequence of the one before it, and another publisher may take the
         // sequence of the first one.
         ModeChoice::Chain | ModeChoice::Atomic => false,
         ModeChoice::Auto => {
-            let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+            let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
             let info = api.state(stream).await?;
-            fast::unsupported(&client.server_info().version, &info, stream).is_none() || shared(&info, subject_space)
+            fast::unsupported(&client.server_info().version, &info, stream).is_none()
+                || has_foreign_subjects(&info, subject_space)
         }
     };
-    Ok(bears)
+    Ok(keeps_order)
 }
 
-/// Returns whether the stream also stores other subjects than ours. One that lacks ours says nothing about the mode that
-/// it needs once it is corrected, which can happen while it is opened.
-pub(super) fn shared(info: &StreamInfo, space: &SubjectSpace) -> bool {
+/// Returns whether the stream captures the relay's subjects and others too. A stream that lacks the relay's subjects
+/// does not count: it may be corrected while it is being opened, and the mode that it will need then is unknown.
+pub(super) fn has_foreign_subjects(info: &StreamInfo, space: &SubjectSpace) -> bool {
     let filters = &info.config.subjects;
     space.is_within(filters) && filters.iter().any(|filter| !space.covers(filter))
 }
 
 /// Updates the snapshot for a new generation.
-fn show(watch: &mut SinkWatch, info: &StreamInfo, mode: PublisherMode) {
+fn update_snapshot(watch: &mut SinkWatch, info: &StreamInfo, mode: PublisherMode) {
     watch.connected = true;
     watch.mode = Some(mode);
     watch.last_sequence = info.state.last_seq;
-    watch.learn(info);
+    watch.update_from(info);
 }

@@ -1,31 +1,31 @@
-//! Detects messages that do not reach the stream because of their size.
+//! Detects a size limit on the path to the stream that silently drops messages, similar to path MTU discovery.
 //!
-//! A server between the relay and the stream, such as the hub of a leaf node, may have a lower limit than the relay's
-//! own server. It closes the connection between the two servers, and the relay gets no error. So if the same messages
-//! are lost again and again although the stream answers, the relay sends a request of their size, and small ones after
-//! it. If only the small ones are answered, the size is the reason.
+//! A server between the relay and the stream, such as the hub of a leaf node, may have a lower `max_payload` than the
+//! relay's own server. An oversized message closes the connection between those two servers, and the relay gets no
+//! error. So if the same messages are lost repeatedly while the stream responds, the relay sends a probe of their size,
+//! followed by small probes. If only the small ones get a response, size is the cause.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 use waljet_event::Position;
 
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::error;
 
 /// After this many generations in a row that stored nothing and began with the same message, the relay checks the size.
-const LOST: u32 = 3;
+const LOSSES_BEFORE_PROBE: u32 = 3;
 /// No server has a lower limit than this.
-const SMALL: usize = 1024;
+const MIN_LIMIT: usize = 1024;
 /// How long the result is valid: an operator may have raised the limit.
-const VALID_FOR: Duration = Duration::from_secs(30);
+const LIMIT_TTL: Duration = Duration::from_secs(30);
 /// How long the servers may take to reconnect to each other.
-const RECONNECT_TIME: Duration = Duration::from_secs(15);
-/// How often to check whether they have.
-const CHECK_AGAIN: Duration = Duration::from_millis(200);
-/// How long an answer may be later than the one to a later request.
-const LATE: Duration = Duration::from_secs(1);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a small probe is sent while the servers reconnect.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the response to the large probe may lag behind the response to a later, small probe.
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// What is known about the size limit between the relay and the stream.
 #[derive(Debug, Default)]
@@ -51,15 +51,15 @@ impl PathLimit {
         self.lost = None;
     }
 
-    /// Returns the largest size that reaches the stream, if it is known to be lower than the server's limit.
+    /// Returns the largest message size that reaches the stream, if it is known to be lower than the server's limit.
     pub(crate) fn limit(&self, now: Instant) -> Option<usize> {
-        self.limit.filter(|(_, at)| now.duration_since(*at) < VALID_FOR).map(|(limit, _)| limit)
+        self.limit.filter(|(_, at)| now.duration_since(*at) < LIMIT_TTL).map(|(limit, _)| limit)
     }
 
     /// Checks whether a size limit is the reason for lost messages, if there are any, and whether a known limit still
     /// exists.
-    pub(crate) async fn check(&mut self, api: &Api, stream: &str) {
-        let suspect = self.lost.is_some_and(|(_, times)| times >= LOST) && self.largest > SMALL;
+    pub(crate) async fn check(&mut self, api: &JetStreamApi, stream: &str) {
+        let suspect = self.lost.is_some_and(|(_, times)| times >= LOSSES_BEFORE_PROBE) && self.largest > MIN_LIMIT;
         let size = match self.limit {
             Some(_) if self.limit(Instant::now()).is_some() => return,
             Some((limit, _)) => limit + 1,
@@ -78,29 +78,30 @@ impl PathLimit {
     }
 }
 
-/// Returns whether a request of this size is lost while later ones are answered.
-async fn is_lost(api: &Api, stream: &str, size: usize) -> bool {
-    let answered = |result: Result<(), ApiError>| matches!(result, Ok(()) | Err(ApiError::Broker { .. }));
+/// Returns whether a request of this size is lost while later ones get a response.
+async fn is_lost(api: &JetStreamApi, stream: &str, size: usize) -> bool {
+    let got_response = |result: Result<(), ApiError>| matches!(result, Ok(()) | Err(ApiError::Broker { .. }));
     let later = async {
-        while !answered(api.padded(stream, 0).await) {
-            sleep(CHECK_AGAIN).await;
+        while !got_response(api.probe_with_size(stream, 0).await) {
+            sleep(PROBE_INTERVAL).await;
         }
-        sleep(LATE).await;
+        sleep(RESPONSE_GRACE_PERIOD).await;
     };
     let large = async {
-        if matches!(api.padded(stream, size).await, Err(ApiError::Other(fault)) if fault.code == error::TIMEOUT) {
+        let result = api.probe_with_size(stream, size).await;
+        if matches!(result, Err(ApiError::Other(fault)) if fault.code == error::TIMEOUT) {
             std::future::pending::<()>().await;
         }
     };
     let lost = async {
         tokio::select! {
             biased;
-            // Any answer counts, and also the error that nobody receives the subject: then nothing was lost.
+            // Any response counts, and also the error that nobody receives the subject: then nothing was lost.
             () = large => false,
             () = later => true,
         }
     };
-    timeout(RECONNECT_TIME, lost).await.unwrap_or(false)
+    timeout(RECONNECT_TIMEOUT, lost).await.unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Sends messages over the connection, without or with batches.
+//! Hands messages to the raw connection, individually or in batches, and adds the fencing header in `chain` mode.
 
 use std::sync::Arc;
 
@@ -6,48 +6,49 @@ use tokio::time::Instant;
 use waljet_fault::Fault;
 use waljet_pipeline::{OutboundMessage, Placement, PublisherMode};
 
-use crate::connect::link::Outgoing;
+use crate::connect::raw_connection::OutgoingMessage;
 use crate::publish::encode;
-use crate::publish::lane::{JetStreamSink, no_generation};
+use crate::publish::sink_state::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
 
 impl JetStreamSink {
-    /// Takes one message for a mode without batches. In mode `chain` it is sent at once, otherwise when it is ready.
-    pub(crate) async fn send_alone(&mut self, token: u64, message: &Arc<OutboundMessage>) -> Result<(), Fault> {
-        let (Some(link), Some(generation)) = (&mut self.link, &mut self.generation) else {
+    /// Queues one message in a mode without batches. `chain` mode sends it at once, with the fencing header. The other
+    /// modes send it from [`continue_sending`](Self::continue_sending).
+    pub(crate) async fn send_unbatched(&mut self, token: u64, message: &Arc<OutboundMessage>) -> Result<(), Fault> {
+        let (Some(raw_connection), Some(generation)) = (&mut self.raw_connection, &mut self.generation) else {
             return Err(no_generation());
         };
         let chained = generation.mode == PublisherMode::Chain;
         self.added.clear();
         if chained {
-            encode::expect(&mut self.added, generation.expected);
+            encode::add_fencing_header(&mut self.added, generation.expected);
         }
         let mut digits = itoa::Buffer::new();
         let reply = digits.format(token);
         let reply_len = generation.prefix.len() + reply.len();
-        if let Err(fault) = encode::check(message, self.added.len(), reply_len, generation.limits) {
-            return Err(self.refused(fault).await);
+        if let Err(fault) = encode::validate(message, self.added.len(), reply_len, generation.limits) {
+            return Err(self.recheck_size_limit(fault).await);
         }
-        // This comes first: after the next step, it is unknown whether the message was sent.
+        // Track the message first: once it is published, it may or may not have reached the server.
         generation.in_flight.push(message.clone());
         if chained {
             generation.expected += 1;
-            self.guard.next_out = generation.in_flight.next_token();
-            link.publish(&Outgoing::event(message, (&generation.prefix, reply), &self.added));
+            self.barrier.next_out = generation.in_flight.next_token();
+            raw_connection.publish(&OutgoingMessage::event(message, (&generation.prefix, reply), &self.added));
         }
         Ok(())
     }
 
-    /// Adds one message to those that it is sent together with; a batch of mode `fast` begins when it is full.
+    /// Adds one message to the next batch. In `fast` mode, a full batch is started at once.
     pub(crate) async fn send_in_batch(
         &mut self,
         message: &Arc<OutboundMessage>,
         placement: Placement,
     ) -> Result<(), Fault> {
         let Some(generation) = &mut self.generation else { return Err(no_generation()) };
-        let Some((added, reply_len)) = generation.batched() else { return Err(no_generation()) };
-        if let Err(fault) = encode::check(message, added, reply_len, generation.limits) {
-            return Err(self.refused(fault).await);
+        let Some((added, reply_len)) = generation.batch_overhead() else { return Err(no_generation()) };
+        if let Err(fault) = encode::validate(message, added, reply_len, generation.limits) {
+            return Err(self.recheck_size_limit(fault).await);
         }
         generation.in_flight.push(message.clone());
         let full = match (&mut generation.batches, &mut generation.units) {
@@ -64,49 +65,55 @@ impl JetStreamSink {
         Ok(())
     }
 
-    /// Sends the rest of the current batch, as far as there is space. Starts the next batch or unit if possible.
+    /// Sends queued messages, unless they must wait for a stream check. Continues the current batch as far as the write
+    /// buffer has capacity, or starts the next batch.
     pub(crate) fn continue_sending(&mut self) {
-        let (Some(link), Some(generation)) = (&mut self.link, &mut self.generation) else { return };
+        let (Some(raw_connection), Some(generation)) = (&mut self.raw_connection, &mut self.generation) else { return };
         if generation.ending.is_some() {
             return;
         }
-        if self.guard.wants() {
-            check_stream(&mut self.guard, link, generation, Instant::now());
-            if self.guard.waits() {
+        if self.barrier.needs_check() {
+            check_stream(&mut self.barrier, raw_connection, generation, Instant::now());
+            if self.barrier.blocks_sending() {
                 return;
             }
         }
         let prefix = generation.prefix.as_str();
-        let mut send = |message: Outgoing<'_>| {
-            link.publish(&Outgoing { reply: (prefix, message.reply.1), ..message });
-            link.has_room()
+        let mut send = |message: OutgoingMessage<'_>| {
+            raw_connection.publish(&OutgoingMessage { reply: (prefix, message.reply.1), ..message });
+            raw_connection.has_capacity()
         };
         match (&mut generation.batches, &mut generation.units) {
             (Some(batches), _) => {
                 batches.continue_sending(&generation.in_flight, generation.last_sequence, Instant::now(), send);
             }
-            (_, Some(units)) => units.begin(&generation.in_flight, Instant::now(), |message| {
+            (_, Some(units)) => units.send_ready(&generation.in_flight, Instant::now(), |message| {
                 send(message);
             }),
-            _ => generation.send_singly(&mut self.guard.next_out, link),
+            _ => generation.send_unbatched_queue(&mut self.barrier.next_out, raw_connection),
         }
     }
 
     /// Requests a message from the stream; `reply` is the end of the reply subject.
     pub(crate) fn request_message(&mut self, sequence: u64, reply: &str) {
-        let (Some(link), Some(generation)) = (&mut self.link, &self.generation) else { return };
+        let (Some(raw_connection), Some(generation)) = (&mut self.raw_connection, &self.generation) else { return };
         let subject = format!("{}.STREAM.MSG.GET.{}", self.nats.js_prefix(), self.stream.stream);
         let query = serde_json::json!({ "seq": sequence }).to_string().into();
         let (subject, reply) = (subject.as_str(), (generation.prefix.as_str(), reply));
-        link.publish(&Outgoing { subject, reply, payload: Some(&query), ..Outgoing::default() });
+        raw_connection.publish(&OutgoingMessage {
+            subject,
+            reply,
+            payload: Some(&query),
+            ..OutgoingMessage::default()
+        });
     }
 
     /// Asks for the progress of the batch.
     pub(crate) fn request_progress(&mut self) {
-        let (Some(link), Some(generation)) = (&mut self.link, &mut self.generation) else { return };
+        let (Some(raw_connection), Some(generation)) = (&mut self.raw_connection, &mut self.generation) else { return };
         let request = generation.batches.as_mut().and_then(|batches| batches.progress_request(Instant::now()));
         let Some((subject, reply)) = request else { return };
         let (subject, reply) = (subject.as_str(), (generation.prefix.as_str(), reply.as_str()));
-        link.publish(&Outgoing { subject, reply, ..Outgoing::default() });
+        raw_connection.publish(&OutgoingMessage { subject, reply, ..OutgoingMessage::default() });
     }
 }

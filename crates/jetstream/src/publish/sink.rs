@@ -1,4 +1,8 @@
-//! The implementation of the sink. Each generation begins with reading the end of the stream.
+//! Implements the pipeline's [`Sink`] trait for JetStream, including the event loop that waits for acknowledgements.
+//!
+//! `open` starts a generation by reading the end of the stream. An acknowledgement then passes three stages before the
+//! pipeline gets it: the generation matches it to a message, the verifier checks it if the stream has other publishers,
+//! and the barrier holds it until the stream is known not to have been replaced.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -11,14 +15,14 @@ use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, Rejection, Sink, StreamMark};
 
 use crate::connect::client::Violation;
-use crate::connect::link::ServerEvent;
+use crate::connect::raw_connection::ServerEvent;
 use crate::options::Matching;
-use crate::publish::atomic::Units;
-use crate::publish::explain::Silence;
-use crate::publish::fast::Batches;
-use crate::publish::generation::{Consequence, Ending, PROOF};
-use crate::publish::guard::Guard;
-use crate::publish::lane::{JetStreamSink, no_generation};
+use crate::publish::atomic::AtomicUnits;
+use crate::publish::barrier::StreamCheckBarrier;
+use crate::publish::diagnosis::MissingAck;
+use crate::publish::fast::FastBatches;
+use crate::publish::generation::{BATCH_END_SUFFIX, GenerationEnd, ResponseOutcome};
+use crate::publish::sink_state::{JetStreamSink, no_generation};
 use crate::publish::stream_check::check_stream;
 use crate::publish::verifier::Verifier;
 use crate::read::readback;
@@ -26,18 +30,20 @@ use crate::{error, subject};
 
 impl Sink for JetStreamSink {
     async fn open(&mut self, from: &Position, seen: Option<&StreamMark>) -> Result<Opened, Fault> {
-        self.leave();
-        let opened = match self.begin(from, seen).await {
-            Ok(opened) => self.guarded(opened).await,
+        self.discard_generation();
+        let opened = match self.open_generation(from, seen).await {
+            Ok(opened) => self.start_barrier(opened).await,
             failed => failed,
         };
         if let Err(fault) = &opened {
-            self.end(fault);
+            self.end_generation(fault);
         }
         opened.map_err(|fault| match &fault.advice {
-            Some(advice) if fault.code == error::UNREACHABLE && self.lane.matching == Matching::Position => {
-                let hint =
-                    hint!("{}; a relay without NATS is not replaced, so stop it if a standby reaches NATS", advice);
+            Some(advice) if fault.code == error::UNREACHABLE && self.publisher.matching == Matching::Position => {
+                let hint = hint!(
+                    "{}; no standby takes over while this relay runs, so stop it if a standby can reach NATS",
+                    advice
+                );
                 fault.hint(hint)
             }
             _ => fault,
@@ -45,45 +51,50 @@ impl Sink for JetStreamSink {
     }
 
     async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
-        self.make_way();
+        self.yield_to_replay();
         let Some(generation) = &mut self.generation else { return Err(no_generation()) };
         if generation.ending.is_some() {
             let fault = self.end_reason().await.fault;
-            // If this refusal concerns an earlier message, it will come again for that one.
+            // The rejection may concern an earlier message, so it must not make this one a dead letter. It will recur
+            // when the earlier message is sent again.
             let action = if fault.action == Action::DeadLetter { Action::Retry } else { fault.action };
             return Err(Fault { action, ..fault });
         }
         if token != generation.in_flight.next_token() || generation.in_flight.len() >= generation.max_in_flight {
             let (due, count) = (generation.in_flight.next_token(), generation.in_flight.len());
-            let most = generation.max_in_flight;
-            let what = format!("received token {token}, expected {due}, with {count} of {most} messages in flight");
-            return Err(self.fail(Fault::new(error::MISUSE, what)));
+            let max_in_flight = generation.max_in_flight;
+            let what =
+                format!("received token {token}, expected {due}, with {count} of {max_in_flight} messages in flight");
+            return Err(self.fail_generation(Fault::new(error::MISUSE, what)));
         }
         if generation.in_flight.is_empty() {
-            self.guard.will_send(generation.is_fenced(), Instant::now());
+            self.barrier.will_send(generation.is_fenced(), Instant::now());
         }
-        if generation.batched().is_some() {
+        if generation.batch_overhead().is_some() {
             return self.send_in_batch(message, placement).await;
         }
-        self.send_alone(token, message).await
+        self.send_unbatched(token, message).await
     }
 
     async fn flush(&mut self) -> Result<(), Fault> {
         self.continue_sending();
-        let Some(link) = self.link.as_mut().filter(|_| self.generation.is_some()) else { return Err(no_generation()) };
-        // In lanes mode, each of these acknowledgements releases one message. The wait after the last one writes them all.
-        if self.guard.has_proven() {
+        let Some(raw_connection) = self.raw_connection.as_mut().filter(|_| self.generation.is_some()) else {
+            return Err(no_generation());
+        };
+        // In `lanes` mode, each verified acknowledgement releases one message. Skip the write until all are returned:
+        // the next wait writes those messages together.
+        if self.barrier.has_verified() {
             return Ok(());
         }
-        match link.flush().await {
+        match raw_connection.flush().await {
             Ok(()) => Ok(()),
-            Err(fault) => Err(self.fail(fault)),
+            Err(fault) => Err(self.fail_generation(fault)),
         }
     }
 
     async fn find(&mut self, ids: &HashSet<IdDigest>, sequence: u64) -> Result<HashMap<IdDigest, u64>, Fault> {
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
-        readback::find_behind(&api, &self.stream, ids, sequence).await
+        readback::find_after(&api, &self.stream, ids, sequence).await
     }
 
     async fn find_recent(&mut self, ids: &HashSet<IdDigest>) -> Result<HashMap<IdDigest, Position>, Fault> {
@@ -105,42 +116,43 @@ impl Sink for JetStreamSink {
 
 impl JetStreamSink {
     async fn next_ack(&mut self) -> Result<Ack, Rejection> {
-        self.make_way();
+        self.yield_to_replay();
         loop {
             self.continue_sending();
-            let (Some(generation), Some(link)) = (&mut self.generation, &mut self.link) else {
+            let (Some(generation), Some(raw_connection)) = (&mut self.generation, &mut self.raw_connection) else {
                 return Err(Rejection { token: None, fault: no_generation() });
             };
             if generation.ending.is_some() {
                 return Err(self.end_reason().await);
             }
-            if let Some(ack) = self.guard.proven() {
-                if !self.guard.holds_acks() && !generation.is_verifying() {
-                    generation.realign();
+            if let Some(ack) = self.barrier.pop_verified() {
+                if !self.barrier.holds_acks() && !generation.is_verifying() {
+                    generation.reset_expected_sequence();
                 }
                 return Ok(ack);
             }
             if generation.verifier.as_ref().is_some_and(Verifier::has_verified) {
-                // One check of the stream then confirms all of them.
+                // Pass on all verified acknowledgements, so that a single stream check covers them.
                 while let Some(ack) = self.generation.as_mut().and_then(|open| open.verifier.as_mut()?.next_verified())
                 {
-                    if let Some(ack) = self.pass_to_guard(ack) {
+                    if let Some(ack) = self.pass_to_barrier(ack) {
                         return Ok(ack);
                     }
                 }
                 continue;
             }
-            // 1. Answers that were already received, without the cost of timers.
-            let received = match link.take() {
+            // Handle responses that are already buffered first, which avoids the cost of timers.
+            let received = match raw_connection.try_next_event() {
                 Ok(None) => {
-                    let idle = generation.in_flight.is_empty() && !self.guard.wants() && !generation.is_verifying();
-                    if let Some(mode) = self.modes.wants(generation.mode, Instant::now()).filter(|_| idle) {
-                        let what = format!("the reason against mode {mode} no longer exists: returning to it");
+                    let idle =
+                        generation.in_flight.is_empty() && !self.barrier.needs_check() && !generation.is_verifying();
+                    if let Some(mode) = self.modes.faster_mode(generation.mode, Instant::now()).filter(|_| idle) {
+                        let what = format!("{mode} mode is usable again: switching back to it");
                         let fault = Fault::new(error::MODE_CHANGE, what);
-                        generation.ending = Some(Ending::known(None, fault));
+                        generation.ending = Some(GenerationEnd::known(None, fault));
                         continue;
                     }
-                    self.wait().await
+                    self.wait_for_event().await
                 }
                 received => received,
             };
@@ -148,30 +160,30 @@ impl JetStreamSink {
             let message = match received {
                 Ok(Some(ServerEvent::Message(message))) => message,
                 Ok(Some(ServerEvent::Refused(violation))) => {
-                    self.refused_by_server(&violation);
+                    self.handle_violation(&violation);
                     continue;
                 }
                 Ok(Some(ServerEvent::Pong) | None) => continue,
                 Err(fault) => {
-                    generation.ending.get_or_insert(Ending::known(None, fault));
+                    generation.ending.get_or_insert(GenerationEnd::known(None, fault));
                     continue;
                 }
             };
-            if Guard::is_answer(&message) {
-                self.stream_checked(&message);
+            if StreamCheckBarrier::is_check_response(&message) {
+                self.handle_stream_check(&message);
                 continue;
             }
             let before = generation.last_sequence;
-            match generation.take(&message, &self.stream.stream) {
-                Consequence::Nothing => {}
-                Consequence::Prove(sequence) => self.request_message(sequence, PROOF),
-                Consequence::Ack(ack) => {
+            match generation.handle_response(&message, &self.stream.stream) {
+                ResponseOutcome::Nothing => {}
+                ResponseOutcome::VerifyEnd(sequence) => self.request_message(sequence, BATCH_END_SUFFIX),
+                ResponseOutcome::Ack(ack) => {
                     let is_verifying = generation.is_verifying();
                     if generation.in_flight.is_empty() {
-                        self.guard.set_idle(Instant::now());
+                        self.barrier.set_idle(Instant::now());
                     }
-                    self.acknowledged(&ack, before);
-                    if !is_verifying && let Some(ack) = self.pass_to_guard(ack) {
+                    self.record_ack(&ack, before);
+                    if !is_verifying && let Some(ack) = self.pass_to_barrier(ack) {
                         return Ok(ack);
                     }
                 }
@@ -180,39 +192,41 @@ impl JetStreamSink {
     }
 
     /// Returns an acknowledgement unless it has to wait for a check of the stream.
-    fn pass_to_guard(&mut self, ack: Ack) -> Option<Ack> {
+    fn pass_to_barrier(&mut self, ack: Ack) -> Option<Ack> {
         let generation = self.generation.as_mut()?;
-        let passed = self.guard.take(ack, generation.is_fenced());
+        let passed = self.barrier.admit_ack(ack, generation.is_fenced());
         if generation.mode == PublisherMode::Lanes {
-            self.guard.pace_lanes(generation.in_flight.len());
+            self.barrier.pace_lanes(generation.in_flight.len());
         }
         if passed.is_some() && !generation.is_verifying() {
-            generation.realign();
+            generation.reset_expected_sequence();
         }
         passed
     }
 
-    /// Ends a chain if a replay waits for that.
-    fn make_way(&mut self) {
-        if let Some(generation) = self.generation.as_mut().filter(|open| self.modes.hinders_replay(open.mode)) {
-            let fault = Fault::new(error::MODE_CHANGE, "a replay publishes to the stream: changing to mode serial");
-            generation.ending.get_or_insert(Ending::known(None, fault));
+    /// Ends a generation in `chain` mode if a replay is waiting to publish: its copies would cause fencing failures.
+    fn yield_to_replay(&mut self) {
+        if let Some(generation) = self.generation.as_mut().filter(|open| self.modes.blocks_replay(open.mode)) {
+            let fault =
+                Fault::new(error::MODE_CHANGE, "a replay is publishing to the stream: switching to serial mode");
+            generation.ending.get_or_insert(GenerationEnd::known(None, fault));
         }
     }
 
-    /// Handles a refusal by the server. It comes before the answers to later messages.
-    fn refused_by_server(&mut self, violation: &Violation) {
+    /// Ends the generation if the user may not publish events. The server reports the violation before it responds to
+    /// later messages.
+    fn handle_violation(&mut self, violation: &Violation) {
         let filters = self.stream.subject_space.filters();
         if violation.permission == "publish"
             && let Some(filter) = filters.iter().find(|filter| subject::covers(filter, &violation.subject))
             && let Some(generation) = &mut self.generation
         {
-            generation.ending.get_or_insert(Ending::known(None, violation.fault(filter)));
+            generation.ending.get_or_insert(GenerationEnd::known(None, violation.fault(filter)));
         }
     }
 
     /// Checks an acknowledgement for signs of another publisher, and updates the snapshot.
-    fn acknowledged(&mut self, ack: &Ack, before: u64) {
+    fn record_ack(&mut self, ack: &Ack, before: u64) {
         let Some(generation) = &mut self.generation else { return };
         let other_publisher = match (&mut generation.batches, generation.mode) {
             (Some(batches), _) => batches.take_other_publisher(),
@@ -221,7 +235,7 @@ impl JetStreamSink {
             }
             (None, _) => false,
         };
-        let stored = generation.units.as_mut().and_then(Units::take_stored);
+        let stored = generation.units.as_mut().and_then(AtomicUnits::take_stored);
         if other_publisher && !self.markers {
             self.note_other_publisher();
         } else if generation.mode == PublisherMode::Serial && !ack.duplicate {
@@ -239,9 +253,9 @@ impl JetStreamSink {
 
     /// Notes another publisher, and logs a warning the first time, unless the stream is declared as shared.
     pub(crate) fn note_other_publisher(&mut self) {
-        self.modes.other_publisher(Instant::now());
+        self.modes.note_other_publisher(Instant::now());
         let is_new = self.watch.send_if_modified(|watch| !std::mem::replace(&mut watch.foreign_publisher, true));
-        if is_new && !self.lane.shared {
+        if is_new && !self.publisher.shared {
             tracing::warn!(stream = %self.stream.stream, "another publisher writes to the stream");
         }
     }
@@ -251,28 +265,31 @@ impl JetStreamSink {
     /// # Cancel safety
     ///
     /// A cancelled call loses no message of the server.
-    async fn wait(&mut self) -> Result<Option<ServerEvent>, Fault> {
-        let (Some(generation), Some(link)) = (&mut self.generation, &mut self.link) else { return Ok(None) };
-        // Messages that wait here were not sent yet.
-        let out = generation.batched().is_some() || self.guard.next_out > generation.in_flight.first_token();
-        let deadline = generation.deadline(self.lane.ack_timeout).filter(|_| out);
-        let progress_at = generation.batches.as_ref().and_then(Batches::ask_at);
-        let rest = generation.batches.as_ref().is_some_and(|batches| batches.unsent() > 0);
-        let until = [deadline, progress_at, Some(self.guard.check_at())]
+    async fn wait_for_event(&mut self) -> Result<Option<ServerEvent>, Fault> {
+        let (Some(generation), Some(raw_connection)) = (&mut self.generation, &mut self.raw_connection) else {
+            return Ok(None);
+        };
+        // Messages that are still queued in the sink have not been sent, so they cannot time out.
+        let is_sent =
+            generation.batch_overhead().is_some() || self.barrier.next_out > generation.in_flight.first_token();
+        let deadline = generation.deadline(self.publisher.ack_timeout).filter(|_| is_sent);
+        let progress_at = generation.batches.as_ref().and_then(FastBatches::next_progress_poll);
+        let has_unsent = generation.batches.as_ref().is_some_and(|batches| batches.unsent() > 0);
+        let until = [deadline, progress_at, Some(self.barrier.check_at())]
             .into_iter()
             .flatten()
-            .fold(link.ping_at(), Instant::min);
+            .fold(raw_connection.ping_at(), Instant::min);
         let verification = OptionFuture::from(generation.verifier.as_mut().map(Verifier::verify));
         tokio::select! {
             biased;
-            // 1. Answers come first: acknowledgements before the end of the generation count.
-            received = link.next_or_room(rest) => return received,
+            // 1. Responses come first: acknowledgements before the end of the generation count.
+            received = raw_connection.next_event_or_capacity(has_unsent) => return received,
             // 2. The result of a verification.
             Some(verified) = verification => {
                 match verified {
                     // If events are identified by their ids, a duplicate causes no read-back.
-                    Ok(id) => self.recognized.extend(id.filter(|_| self.lane.matching == Matching::Position)),
-                    Err(Rejection { token, fault }) => generation.ending = Some(Ending::known(token, fault)),
+                    Ok(id) => self.recognized.extend(id.filter(|_| self.publisher.matching == Matching::Position)),
+                    Err(Rejection { token, fault }) => generation.ending = Some(GenerationEnd::known(token, fault)),
                 }
                 return Ok(None);
             }
@@ -280,11 +297,11 @@ impl JetStreamSink {
             () = sleep_until(until) => {}
         }
         let now = Instant::now();
-        link.ping_if_due(now)?;
-        check_stream(&mut self.guard, link, generation, now);
+        raw_connection.ping_if_due(now)?;
+        check_stream(&mut self.barrier, raw_connection, generation, now);
         if deadline.is_some_and(|deadline| deadline <= now) {
-            let silence = Silence::Timeout(self.lane.ack_timeout);
-            generation.ending = Some(Ending::silent(None, silence));
+            let silence = MissingAck::Timeout(self.publisher.ack_timeout);
+            generation.ending = Some(GenerationEnd::silent(None, silence));
         } else if progress_at.is_some_and(|progress_at| progress_at <= now) {
             self.request_progress();
         }

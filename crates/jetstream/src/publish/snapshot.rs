@@ -24,7 +24,7 @@ pub struct SinkWatch {
     pub messages: u64,
     /// How many bytes the stream contained when it was last read.
     pub bytes: u64,
-    /// How long the broker remembers message ids.
+    /// How long the server remembers message ids.
     pub duplicate_window_seconds: u64,
     /// How many servers store the stream.
     pub replicas: usize,
@@ -34,15 +34,15 @@ pub struct SinkWatch {
     pub whole_transactions: u64,
     /// In atomic mode: how many transactions it stored in parts, which is marked in their events.
     pub split_transactions: u64,
-    /// How many generations were refused because of the expected sequence.
+    /// How many generations ended in a fencing failure: the stream was not at the expected sequence.
     pub fence_failures: u64,
     /// Whether another publisher to the stream was detected.
     pub foreign_publisher: bool,
 }
 
 impl SinkWatch {
-    /// Takes the present state of the stream.
-    pub(crate) fn learn(&mut self, info: &StreamInfo) {
+    /// Updates the snapshot from a `STREAM.INFO` response.
+    pub(crate) fn update_from(&mut self, info: &StreamInfo) {
         self.last_sequence = self.last_sequence.max(info.state.last_seq);
         self.messages = info.state.messages;
         self.bytes = info.state.bytes;

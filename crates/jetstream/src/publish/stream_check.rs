@@ -1,4 +1,5 @@
-//! Checks of the stream during a generation.
+//! Connects the sink to its [`StreamCheckBarrier`]: sets up the barrier for a generation, sends its checks, and applies
+//! their results.
 
 use std::time::Duration;
 
@@ -6,85 +7,86 @@ use tokio::time::Instant;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::{Opened, PublisherMode};
 
-use crate::connect::link::{Delivery, Link, Outgoing};
+use crate::connect::raw_connection::{InboxMessage, OutgoingMessage, RawConnection};
 use crate::error;
 use crate::options::Matching;
-use crate::publish::atomic::Units;
-use crate::publish::fast::Batches;
-use crate::publish::generation::{Ending, Generation};
-use crate::publish::guard;
-use crate::publish::guard::{CheckOutcome, Guard, Rules, TOGETHER};
-use crate::publish::lane::{JetStreamSink, no_generation};
+use crate::publish::atomic::AtomicUnits;
+use crate::publish::barrier;
+use crate::publish::barrier::{ACK_COALESCING_WINDOW, BarrierOptions, CheckOutcome, StreamCheckBarrier};
+use crate::publish::fast::FastBatches;
+use crate::publish::generation::{Generation, GenerationEnd};
+use crate::publish::sink_state::{JetStreamSink, no_generation};
 
-/// How long a large request may take on a slow connection.
-const PATIENT: Duration = Duration::from_secs(30);
+/// The timeout for a size probe, which may be a large request on a slow connection.
+const SIZE_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl JetStreamSink {
-    /// Checks that an opened stream accepts events, and starts its guard.
-    pub(crate) async fn guarded(&mut self, mut opened: Opened) -> Result<Opened, Fault> {
+    /// Checks that the opened stream accepts events, and sets up the barrier for the new generation.
+    pub(crate) async fn start_barrier(&mut self, mut opened: Opened) -> Result<Opened, Fault> {
         let (stream, space) = (&self.stream.stream, &self.stream.subject_space);
         let api = self.api(self.nats.connect_timeout).ok_or_else(no_generation)?;
         let now = Instant::now();
         let info = api.state(stream).await?;
         if info.created != opened.created {
-            let what = format!("stream {stream:?} was recreated while it was opened");
+            let what = format!("stream {stream:?} was recreated while the relay was opening it");
             return Err(Fault::acting(error::STREAM_WENT_BACK, Action::Retry, what));
         }
-        guard::check_accepts(&info, stream, space)?;
+        barrier::check_accepts(&info, stream, space)?;
         if let Some(connection) = &self.connection {
             let server = connection.client.server_info();
-            opened.read_back.duplicate_window = self.memory.reaches(&server, &info, now);
+            opened.read_back.duplicate_window = self.dedup.guaranteed_window(&server, &info, now);
         }
-        if let Some(api) = self.api(PATIENT) {
+        if let Some(api) = self.api(SIZE_PROBE_TIMEOUT) {
             self.path_limit.check(&api, stream).await;
         }
         let generation = self.generation.as_mut().ok_or_else(no_generation)?;
         generation.limits = generation.limits.lowered_to(self.path_limit.limit(Instant::now()));
-        // In this mode, messages wait here: while one is in flight, the last one is checked.
+        // In `serial` mode, the sink queues a full window, so that it can send the next message while the previous
+        // acknowledgement waits for its check.
         if generation.mode == PublisherMode::Serial {
-            (generation.max_in_flight, opened.max_in_flight) = (self.lane.window, self.lane.window);
+            (generation.max_in_flight, opened.max_in_flight) = (self.publisher.window, self.publisher.window);
         }
-        // The server itself writes to the stream.
+        // With delete markers, the server itself is another publisher, which rules out fencing.
         self.markers = info.config.subject_delete_marker_ttl > 0;
         if self.markers {
-            generation.batches.iter_mut().for_each(Batches::share);
-            generation.units.iter_mut().for_each(Units::share);
+            generation.batches.iter_mut().for_each(FastBatches::disable_fencing);
+            generation.units.iter_mut().for_each(AtomicUnits::disable_fencing);
         }
         if let Some(batches) = generation.batches.as_mut().filter(|_| info.removes_consumed()) {
-            batches.consumed(self.doubt);
+            batches.note_removes_consumed(self.doubt);
         }
-        let rules = Rules {
+        let options = BarrierOptions {
             stream: stream.clone(),
             space: space.clone(),
             created: info.created,
             info_subject: format!("{}.STREAM.INFO.{stream}", self.nats.js_prefix()),
-            limit: self.lane.ack_timeout,
-            together: TOGETHER,
-            copies: matches!(self.lane.matching, Matching::Copies | Matching::AllCopies),
+            limit: self.publisher.ack_timeout,
+            coalescing_window: ACK_COALESCING_WINDOW,
+            copies: matches!(self.publisher.matching, Matching::Copies | Matching::AllCopies),
         };
-        self.guard = Guard::new(rules, now);
+        self.barrier = StreamCheckBarrier::new(options, now);
         Ok(opened)
     }
 
-    /// Handles the answer to a check.
-    pub(crate) fn stream_checked(&mut self, answer: &Delivery) {
+    /// Handles the response to a check.
+    pub(crate) fn handle_stream_check(&mut self, response: &InboxMessage) {
         let Some(generation) = &mut self.generation else { return };
         let fenced = generation.is_fenced();
-        let Some(reply) = answer.subject.strip_prefix(generation.prefix.as_str()) else { return };
-        if let Some((batches, sequence)) = generation.batches.as_mut().zip(last_sequence(&answer.payload)) {
+        let Some(reply) = response.subject.strip_prefix(generation.prefix.as_str()) else { return };
+        if let Some((batches, sequence)) = generation.batches.as_mut().zip(last_sequence(&response.payload)) {
             batches.stream_reached(sequence);
         }
-        match self.guard.answered(reply, answer, fenced, Instant::now()) {
+        match self.barrier.handle_response(reply, response, fenced, Instant::now()) {
             Ok(CheckOutcome::Same) => {}
             Ok(CheckOutcome::Read { sequence, reply }) => self.request_message(sequence, &reply),
             Ok(CheckOutcome::Now(info)) => {
                 self.watch.send_if_modified(|watch| {
-                    watch.learn(&info);
+                    watch.update_from(&info);
                     false
                 });
             }
             Err(fault) => {
-                generation.ending.get_or_insert(Ending::known(None, fault));
+                generation.ending.get_or_insert(GenerationEnd::known(None, fault));
             }
         }
     }
@@ -99,14 +101,23 @@ fn last_sequence(info: &[u8]) -> Option<u64> {
 }
 
 /// Requests the stream's information if a check is due.
-pub(crate) fn check_stream(guard: &mut Guard, link: &mut Link, generation: &mut Generation, now: Instant) {
-    match guard.check(now, generation.last_sequence, generation.last_event) {
+pub(crate) fn check_stream(
+    barrier: &mut StreamCheckBarrier,
+    raw_connection: &mut RawConnection,
+    generation: &mut Generation,
+    now: Instant,
+) {
+    match barrier.start_check_if_due(now, generation.last_sequence, generation.last_event) {
         Ok(None) => {}
         Ok(Some((subject, reply))) => {
-            link.publish(&Outgoing { subject, reply: (&generation.prefix, &reply), ..Outgoing::default() });
+            raw_connection.publish(&OutgoingMessage {
+                subject,
+                reply: (&generation.prefix, &reply),
+                ..OutgoingMessage::default()
+            });
         }
         Err(fault) => {
-            generation.ending.get_or_insert(Ending::known(None, fault));
+            generation.ending.get_or_insert(GenerationEnd::known(None, fault));
         }
     }
 }

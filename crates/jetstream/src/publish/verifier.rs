@@ -1,20 +1,20 @@
-//! Verifies acknowledgements on a stream with other publishers, whose messages can take the id of an event.
+//! Verifies acknowledgements on a shared stream, where another publisher's message may have the same id as an event.
 //!
 //! NATS deduplicates across the whole stream, and two kinds of acknowledgements do not show that an event is stored:
 //!
 //! ```text
-//! acknowledgement        what it leaves open                               what is read
+//! acknowledgement        what is unknown                                   what is read
 //! a duplicate            whose message has the id                          the message at the reported sequence
-//! the end of a batch     whether the broker has skipped a duplicate:       the headers of the batch's sequences
+//! the end of a batch     whether the server has skipped a duplicate:       the headers of the batch's sequences
 //!                        a foreign message can fill its sequence
 //! ```
 //!
 //! Later messages are sent meanwhile. Their acknowledgements wait here, so that all stay in order.
 //!
-//! Reading every header costs a quarter of a backlog's throughput. So a long run of events with UUIDs, which no other
-//! publisher uses by chance, is only probed: it must take exactly as many sequences as it has events, begin with its
-//! first event, and have no message of another subject among them. The sink reads these runs in full, too, once it has
-//! seen a publisher on the relay's own subjects, or a batch with a duplicate.
+//! Reading every header costs a quarter of the throughput on a backlog. Other publishers do not reuse a UUID by chance,
+//! so a long run of events with UUIDs is only spot-checked: it must use exactly one sequence per event, begin with its
+//! first event, and contain no message on another subject. Once the sink has seen another publisher on the relay's own
+//! subjects, or a batch with a duplicate, it reads these runs in full too.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -32,10 +32,10 @@ use waljet_fault::{Action, Fault, hint};
 use waljet_pipeline::error::SAME_ID;
 use waljet_pipeline::{Ack, IdDigest, OutboundMessage, Rejection};
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
-use crate::read::scan::Scan;
+use crate::read::scan::HeaderScan;
 
 /// The time between two verifications, unless a long run of events is waiting.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,13 +46,13 @@ const LONG_RUN_BYTES: usize = 1024 * 1024;
 const MAX_SINGLE_READS: u64 = 32;
 /// The maximum number of other subject filters that are searched for foreign messages.
 const MAX_PROBES: usize = 16;
-/// The longest pause after a taken id. Nothing has failed that would need time to recover.
+/// The maximum retry delay after an id collision. It is short because nothing needs time to recover.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The stream whose acknowledgements are verified.
 #[derive(Debug)]
 pub(crate) struct SharedStream {
-    pub(crate) api: Api,
+    pub(crate) api: JetStreamApi,
     pub(crate) name: String,
     /// The stream at the start of the generation.
     pub(crate) info: StreamInfo,
@@ -65,43 +65,43 @@ pub(crate) struct SharedStream {
     /// Whether long runs are read in full, too. This outlasts the generation.
     pub(crate) reads_all: Arc<AtomicBool>,
     /// The connection for reading ranges, once it was needed.
-    pub(crate) reader: OnceCell<Api>,
-    /// Whether the server has refused a consumer on that connection. Each further attempt could take a timeout.
+    pub(crate) reader: OnceCell<JetStreamApi>,
+    /// Whether the server has rejected a consumer on that connection. Each further attempt could take a timeout.
     pub(crate) is_consumer_refused: AtomicBool,
 }
 
-/// A duplicate that has turned out to be the event itself: the digest under which a read-back has to report it, since
-/// its message may be outside of the read range, and its position.
-pub(crate) type Recognized = (IdDigest, Position);
+/// The digest and position of an event that was reported as a duplicate and verified to be stored. Later read-backs
+/// must report the digest, even if the message is outside the range that they read.
+pub(crate) type RecognizedDuplicate = (IdDigest, Position);
 
-/// What an acknowledgement leaves open.
+/// What remains to be verified about an acknowledgement.
 #[derive(Debug)]
 pub(crate) enum Unverified {
-    /// The broker already had the id of this event.
+    /// The server already had the id of this event.
     Duplicate(Arc<OutboundMessage>),
-    /// These events were sent in one batch, after this sequence.
+    /// A batch of `events`, sent when the stream was at sequence `base`.
     Batch { base: u64, events: Vec<Arc<OutboundMessage>> },
 }
 
 /// A verification in progress, and the number of acknowledgements that it covers.
-struct Running(Mutex<BoxFuture<'static, Result<Option<Recognized>, Rejection>>>, usize);
+struct RunningVerification(Mutex<BoxFuture<'static, Result<Option<RecognizedDuplicate>, Rejection>>>, usize);
 
-impl fmt::Debug for Running {
+impl fmt::Debug for RunningVerification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Running").finish_non_exhaustive()
+        f.debug_struct("RunningVerification").finish_non_exhaustive()
     }
 }
 
-/// Holds acknowledgements until the stream has shown their events.
+/// Holds back acknowledgements until their events have been found in the stream.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     stream: Arc<SharedStream>,
-    /// The number of events that do not wait for the next interval, because they occupy too much of the window.
+    /// The number of waiting events that starts a verification early, because they occupy too much of the window.
     enough: usize,
     held: VecDeque<(Ack, Option<Unverified>)>,
     /// The number and the payload bytes of the events in batches whose verification has not begun.
     waiting: (usize, usize),
-    running: Option<Running>,
+    running: Option<RunningVerification>,
     next_start: Instant,
 }
 
@@ -133,12 +133,12 @@ impl Verifier {
         }
     }
 
-    /// Returns whether the oldest held acknowledgement needs no further verification.
+    /// Returns whether the oldest held acknowledgement is verified.
     pub(crate) fn has_verified(&self) -> bool {
         matches!(self.held.front(), Some((_, None)))
     }
 
-    /// Returns that acknowledgement.
+    /// Removes and returns the oldest acknowledgement, if it is verified.
     pub(crate) fn next_verified(&mut self) -> Option<Ack> {
         if self.has_verified() { self.held.pop_front().map(|(ack, _)| ack) } else { None }
     }
@@ -152,7 +152,7 @@ impl Verifier {
     /// # Cancel safety
     ///
     /// After a cancelled call, the next one continues the same verification.
-    pub(crate) async fn verify(&mut self) -> Result<Option<Recognized>, Rejection> {
+    pub(crate) async fn verify(&mut self) -> Result<Option<RecognizedDuplicate>, Rejection> {
         if self.running.is_none() {
             let may_wait = matches!(self.held.front(), Some((_, Some(Unverified::Batch { .. }))))
                 && self.waiting.0 < self.enough
@@ -162,7 +162,7 @@ impl Verifier {
             }
             self.running = self.start(Instant::now());
         }
-        let Some(Running(future, count)) = &mut self.running else { return std::future::pending().await };
+        let Some(RunningVerification(future, count)) = &mut self.running else { return std::future::pending().await };
         let result = future.get_mut().unwrap_or_else(PoisonError::into_inner).await;
         let count = *count;
         self.running = None;
@@ -172,13 +172,16 @@ impl Verifier {
     }
 
     /// Starts to verify the first held duplicate, or all batches before the next duplicate.
-    fn start(&mut self, now: Instant) -> Option<Running> {
+    fn start(&mut self, now: Instant) -> Option<RunningVerification> {
         let stream = Arc::clone(&self.stream);
         let (first, base, first_len) = match self.held.front()? {
             (_, None) => return None,
             (ack, Some(Unverified::Duplicate(event))) => {
                 let (ack, event) = (*ack, Arc::clone(event));
-                return Some(Running(Mutex::new(Box::pin(async move { stream.duplicate(ack, &event).await })), 1));
+                return Some(RunningVerification(
+                    Mutex::new(Box::pin(async move { stream.duplicate(ack, &event).await })),
+                    1,
+                ));
             }
             (ack, Some(Unverified::Batch { base, events })) => (*ack, *base, events.len() as u64),
         };
@@ -200,13 +203,13 @@ impl Verifier {
             let verified = stream.batches(base + 1..=last.sequence, &all, may_probe).await;
             verified.map(|()| None).map_err(|fault| Rejection { token: None, fault })
         };
-        Some(Running(Mutex::new(Box::pin(verify)), count))
+        Some(RunningVerification(Mutex::new(Box::pin(verify)), count))
     }
 }
 
 impl SharedStream {
-    /// Rejects an event if the message with its id is another publisher's. The pipeline decides about all other cases.
-    async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Option<Recognized>, Rejection> {
+    /// Rejects an event if the message with its id is another publisher's. The pipeline handles all other duplicates.
+    async fn duplicate(&self, ack: Ack, event: &OutboundMessage) -> Result<Option<RecognizedDuplicate>, Rejection> {
         let found = self.api.head(&self.name, ack.sequence).await;
         let found = found.map_err(|error| Rejection { token: None, fault: self.failed(error) })?;
         let Some(found) = found else { return Ok(None) };
@@ -223,8 +226,8 @@ impl SharedStream {
             return Ok(Some((IdDigest::of(&event.id).at(event.position.commit_lsn), event.position)));
         }
         let what = format!(
-            "message {} of stream {:?} is from another publisher and has the id of this event, so the broker dropped \
-             the event as a duplicate",
+            "message {} of stream {:?} is from another publisher and has the id of this event, so NATS dropped the \
+             event as a duplicate",
             ack.sequence, self.name
         );
         let fault = Fault::acting(SAME_ID, Action::DeadLetter, what).retry_within(RETRY_DELAY).hint(hint!(
@@ -262,7 +265,7 @@ impl SharedStream {
             }
         } else {
             let reader = self.reader.get_or_init(|| self.api.dedicated()).await;
-            let mut scan = Scan::new(reader, &self.name, &self.space, &self.info);
+            let mut scan = HeaderScan::new(reader, &self.name, &self.space, &self.info);
             scan.is_consumer_refused = self.is_consumer_refused.load(Relaxed);
             scan.read(range, &mut take).await?;
             self.is_consumer_refused.store(scan.is_consumer_refused, Relaxed);
@@ -274,7 +277,7 @@ impl SharedStream {
         Err(incomplete_batch(&self.name))
     }
 
-    /// Returns whether a range begins with the first event, and has no message on another subject.
+    /// Spot-checks a range: returns whether it begins with the first event, and has no message on another subject.
     async fn has_only_events(
         &self,
         range: &RangeInclusive<u64>,
@@ -299,7 +302,7 @@ impl SharedStream {
     }
 
     fn stored_subjects(&self) -> SubjectSpace {
-        waljet_stream::places(&self.space, self.info.config.subject_transform.as_ref()).into()
+        waljet_stream::stored_subjects(&self.space, self.info.config.subject_transform.as_ref()).into()
     }
 
     fn failed(&self, error: ApiError) -> Fault {

@@ -1,7 +1,8 @@
-//! A fast transport for many whole messages. Without it, `waljet verify` takes half as much CPU time again.
+//! A fast path for reading many whole messages. Without it, `waljet verify` uses 50% more CPU time.
 //!
-//! A consumer without acknowledgements sends them over a [`Link`], which copies nothing. It decides nothing either: it
-//! stops at the first doubt, and its caller continues with the [shared reader](waljet_stream::reader).
+//! A consumer without acknowledgements delivers the messages over a [`RawConnection`], without copying them. This path
+//! handles no errors: it stops at the first irregularity, and the caller continues with the [general
+//! reader](waljet_stream::reader).
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -12,64 +13,64 @@ use serde_json::json;
 use tokio::time::timeout;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
-use waljet_stream::{Part, Receipt, Selection};
+use waljet_stream::{DeliveryMetadata, Part, Selection};
 
-use crate::connect::api::Api;
-use crate::connect::link::{self, Consumed, Link, Outgoing};
+use crate::connect::api::JetStreamApi;
+use crate::connect::raw_connection::{self, ConsumedMessage, OutgoingMessage, RawConnection};
 use crate::options::NatsOptions;
 
-/// The most messages and bytes of one request. Few messages keep the server's core free for publishers.
-/// The server disconnects a client for which 64 MiB are waiting.
+/// The maximum messages and bytes per pull request. Small batches leave server CPU for publishers, and the server
+/// disconnects a client that has 64 MiB pending.
 const BATCH: u64 = 256;
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// How long the server keeps a request for messages.
-const EXPIRES: Duration = Duration::from_secs(5);
-/// How long to wait for any answer.
-const SILENCE: Duration = Duration::from_secs(10);
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for any response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A message of a stream.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamMessage<'a> {
-    /// Its sequence.
+    /// The message's stream sequence.
     pub sequence: u64,
-    /// When it was stored, by the broker's clock.
+    /// When it was stored, by the server's clock.
     pub stored_at: Option<Timestamp>,
-    /// Its subject, if it has one.
+    /// The subject, if the message has one.
     pub subject: Option<&'a [u8]>,
-    /// Its header block.
+    /// The raw header block.
     pub headers: &'a [u8],
-    /// Its payload.
+    /// The message body.
     pub payload: &'a [u8],
 }
 
-/// Takes a message, and says whether more are wanted.
-type Take<'a> = dyn FnMut(&StreamMessage<'_>) -> bool + 'a;
+/// A callback that receives each message, and returns whether to continue.
+type OnMessage<'a> = dyn FnMut(&StreamMessage<'_>) -> bool + 'a;
 
 /// What to do after a delivery.
-enum Then {
+enum NextStep {
     Continue,
     Request,
     Stop,
 }
 
-/// Gives `take` the first messages of a range that are stored under the subjects of `filter`, without omitting one.
+/// Passes the messages in `range` that match `filter` to `on_message`, in order and without skipping any.
 ///
 /// # Errors
 ///
-/// Any fault of a request. Also without one, it may end before the range does.
+/// A request failed. The read may also stop before the end of the range without an error.
 pub async fn read_in_bulk(
     client: &Client,
     nats: &NatsOptions,
     (stream, filter): (&str, &str),
     range: RangeInclusive<u64>,
-    take: &mut Take<'_>,
+    on_message: &mut OnMessage<'_>,
 ) -> Result<(), Fault> {
-    let (api, filters) = (Api::on_client(client, nats, SILENCE), [filter.to_owned()]);
+    let (api, filters) = (JetStreamApi::on_client(client, nats, RESPONSE_TIMEOUT), [filter.to_owned()]);
     let config = Selection { stream, filters: &filters, from: *range.start(), part: Part::Whole }.consumer();
     let created = api.create_consumer(stream, &config).await;
-    let (consumer, most) = created.map_err(|error| error.fault("read the stream", stream))?;
+    let (consumer, max_batch) = created.map_err(|error| error.fault("read the stream", stream))?;
     let subject = format!("{}.CONSUMER.MSG.NEXT.{stream}.{consumer}", nats.js_prefix());
-    let result = pull(nats, (&subject, &client.new_inbox()), most.min(BATCH), range, take).await;
+    let result = pull(nats, (&subject, &client.new_inbox()), max_batch.min(BATCH), range, on_message).await;
     // If this fails, the server removes it after a while.
     let _ = api.delete_consumer(stream, &consumer).await;
     result
@@ -80,48 +81,48 @@ async fn pull(
     (subject, inbox): (&str, &str),
     batch: u64,
     range: RangeInclusive<u64>,
-    take: &mut Take<'_>,
+    on_message: &mut OnMessage<'_>,
 ) -> Result<(), Fault> {
-    let mut link: Link = Box::pin(link::open(nats, &[])).await?;
-    link.subscribe(inbox, SILENCE).await?;
-    let bytes = BATCH_BYTES + link.max_payload;
-    let body = json!({ "batch": batch, "max_bytes": bytes, "expires": EXPIRES.as_nanos() as u64 });
+    let mut raw_connection: RawConnection = Box::pin(raw_connection::open(nats, &[])).await?;
+    raw_connection.subscribe(inbox, RESPONSE_TIMEOUT).await?;
+    let bytes = BATCH_BYTES + raw_connection.max_payload;
+    let body = json!({ "batch": batch, "max_bytes": bytes, "expires": PULL_TIMEOUT.as_nanos() as u64 });
     let body = Bytes::from(body.to_string());
-    let request = Outgoing { subject, reply: (inbox, ""), payload: Some(&body), ..Outgoing::default() };
-    link.publish(&request);
+    let request = OutgoingMessage { subject, reply: (inbox, ""), payload: Some(&body), ..OutgoingMessage::default() };
+    raw_connection.publish(&request);
     let (mut delivered, mut of_request) = (0, 0);
     loop {
-        let then = link.consume(|message: &Consumed<'_>| {
-            let Some(Receipt { position, number, pending }) = Receipt::parse(message.reply) else {
+        let then = raw_connection.consume(|message: &ConsumedMessage<'_>| {
+            let Some(DeliveryMetadata { position, number, pending }) = DeliveryMetadata::parse(message.reply) else {
                 // A status ends the request. Newer servers send one even after a complete batch.
                 return match of_request {
-                    0 if message.headers.starts_with(b"NATS/1.0 409 Batch Completed") => Then::Continue,
-                    0 => Then::Stop,
-                    _ => Then::Request,
+                    0 if message.headers.starts_with(b"NATS/1.0 409 Batch Completed") => NextStep::Continue,
+                    0 => NextStep::Stop,
+                    _ => NextStep::Request,
                 };
             };
             let sequence = position.sequence;
             (delivered, of_request) = (delivered + 1, of_request + 1);
             let stored_at = Some(Timestamp(position.stored_at));
-            let Consumed { subject, headers, payload, .. } = *message;
+            let ConsumedMessage { subject, headers, payload, .. } = *message;
             // Such a consumer does not repeat a lost message, so each delivery must have the next number.
             let is_taken = number == delivered
                 && range.contains(&sequence)
-                && take(&StreamMessage { sequence, stored_at, subject: Some(subject), headers, payload });
+                && on_message(&StreamMessage { sequence, stored_at, subject: Some(subject), headers, payload });
             match of_request {
-                _ if !is_taken || sequence == *range.end() || pending == 0 => Then::Stop,
-                _ if of_request == batch => Then::Request,
-                _ => Then::Continue,
+                _ if !is_taken || sequence == *range.end() || pending == 0 => NextStep::Stop,
+                _ if of_request == batch => NextStep::Request,
+                _ => NextStep::Continue,
             }
         });
         match then? {
-            Some(Then::Continue) => {}
-            Some(Then::Request) => {
+            Some(NextStep::Continue) => {}
+            Some(NextStep::Request) => {
                 of_request = 0;
-                link.publish(&request);
+                raw_connection.publish(&request);
             }
-            Some(Then::Stop) => return Ok(()),
-            None => match timeout(SILENCE, link.receive()).await {
+            Some(NextStep::Stop) => return Ok(()),
+            None => match timeout(RESPONSE_TIMEOUT, raw_connection.receive()).await {
                 Ok(received) => received?,
                 Err(_) => return Ok(()),
             },

@@ -1,4 +1,4 @@
-//! The durable consumers of a stream: how far each is, and on which message it is stuck.
+//! Reports the progress of a stream's durable consumers, and the message on which each is stuck, if any.
 
 use async_nats::Client;
 use serde::{Deserialize, Serialize};
@@ -7,39 +7,39 @@ use waljet_event::headers::parse_commit_time;
 use waljet_fault::Fault;
 
 use super::open_stream;
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// For how many consumers the oldest waiting message is looked up. Each takes a request.
-const MOST_LOOKUPS: usize = 100;
+const MAX_LOOKUPS: usize = 100;
 
-/// A consumer that NATS keeps. Scripts rely on the member names.
+/// The progress of a durable consumer. Scripts rely on the field names.
 #[derive(Clone, Debug, Serialize)]
 pub struct DurableConsumer {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// Its filters.
+    /// The consumer's subject filters.
     pub subjects: Vec<String>,
-    /// All its messages up to this sequence are acknowledged.
+    /// The ack floor: the consumer has acknowledged all its messages up to this sequence.
     pub position: u64,
-    /// The last sequence that it has been given.
+    /// The last sequence that was delivered to the consumer.
     pub delivered: u64,
-    /// Its messages that are not acknowledged.
+    /// The number of messages that are undelivered or unacknowledged.
     pub waiting: u64,
-    /// The age of the oldest of them.
+    /// The age of the oldest waiting message.
     pub lag_seconds: f64,
-    /// How long ago it was given a message; `None` while a client asks for more.
+    /// The time since the last delivery; `None` while a client is waiting for messages.
     pub idle_seconds: Option<f64>,
-    /// The oldest waiting message, if messages come again.
+    /// The oldest waiting message, if messages are being redelivered.
     pub stuck_on: Option<StuckMessage>,
 }
 
-/// A message that comes again and again.
+/// A message that keeps being redelivered.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct StuckMessage {
-    /// Its sequence.
+    /// The message's stream sequence.
     pub sequence: u64,
-    /// How often it came. The server shows that only if no later message was delivered.
+    /// How often the message was delivered. This is known only if no later message was delivered.
     pub deliveries: Option<u64>,
 }
 
@@ -50,8 +50,8 @@ pub(crate) struct ConsumerInfo<C = ConsumerConfig> {
     name: String,
     created: String,
     pub(crate) config: C,
-    delivered: Place,
-    ack_floor: Place,
+    delivered: SequenceInfo,
+    ack_floor: SequenceInfo,
     /// Messages that it has not been given yet.
     num_pending: u64,
     /// Messages that it has not acknowledged.
@@ -72,13 +72,13 @@ pub(crate) struct ConsumerConfig {
     pub(crate) ack_policy: String,
     /// In nanoseconds.
     pub(crate) ack_wait: i64,
-    /// How many messages it may have without having acknowledged them; less than 1 for any number.
+    /// The maximum number of unacknowledged messages; less than 1 means unlimited.
     pub(crate) max_ack_pending: i64,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Place {
+struct SequenceInfo {
     consumer_seq: u64,
     stream_seq: u64,
     last_active: Option<String>,
@@ -91,10 +91,10 @@ pub async fn durable_consumers(
     stream: &str,
     now: Timestamp,
 ) -> Result<Vec<DurableConsumer>, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let listed =
         api.consumers::<ConsumerInfo>(stream).await.map_err(|error| error.fault("list the consumers", stream))?;
-    // They get nothing from an archive.
+    // Durable consumers read only from NATS, so the archive is irrelevant here.
     let times = open_stream(client, nats, (stream, ">"), None, 0).await?;
     let age = |time: Timestamp| (now.0 - time.0).max(0) as f64 / 1e6;
     let (mut consumers, mut lookups) = (Vec::new(), 0);
@@ -103,7 +103,7 @@ pub async fn durable_consumers(
         let position = info.position();
         let mut next = Vec::new();
         lookups += usize::from(waiting > 0);
-        if waiting > 0 && lookups <= MOST_LOOKUPS {
+        if waiting > 0 && lookups <= MAX_LOOKUPS {
             for subject in &subjects {
                 next.extend(times.next(subject, position + 1).await?);
             }
@@ -150,7 +150,7 @@ impl<C> ConsumerInfo<C> {
 }
 
 impl ConsumerInfo {
-    /// Returns when it was created and its name, if it may have asked for messages before a sequence.
+    /// Returns the consumer's creation time and name, if its start position may be before `sequence`.
     pub(crate) fn asking_before(self, sequence: u64) -> Option<(Timestamp, String)> {
         let has_asked = match &*self.config.deliver_policy {
             "new" | "last" => false,

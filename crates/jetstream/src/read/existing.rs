@@ -4,15 +4,15 @@ use futures_util::future::BoxFuture;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
-use crate::connect::api::Api;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::api::JetStreamApi;
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::options::NatsOptions;
 use crate::publish::fast;
 
 /// A stream to which events can be published.
 #[derive(Clone, Debug, Default)]
 pub struct ExistingStream {
-    /// Its name.
+    /// The stream's name.
     pub name: String,
     /// The filters of the subjects that it stores.
     pub subjects: Vec<String>,
@@ -31,8 +31,8 @@ pub struct ExistingStream {
 /// Returns the streams, without buckets and mirrors, and without those that the user may not read.
 pub fn existing_streams(nats: &NatsOptions) -> BoxFuture<'_, Result<Vec<ExistingStream>, Fault>> {
     Box::pin(async move {
-        let connection = Connection::open(nats, &[], Reconnect::Once).await?;
-        let api = Api::new(&connection, nats, nats.connect_timeout);
+        let connection = ApiConnection::open(nats, &[], Reconnect::Once).await?;
+        let api = JetStreamApi::new(&connection, nats, nats.connect_timeout);
         let (mut streams, mut refusal) = (Vec::new(), None);
         for name in api.streams().await.map_err(|error| error.fault("look for streams", ">"))? {
             match api.state(&name).await {

@@ -1,4 +1,4 @@
-//! What the settings of a stream do to its messages, for a comparison with the outbox.
+//! Reads a stream's retention settings, so that a comparison with the outbox can tell expired events from missing ones.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use async_nats::Client;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
 /// A full stream is below `max_bytes` by up to the size of the message that it removed last.
@@ -15,11 +15,11 @@ const LARGE_MESSAGE: u64 = 8 << 20;
 /// Which messages a stream may have removed or changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Expiry {
-    /// Messages that are older than this.
+    /// Messages older than this may have expired.
     pub max_age: Option<Duration>,
-    /// Events that were committed up to this time, because of the stream's size.
+    /// Events committed up to this time may have been removed by a size limit.
     pub up_to: Option<Timestamp>,
-    /// The messages of a subject before this number of newer ones.
+    /// Only this many of the newest messages of each subject are kept.
     pub per_subject: Option<u64>,
     /// Whether it removes consumed messages.
     pub is_queue: bool,
@@ -29,25 +29,25 @@ pub struct Expiry {
 
 /// Returns for how long a stream drops a message whose id it has already stored.
 pub async fn duplicate_window(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Duration, Fault> {
-    let info = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT).state(stream).await?;
+    let info = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT).state(stream).await?;
     Ok(Duration::from_nanos(u64::try_from(info.config.duplicate_window).unwrap_or(0)))
 }
 
 /// Finds out which messages a stream may have removed or changed until now.
 pub async fn expiry(client: &Client, nats: &NatsOptions, stream: &str) -> Result<Expiry, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info @ StreamInfo { config, state, .. } = &api.state(stream).await?;
     let lost_front = state.first_seq > config.first_seq.max(1);
     let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| lost_front && *limit > 0);
     // A stream that is below its limits lost its first messages for another reason.
     let sequences = (state.last_seq + 1).saturating_sub(state.first_seq);
-    let is_full = limit(config.max_msgs).is_some_and(|most| sequences >= most)
-        || limit(config.max_bytes).is_some_and(|most| state.bytes + LARGE_MESSAGE.min(most / 2) >= most);
+    let is_full = limit(config.max_msgs).is_some_and(|max| sequences >= max)
+        || limit(config.max_bytes).is_some_and(|max| state.bytes + LARGE_MESSAGE.min(max / 2) >= max);
     let mut up_to = None;
     if is_full && config.discard != "new" {
         let first = api.next_head(stream, ">", state.first_seq).await;
         if let Some(first) = first.map_err(|error| error.fault("read the stream", stream))? {
-            // The database's clock may be ahead of the broker's.
+            // The database's clock may be ahead of the server's.
             up_to = headers::parse_commit_time(&first.time).max(first.stored_headers().commit_time);
         }
     }

@@ -13,7 +13,7 @@ use waljet_stream::reader::{Bounds, Detail, Stream};
 
 use crate::connect::stored::StoredHeaders;
 use crate::error::EVENT_NOT_FOUND;
-use crate::read::readback::DISORDER;
+use crate::read::readback::MAX_REORDERING;
 
 /// The position to search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct SeekResult {
 ///
 /// # Errors
 ///
-/// An LSN fits several histories, a position fits none, or any fault of a request.
+/// An LSN fits several histories, a position fits none, or a request failed.
 pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<SeekResult, Fault>> {
     Box::pin(async move {
         let (all, first) = (stream.bounds.sequences(), first_event(stream, stream.bounds.first).await?);
@@ -76,7 +76,7 @@ pub fn find_commit(stream: &Stream, target: SeekTarget) -> BoxFuture<'_, Result<
 ///
 /// # Errors
 ///
-/// The stream does not have it, or any fault of a request.
+/// The stream does not have it, or a request failed.
 pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> {
     // An id that was copied from a header may be an encoded word.
     let wanted: Vec<_> = pasted::spellings(&headers::decoded(id)).iter().map(|one| IdDigest::of(one)).collect();
@@ -90,10 +90,11 @@ pub async fn find_event(stream: &Stream, id: &str) -> Result<SeekResult, Fault> 
     }
     let begin = command("seek --lsn 0/0 --consumer NAME");
     Err(Fault::new(EVENT_NOT_FOUND, format!("stream {:?} has no event {id:?}", stream.name()))
-        .hint(hint!("if it has only later events, begin with the first one: {}", begin)))
+        .hint(hint!("if the event has expired, start at the oldest event in the stream: {}", begin)))
 }
 
-/// Of each history, the first event, the last one and those around the bound are enough to locate it.
+/// Finds the first event at or after `bound`. The stream may hold events of several histories (database clusters or
+/// timelines). From each, the locator needs only the first event, the last one, and those around `bound`.
 async fn locate(stream: &Stream, bound: Bound, mut next: Option<Sample>) -> Result<SeekResult, Fault> {
     let (mut locator, mut results, mut is_beyond_stream) = (Locator::new(bound), Vec::new(), true);
     while let Some(first) = next {
@@ -134,7 +135,8 @@ async fn last_of(stream: &Stream, first: Sample) -> Result<Sample, Fault> {
     Ok(last)
 }
 
-/// Finds the first event of a range that is not before the searched position. `observe` gets the events around it.
+/// Finds, by binary search, the first event in `range` for which `is_before` is false. `observe` receives the events
+/// around it.
 async fn search(
     stream: &Stream,
     range: Range<u64>,
@@ -152,9 +154,9 @@ async fn search(
                 found = SeekResult { sequence, position: Some(position), commit_time: Some(commit_time), ..found };
             }
         }
-        sequence < found.sequence + DISORDER as u64
+        sequence < found.sequence + MAX_REORDERING as u64
     };
-    read(stream, low.saturating_sub(DISORDER as u64).max(range.start)..range.end, &mut take).await?;
+    read(stream, low.saturating_sub(MAX_REORDERING as u64).max(range.start)..range.end, &mut take).await?;
     Ok(found)
 }
 
@@ -174,7 +176,8 @@ async fn read(
     Ok(None)
 }
 
-/// Describes a message if it is in the order of the commits. Copies and former dead letters are not.
+/// Returns the position and commit time of a message that is stored in commit order. Replay copies and retried dead
+/// letters are not.
 fn sample(message: &Message) -> Option<Sample> {
     let StoredHeaders { sequence, position, commit_time, .. } = described(message);
     Some(Sample {

@@ -1,4 +1,7 @@
-//! Reads which events past a position are in the stream, by event id.
+//! The read-back: before the sink resumes publishing at a WAL position, it reads the ids of the later events that the
+//! stream already has. The relay skips those events, so deduplication does not depend on JetStream's duplicate window.
+//!
+//! An exponential search backwards from the tail, followed by a binary search, finds where to start reading:
 //!
 //! ```text
 //!   first_seq …… probe ………… probe …… probe … tail        positions increase along the stream,
@@ -6,9 +9,9 @@
 //!                  └─ headers of all messages from here to the tail ─► ids
 //! ```
 //!
-//! In lanes mode, only the events of one key are in order, so that up to a full window of later events may be before an
-//! event. So the read range begins a full window of the relay's events earlier, however many messages of other
-//! publishers are between them.
+//! In `lanes` mode, only the events of each key are in order, so up to a full window of later events may be stored
+//! before an event. The read therefore starts one full window of the relay's events earlier, no matter how many
+//! messages from other publishers are among them.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
@@ -21,37 +24,37 @@ use waljet_pipeline::dead_letter::LetterSearch;
 use waljet_pipeline::{IdDigest, Missing, ReadBack, StoredEvent, StoredIds};
 use waljet_stream::Message;
 
-use crate::connect::api::{Api, StreamInfo, nanos};
+use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::stored;
 use crate::options::StreamOptions;
 use crate::options::{MAX_WINDOW, Matching};
-use crate::read::scan::Scan;
+use crate::read::scan::HeaderScan;
 use crate::read::tail::{Tail, search};
 
 /// The maximum number of ids that one read-back returns: 9 MB.
-const MOST: usize = 1 << 18;
+const MAX_IDS: usize = 1 << 18;
 
 /// The maximum number of later events that may be stored before an event.
-pub(crate) const DISORDER: usize = MAX_WINDOW;
+pub(crate) const MAX_REORDERING: usize = MAX_WINDOW;
 
-/// What a sink knows about the stream beyond its tail.
+/// What the sink already knows about the stream, which limits a read-back.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Scope {
+pub(crate) struct ReadBackScope {
     /// The last event that the stream is known to have acknowledged.
     pub(crate) known: Option<StoredEvent>,
-    /// No message before this sequence is read: it is history that the takeover has left out.
+    /// The lowest sequence to read. Older messages predate waljet's takeover of the stream.
     pub(crate) first: u64,
     /// Whether a message without a position is an event only if it has the event's subject.
     pub(crate) compares_subjects: bool,
 }
 
-/// Reads which events at or past `from` are stored, up to the tail, and whether this is complete.
+/// Reads which events at or after `from` are stored, up to the tail, and reports whether any may have been removed.
 ///
 /// # Errors
 ///
-/// Any fault of a request. The stream must then be read back again before anything is published.
+/// A request failed. The stream must then be read back again before anything is published.
 pub(crate) async fn read_back(
-    api: &Api,
+    api: &JetStreamApi,
     stream: &str,
     space: &SubjectSpace,
     info: &StreamInfo,
@@ -59,50 +62,51 @@ pub(crate) async fn read_back(
     from: &Position,
     matching: Matching,
 ) -> Result<(StoredIds, ReadBack), Fault> {
-    read_back_within(api, (stream, space), (info, tail), (from, matching), Scope::default()).await
+    read_back_within(api, (stream, space), (info, tail), (from, matching), ReadBackScope::default()).await
 }
 
-/// Like [`read_back`], with what a sink knows.
+/// Like [`read_back`], restricted by what the sink already knows about the stream.
 pub(crate) async fn read_back_within(
-    api: &Api,
+    api: &JetStreamApi,
     (stream, space): (&str, &SubjectSpace),
     (info, tail): (&StreamInfo, &Tail),
     (from, matching): (&Position, Matching),
-    scope: Scope,
+    scope: ReadBackScope,
 ) -> Result<(StoredIds, ReadBack), Fault> {
     let began = Instant::now();
-    let mut scan = Scan::new(api, stream, space, info);
-    let empty = || Collected { matching, ..Collected::new(*from) };
+    let mut scan = HeaderScan::new(api, stream, space, info);
+    let empty = || IdCollector { matching, ..IdCollector::new(*from) };
     let first = info.state.first_seq.max(scope.first).max(1);
     let (mut collected, mut start) = (empty(), (tail.sequence + 1).max(first));
-    // Positions of another history cannot be compared. In that case, the pipeline checks the tail first.
+    // Positions from another cluster or timeline are not comparable. In that case, the pipeline checks the tail first.
     if tail.position.is_some_and(|position| from.at_or_before(&position)) {
-        // A message of another publisher shows no direction. If it leads to a start that is too late, that is
-        // corrected below. A catch-up usually needs all events, so it prefers an early start.
+        // A message from another publisher has no position to guide the search. If that makes the search end too late,
+        // the loop below corrects it. A catch-up usually needs all events, so it prefers an early start.
         let by_position = matching == Matching::Position;
         let before =
             |message: &stored::StoredHeaders| message.position.map_or(by_position, |found| !from.at_or_before(&found));
-        let (low, mut reach) = (scan.in_front(first..=tail.sequence.max(first), before).await?, DISORDER as u64);
+        let (low, mut reach) =
+            (scan.find_lower_bound(first..=tail.sequence.max(first), before).await?, MAX_REORDERING as u64);
         loop {
             start = low.saturating_sub(reach).max(first);
-            collected.read(&mut scan, start..=tail.marked, scope).await?;
-            // So many messages of others before the relay's first one are the history from before a takeover.
+            collected.collect_range(&mut scan, start..=tail.marked, scope).await?;
+            // A long run of foreign messages before the relay's first one predates waljet's takeover of the stream.
             let is_in_history = by_position
                 && collected.leading_foreign >= search::LIMIT
                 && scope.known.is_none_or(|known| start < known.sequence);
-            if start == first || collected.earlier >= DISORDER || is_in_history {
+            if start == first || collected.earlier >= MAX_REORDERING || is_in_history {
                 break;
             }
             (collected, reach) = (empty(), reach.saturating_mul(4));
         }
     } else if let Some(history) = &tail.history {
         let digest = |(id, with_subject): &_| (if scope.compares_subjects { *with_subject } else { *id }, false);
-        collected.unplaced.extend(history.ids.iter().map(digest));
+        collected.without_position.extend(history.ids.iter().map(digest));
     } else {
         collected.before = tail.position.map(|_| tail.sequence);
         // A message with an id and an unreadable position may be an event of another version of the relay.
         if tail.marked > tail.sequence {
-            collected.read(&mut scan, start..=tail.marked, scope).await?;
+            collected.collect_range(&mut scan, start..=tail.marked, scope).await?;
         }
     }
     let missing = collected.missing(api, stream, info).await?;
@@ -110,7 +114,7 @@ pub(crate) async fn read_back_within(
         Some(Missing::Everything | Missing::Before(_)) => complete_since(api, stream, info).await?,
         _ => None,
     };
-    let stored = if collected.is_full() { collected.part() } else { collected.whole() };
+    let stored = if collected.is_full() { collected.into_partial() } else { collected.into_complete() };
     let read_back = ReadBack {
         messages: tail.messages_read + scan.messages(),
         found: stored.ids.len() as u64,
@@ -126,7 +130,7 @@ pub(crate) async fn read_back_within(
 }
 
 /// Returns when the stream stored its first message, if it has removed no later one.
-async fn complete_since(api: &Api, stream: &str, info: &StreamInfo) -> Result<Option<Timestamp>, Fault> {
+async fn complete_since(api: &JetStreamApi, stream: &str, info: &StreamInfo) -> Result<Option<Timestamp>, Fault> {
     if info.state.messages == 0 || info.state.num_deleted > 0 {
         return Ok(None);
     }
@@ -138,59 +142,59 @@ async fn complete_since(api: &Api, stream: &str, info: &StreamInfo) -> Result<Op
 ///
 /// # Errors
 ///
-/// Any fault of a request. The stream must then be read back again before anything is published.
+/// A request failed. The stream must then be read back again before anything is published.
 pub(crate) async fn read_copies(
-    api: &Api,
+    api: &JetStreamApi,
     stream: &str,
     space: &SubjectSpace,
     info: &StreamInfo,
-    behind: u64,
+    after: u64,
 ) -> Result<(StoredIds, ReadBack), Fault> {
     let began = Instant::now();
-    let mut scan = Scan::new(api, stream, space, info);
+    let mut scan = HeaderScan::new(api, stream, space, info);
     let mut ids = HashSet::new();
-    let mut take = |message: &stored::StoredHeaders| {
+    let mut on_message = |message: &stored::StoredHeaders| {
         ids.extend(message.copy);
         ControlFlow::Continue(())
     };
-    scan.read_from(behind + 1, &mut take).await?;
+    scan.read_from(after + 1, &mut on_message).await?;
     let (messages, found) = (scan.messages(), ids.len() as u64);
     let read_back = ReadBack { messages, found, took: began.elapsed(), ..ReadBack::default() };
     Ok((StoredIds { ids, ..StoredIds::default() }, read_back))
 }
 
 /// Returns which of these ids are in messages after a sequence, with or without a position, each with its sequence.
-pub(crate) async fn find_behind(
-    api: &Api,
+pub(crate) async fn find_after(
+    api: &JetStreamApi,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     wanted: &HashSet<IdDigest>,
     sequence: u64,
 ) -> Result<HashMap<IdDigest, u64>, Fault> {
     let info = api.state(stream).await?;
     let mut ids = HashMap::new();
-    let mut take = |message: &stored::StoredHeaders| {
+    let mut on_message = |message: &stored::StoredHeaders| {
         ids.extend(message.id.filter(|id| wanted.contains(id)).map(|id| (id, message.sequence)));
         if ids.len() == wanted.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
-    Scan::new(api, stream, space, &info).read_from(sequence + 1, &mut take).await?;
+    HeaderScan::new(api, stream, space, &info).read_from(sequence + 1, &mut on_message).await?;
     Ok(ids)
 }
 
-/// Returns the position of the newest event with each of these ids, among the last [`MOST`] messages.
+/// Returns the position of the newest event with each of these ids, among the last [`MAX_IDS`] messages.
 pub(crate) async fn find_recent(
-    api: &Api,
+    api: &JetStreamApi,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     wanted: &HashSet<IdDigest>,
 ) -> Result<HashMap<IdDigest, Position>, Fault> {
     let info = api.state(stream).await?;
-    let (mut scan, mut found) = (Scan::new(api, stream, space, &info), HashMap::new());
+    let (mut scan, mut found) = (HeaderScan::new(api, stream, space, &info), HashMap::new());
     // The events are usually near the end, so the search begins with a short range.
-    for messages in [MOST / 256, MOST / 16, MOST] {
-        let mut take = |message: &stored::StoredHeaders| {
+    for messages in [MAX_IDS / 256, MAX_IDS / 16, MAX_IDS] {
+        let mut on_message = |message: &stored::StoredHeaders| {
             found.extend(message.id.filter(|id| wanted.contains(id)).zip(message.position));
             ControlFlow::Continue(())
         };
-        scan.read_from(info.state.last_seq.saturating_sub(messages as u64) + 1, &mut take).await?;
+        scan.read_from(info.state.last_seq.saturating_sub(messages as u64) + 1, &mut on_message).await?;
         if found.len() == wanted.len() {
             break;
         }
@@ -200,64 +204,66 @@ pub(crate) async fn find_recent(
 
 /// Returns the numbers of those dead letters that the stream has, each with its sequence.
 pub(crate) async fn find_dead_letters(
-    api: &Api,
+    api: &JetStreamApi,
     StreamOptions { stream, subject_space: space, .. }: &StreamOptions,
     search: &LetterSearch,
 ) -> Result<Vec<(u64, u64)>, Fault> {
     let info = api.state(stream).await?;
     let (first, last, mut found) = (info.state.first_seq.max(1), info.state.last_seq, Vec::new());
     let Some(oldest) = search.oldest().filter(|_| first <= last) else { return Ok(found) };
-    let mut scan = Scan::new(api, stream, space, &info);
+    let mut scan = HeaderScan::new(api, stream, space, &info);
     // A dead letter is published after the events that were committed before it.
     let before =
         |message: &stored::StoredHeaders| message.position.is_some_and(|position| position.commit_lsn < oldest);
-    let start = scan.in_front(first..=last, before).await?.saturating_sub(DISORDER as u64).clamp(first, last);
-    let mut take = |message: &stored::StoredHeaders| {
-        let place = message.position.or(message.late).zip(message.commit_time);
-        let number = place.and_then(|(position, at)| search.number_of(message.id, position, at));
+    let start =
+        scan.find_lower_bound(first..=last, before).await?.saturating_sub(MAX_REORDERING as u64).clamp(first, last);
+    let mut on_message = |message: &stored::StoredHeaders| {
+        let commit = message.position.or(message.late).zip(message.commit_time);
+        let number = commit.and_then(|(position, at)| search.number_of(message.id, position, at));
         found.extend(number.map(|number| (number, message.sequence)));
         ControlFlow::Continue(())
     };
-    scan.read(start..=last, &mut take).await?;
+    scan.read(start..=last, &mut on_message).await?;
     Ok(found)
 }
 
 /// Reads the events at or past `from` under all subjects, since the relay's subjects may have changed after it stored
 /// them. Each digest includes the transaction, so only a relay whose ids collide within one transaction could match.
 pub(crate) async fn read_any_subject(
-    api: &Api,
+    api: &JetStreamApi,
     (stream, info): (&str, &StreamInfo),
     range: RangeInclusive<u64>,
     from: &Position,
 ) -> Result<Vec<(IdDigest, Position)>, Fault> {
     let mut found = Vec::new();
-    let mut take = |message: &stored::StoredHeaders| {
+    let mut on_message = |message: &stored::StoredHeaders| {
         let position = message.position.filter(|position| from.at_or_before(position));
         found.extend(message.id.zip(position).map(|(id, position)| (id.at(position.commit_lsn), position)));
-        if found.len() < MOST { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if found.len() < MAX_IDS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    Scan::of_all_subjects(api, stream, info).read(range, &mut take).await?;
+    HeaderScan::of_all_subjects(api, stream, info).read(range, &mut on_message).await?;
     Ok(found)
 }
 
-/// The ids that were read so far, and up to which position they are complete.
-pub(crate) struct Collected {
+/// Collects the ids of stored events, and tracks up to which position the collection is complete.
+pub(crate) struct IdCollector {
     pub(crate) from: Position,
     matching: Matching,
-    most: usize,
-    disorder: usize,
+    max_ids: usize,
+    max_reordering: usize,
     ids: HashSet<IdDigest>,
-    /// The last ids without a readable position: of other publishers, and (`true`) of other versions of the relay.
-    unplaced: VecDeque<(IdDigest, bool)>,
-    /// Whether some of the relay's were dropped.
-    pub(crate) forgotten: bool,
-    /// The latest positions, as many as may be out of order; the earliest one is on top.
+    /// The most recent ids without a usable position. The flag is `true` for messages from a relay, such as another
+    /// version, and `false` for other publishers.
+    without_position: VecDeque<(IdDigest, bool)>,
+    /// Whether an id from a relay was dropped from `without_position` to stay within the limit.
+    pub(crate) dropped_relay_ids: bool,
+    /// A min-heap of the highest positions read, as many as may be out of order.
     latest: BinaryHeap<Reverse<ByPosition>>,
     /// The sequence of the last event before the position where publishing resumes.
     pub(crate) before: Option<u64>,
-    /// The first event past that position.
+    /// The first event after the position where publishing resumes.
     pub(crate) first: Option<Position>,
-    /// How many events before that position were read.
+    /// How many events before the resume position were read.
     earlier: usize,
     /// How many messages of other publishers were read before the first one of a relay.
     leading_foreign: u64,
@@ -280,16 +286,16 @@ impl PartialOrd for ByPosition {
     }
 }
 
-impl Collected {
+impl IdCollector {
     pub(crate) fn new(from: Position) -> Self {
         Self {
             from,
             matching: Matching::Position,
-            most: MOST,
-            disorder: DISORDER,
+            max_ids: MAX_IDS,
+            max_reordering: MAX_REORDERING,
             ids: HashSet::new(),
-            unplaced: VecDeque::new(),
-            forgotten: false,
+            without_position: VecDeque::new(),
+            dropped_relay_ids: false,
             latest: BinaryHeap::new(),
             before: None,
             first: None,
@@ -299,33 +305,38 @@ impl Collected {
         }
     }
 
-    /// Reads a range of the stream, as far as there is space for its ids.
-    async fn read(&mut self, scan: &mut Scan<'_>, range: RangeInclusive<u64>, scope: Scope) -> Result<(), Fault> {
-        let mut take = |head| {
+    /// Collects ids from a range of the stream, until the collection is full.
+    async fn collect_range(
+        &mut self,
+        scan: &mut HeaderScan<'_>,
+        range: RangeInclusive<u64>,
+        scope: ReadBackScope,
+    ) -> Result<(), Fault> {
+        let mut on_message = |head| {
             let message = Message::from(head);
             let mut stored = stored::StoredHeaders::new(message.position.sequence, |name| message.headers.get(name));
             if stored.position.is_none() && !stored.unreadable {
                 stored.id = stored.foreign_digest(&message.subject, scope.compares_subjects);
             }
-            self.take(&stored);
+            self.add_message(&stored);
             if self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        scan.read_heads(range, &mut take).await
+        scan.read_heads(range, &mut on_message).await
     }
 
-    /// Takes one message. Events before the position where publishing resumes are ignored.
-    pub(crate) fn take(&mut self, message: &stored::StoredHeaders) {
+    /// Adds one message. Events before the position where publishing resumes are only counted.
+    pub(crate) fn add_message(&mut self, message: &stored::StoredHeaders) {
         self.has_relay_message |= message.position.is_some() || message.unreadable || message.copy.is_some();
         self.leading_foreign += u64::from(!self.has_relay_message);
         let Some(position) = message.position else {
-            // A catch-up has nothing but the stream to tell that a dead letter was published.
+            // During a catch-up, the stream is the only evidence that a dead letter was published.
             if self.matching == Matching::Id && message.late.is_some() {
                 self.ids.extend(message.id);
                 return;
             }
-            self.unplaced.extend(message.id.map(|id| (id, message.unreadable)));
-            if self.unplaced.len() > self.most {
-                self.forgotten |= self.unplaced.pop_front().is_some_and(|(_, is_of_relay)| is_of_relay);
+            self.without_position.extend(message.id.map(|id| (id, message.unreadable)));
+            if self.without_position.len() > self.max_ids {
+                self.dropped_relay_ids |= self.without_position.pop_front().is_some_and(|(_, is_of_relay)| is_of_relay);
             }
             return;
         };
@@ -342,7 +353,7 @@ impl Collected {
                 Matching::Id | Matching::Copies | Matching::AllCopies => id,
             }));
             self.latest.push(Reverse(ByPosition(position)));
-            if self.latest.len() > self.disorder {
+            if self.latest.len() > self.max_reordering {
                 self.latest.pop();
             }
         } else {
@@ -352,19 +363,21 @@ impl Collected {
 
     fn is_full(&self) -> bool {
         // If events are identified by their id, all ids are needed.
-        self.matching == Matching::Position && self.ids.len() >= self.most && self.latest.len() >= self.disorder
+        self.matching == Matching::Position
+            && self.ids.len() >= self.max_ids
+            && self.latest.len() >= self.max_reordering
     }
 
-    /// Returns the result if everything was read.
-    fn whole(mut self) -> StoredIds {
-        self.ids.extend(self.unplaced.into_iter().map(|(id, _)| id));
+    /// Returns the result after the whole range was read.
+    fn into_complete(mut self) -> StoredIds {
+        self.ids.extend(self.without_position.into_iter().map(|(id, _)| id));
         StoredIds { ids: self.ids, ..StoredIds::default() }
     }
 
-    /// Returns the result if the stream contains more. An event that was not read may be after later ones, so only the
-    /// positions before those that may be out of order are complete.
-    fn part(mut self) -> StoredIds {
-        self.ids.extend(self.unplaced.into_iter().map(|(id, _)| id));
+    /// Returns the result after reading stopped early. An unread event may be stored after later events, so the result
+    /// is complete only up to the positions that may be out of order.
+    fn into_partial(mut self) -> StoredIds {
+        self.ids.extend(self.without_position.into_iter().map(|(id, _)| id));
         let through = self.latest.peek().map(|Reverse(ByPosition(position))| *position);
         StoredIds { ids: self.ids, through, ..StoredIds::default() }
     }

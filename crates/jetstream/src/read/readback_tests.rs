@@ -11,10 +11,12 @@ use waljet_pipeline::testing::letter_search;
 use waljet_pipeline::{IdDigest, Missing};
 use waljet_testbed::{Nats, NatsOptions as ServerOptions, Pair};
 
-use super::readback::{Collected, DISORDER, find_behind, find_dead_letters, find_recent, read_back, read_copies};
-use super::removed::remains;
+use super::readback::{
+    IdCollector, MAX_REORDERING, find_after, find_dead_letters, find_recent, read_back, read_copies,
+};
+use super::removed::read_retained_range;
 use super::tail::info_and_tail;
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions, StreamOptions};
 
 const STREAM: &str = "OUTBOX";
@@ -32,15 +34,15 @@ fn placed(events: impl IntoIterator<Item = u64>) -> HashSet<IdDigest> {
     events.into_iter().map(|event| id(event).at(position(event).commit_lsn)).collect()
 }
 
-struct Server {
+struct ServerFixture {
     _nats: Nats,
     options: NatsOptions,
     client: Client,
-    api: Api,
+    api: JetStreamApi,
     stream: jetstream::stream::Stream,
 }
 
-impl Server {
+impl ServerFixture {
     async fn with(events: impl IntoIterator<Item = u64>) -> Self {
         let nats = Nats::start(ServerOptions::new(&Pair::newest().unwrap())).await.unwrap();
         let options = NatsOptions { servers: vec![nats.url()], ..NatsOptions::default() };
@@ -50,7 +52,7 @@ impl Server {
         let mut context = jetstream::new(client.clone());
         context.set_timeout(DEFAULT_CONNECT_TIMEOUT * 10);
         let stream = context.create_stream(config).await.unwrap();
-        let api = Api::on_client(&client, &options, DEFAULT_CONNECT_TIMEOUT * 10);
+        let api = JetStreamApi::on_client(&client, &options, DEFAULT_CONNECT_TIMEOUT * 10);
         let server = Self { _nats: nats, options, client, api, stream };
         server.publish(events, None).await;
         server
@@ -92,7 +94,7 @@ impl Server {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
-    let server = Server::with(1..=4).await;
+    let server = ServerFixture::with(1..=4).await;
     assert_eq!(server.read_back(3, Matching::Position).await, (placed(3..=4), None));
     assert_eq!(server.read_back(3, Matching::Id).await, ([id(3), id(4)].into(), None));
     assert_eq!(server.cost(5).await, 0);
@@ -105,14 +107,14 @@ async fn a_read_back_finds_later_events_and_dead_letters_and_no_copies() {
     let (copies, report) = read_copies(&server.api, STREAM, &SPACE.into(), &info, 6).await.unwrap();
     assert_eq!((copies.ids, report.found, report.messages), ([id(7), id(8)].into(), 2, 2));
     assert!(!report.took.is_zero());
-    let found = find_behind(&server.api, &StreamOptions::default(), &[id(1), id(3), id(0)].into(), 1).await;
+    let found = find_after(&server.api, &StreamOptions::default(), &[id(1), id(3), id(0)].into(), 1).await;
     assert_eq!(found.unwrap(), HashMap::from([(id(3), 3), (id(0), 5)]));
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_removed_message_matters_unless_an_event_before_the_position_follows_it() {
-    let server = Server::with(1..=6).await;
+    let server = ServerFixture::with(1..=6).await;
     let missing = async |from| server.read_back(from, Matching::Position).await.1;
     server.stream.delete_message(1).await.unwrap();
     assert_eq!(
@@ -123,7 +125,8 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
     assert_eq!([missing(3).await, missing(5).await, missing(7).await], [Some(Missing::Between), None, None]);
 
     let published = [(id(4), 4), (id(5), 5), (id(9), 5)].into();
-    let left = remains(&server.client, &server.options, &StreamOptions::default(), published).await.unwrap();
+    let left =
+        read_retained_range(&server.client, &server.options, &StreamOptions::default(), published).await.unwrap();
     assert_eq!((left.events, Vec::from_iter(left.lost_dead_letters)), (vec![id(5), id(6)], vec![id(9)]));
     server.stream.purge().await.unwrap();
     assert_eq!(missing(7).await, Some(Missing::Everything));
@@ -132,7 +135,7 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
     for (limit, first, expected) in
         [(0, None, None), (1, None, Some(Missing::Everything)), (1, Some(position(2)), Some(Missing::Between))]
     {
-        let (mut info, mut collected) = (StreamInfo::default(), Collected::new(position(1)));
+        let (mut info, mut collected) = (StreamInfo::default(), IdCollector::new(position(1)));
         (info.state.num_deleted, info.config.max_msgs_per_subject, collected.first) = (1 << 20, limit, first);
         assert_eq!(collected.missing(&server.api, STREAM, &info).await.unwrap(), expected);
         info.state.num_deleted = 0;
@@ -143,8 +146,8 @@ async fn a_removed_message_matters_unless_an_event_before_the_position_follows_i
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn events_far_before_the_end_are_found() {
-    let last = DISORDER as u64 + 1500;
-    let server = Server::with(1..=last).await;
+    let last = MAX_REORDERING as u64 + 1500;
+    let server = ServerFixture::with(1..=last).await;
     assert!(server.read_back(2, Matching::Position).await == (placed(2..=last), None));
     assert!(server.cost(last).await < last, "the search for a late position does not read the whole stream");
     let search = letter_search(&[2, last, last + 1].map(|event| (position(event).commit_lsn, 0, Timestamp(0))));
@@ -163,8 +166,9 @@ async fn events_far_before_the_end_are_found() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn all_events_remain_until_a_purge_and_a_dead_letter_proves_nothing_about_them() {
-    let server = Server::with(1..=2).await;
-    let left = remains(&server.client, &server.options, &StreamOptions::default(), HashMap::new()).await.unwrap();
+    let server = ServerFixture::with(1..=2).await;
+    let left =
+        read_retained_range(&server.client, &server.options, &StreamOptions::default(), HashMap::new()).await.unwrap();
     assert_eq!(left.events, [id(1), id(2)]);
     // Only a dead letter remains, so nothing shows where the removed events were.
     server.publish([0], Some(headers::DEAD_LETTER)).await;

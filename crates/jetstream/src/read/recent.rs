@@ -10,9 +10,9 @@ use serde_json::json;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::stored::is_marker;
 use crate::options::NatsOptions;
 
@@ -23,15 +23,15 @@ const MAX_BYTES: usize = 16 << 20;
 /// A message as its publisher has sent it.
 #[derive(Clone, Debug, Default)]
 pub struct RecentMessage {
-    /// Its sequence.
+    /// The message's stream sequence.
     pub sequence: u64,
     /// When the stream stored it.
     pub time: Timestamp,
-    /// Its subject.
+    /// The subject under which the message is stored.
     pub subject: String,
     /// The names and values of its headers, without any decoding.
     pub headers: Vec<(String, String)>,
-    /// Its body.
+    /// The payload.
     pub body: Vec<u8>,
 }
 
@@ -45,19 +45,19 @@ impl RecentMessage {
 
 /// A connection for sampling streams.
 #[derive(Debug)]
-pub struct StreamSampler(Api);
+pub struct StreamSampler(JetStreamApi);
 
 impl StreamSampler {
     /// Connects to NATS.
     pub fn connect(nats: &NatsOptions) -> BoxFuture<'_, Result<Self, Fault>> {
         Box::pin(async move {
-            let connection = Connection::open(nats, &[], Reconnect::Once).await?;
-            Ok(Self(Api::new(&connection, nats, nats.connect_timeout)))
+            let connection = ApiConnection::open(nats, &[], Reconnect::Once).await?;
+            Ok(Self(JetStreamApi::new(&connection, nats, nats.connect_timeout)))
         })
     }
 
-    /// Returns the messages at the last `count` sequences, the oldest first. Other publishers may fill that range, so it
-    /// adds a tenth as many that end with the last message of each filter.
+    /// Returns the messages at the last `count` sequences, oldest first. Other publishers may fill that range, so for
+    /// each filter the sample also includes `count / 10` sequences that end at the filter's last message.
     ///
     /// Returns `None` if a response could be too large for a leaf node's connection, which it would close.
     pub fn sample<'a>(
@@ -69,7 +69,7 @@ impl StreamSampler {
         Box::pin(async move {
             let (api, failed) = (&self.0, |error: ApiError| error.fault("read messages of the stream", stream));
             let info = api.state(stream).await?;
-            if api.may_end_leaf_connection(&info) {
+            if api.may_close_leaf_connection(&info) {
                 return Ok(None);
             }
             let window = |last: u64, count| (last + 1).saturating_sub(count).max(info.state.first_seq).max(1)..=last;

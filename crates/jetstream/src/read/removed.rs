@@ -17,19 +17,24 @@ use waljet_fault::Fault;
 use waljet_pipeline::recovery::Remains;
 use waljet_pipeline::{IdDigest, Missing};
 
-use crate::connect::api::{Api, StreamInfo, nanos};
+use crate::connect::api::{JetStreamApi, StreamInfo, nanos};
 use crate::connect::stored::StoredHeaders;
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
-use crate::read::readback::Collected;
-use crate::read::scan::Scan;
+use crate::read::readback::IdCollector;
+use crate::read::scan::HeaderScan;
 
-/// The server lists removed sequences in one answer, so this is the largest range that is requested.
+/// The server lists removed sequences in one response, so this is the largest range that is requested.
 const LISTED: u64 = 100_000;
 
-impl Collected {
+impl IdCollector {
     /// Returns whether an event past the position where publishing resumes may have been stored and removed.
-    pub(crate) async fn missing(&self, api: &Api, stream: &str, info: &StreamInfo) -> Result<Option<Missing>, Fault> {
-        if self.forgotten {
+    pub(crate) async fn missing(
+        &self,
+        api: &JetStreamApi,
+        stream: &str,
+        info: &StreamInfo,
+    ) -> Result<Option<Missing>, Fault> {
+        if self.dropped_relay_ids {
             return Ok(Some(Missing::Unplaced));
         }
         if self.before.is_none() && front_removed(info) {
@@ -39,7 +44,7 @@ impl Collected {
         let between = match info.state.num_deleted {
             0 => false,
             1..=LISTED => last_removed(api, stream).await? > behind,
-            // So many single messages are only removed if the stream does it by itself.
+            // Too many deletions to list. Only the stream's own retention policy removes that many individual messages.
             _ => info.removes_consumed() || info.config.max_msgs_per_subject > 0,
         };
         Ok(between.then_some(if self.before.is_none() && self.first.is_none() {
@@ -50,16 +55,17 @@ impl Collected {
     }
 }
 
-/// Returns the highest sequence that was removed behind the stream's first message, or 0.
-async fn last_removed(api: &Api, stream: &str) -> Result<u64, Fault> {
+/// Returns the highest sequence that was deleted from the middle of the stream, or 0.
+async fn last_removed(api: &JetStreamApi, stream: &str) -> Result<u64, Fault> {
     let listed = api.removed(stream).await.map_err(|error| error.fault("read which messages were removed", stream))?;
     Ok(listed.into_iter().max().unwrap_or(0))
 }
 
-/// Reads what a stream has after the last message that it removed. `published` has the ids of the dead letters that
-/// were published, with their sequences.
+/// Reads the ids of the events in the retained range, which follows the last message that the stream removed.
+/// `published` maps the ids of retried dead letters to their sequences; those missing from the range are reported as
+/// lost.
 #[allow(clippy::implicit_hasher, reason = "there is one caller")]
-pub fn remains<'a>(
+pub fn read_retained_range<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
@@ -67,7 +73,7 @@ pub fn remains<'a>(
 ) -> BoxFuture<'a, Result<Remains, Fault>> {
     Box::pin(async move {
         let StreamOptions { stream, subject_space: space, .. } = options;
-        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let info = api.state(stream).await?;
         let removed = match info.state.num_deleted {
             0 => 0,
@@ -77,28 +83,28 @@ pub fn remains<'a>(
         let first = info.state.first_seq.max(removed + 1);
         published.retain(|_, sequence| *sequence >= first);
         let mut events = Vec::new();
-        let mut take = |message: &StoredHeaders| {
+        let mut on_message = |message: &StoredHeaders| {
             if let Some(id) = message.id {
                 published.remove(&id);
                 events.extend(message.position.map(|_| id));
             }
             ControlFlow::Continue(())
         };
-        Scan::new(&api, stream, space, &info).read_from(first, &mut take).await?;
+        HeaderScan::new(&api, stream, space, &info).read_from(first, &mut on_message).await?;
         Ok(Remains { events, lost_dead_letters: published.into_keys().collect() })
     })
 }
 
-/// The server that remembers the message ids of a stream.
+/// Tracks for how long the stream's server has been deduplicating without a restart.
 ///
-/// After a restart, it no longer knows the ids of removed messages, and the time of its restart is unknown. So it
-/// certainly knows only the ids of messages that were stored since the relay first connected to it.
+/// A restart makes the server forget the ids of removed messages, and the relay cannot tell when it last restarted. So
+/// deduplication is guaranteed only for messages stored since the relay first connected to that server process.
 #[derive(Debug, Default)]
-pub(crate) struct Memory(Option<(String, Instant)>);
+pub(crate) struct DedupTracker(Option<(String, Instant)>);
 
-impl Memory {
-    /// Returns for how long the ids of removed messages are certainly remembered; `server` is the connected one.
-    pub(crate) fn reaches(&mut self, server: &ServerInfo, info: &StreamInfo, now: Instant) -> Duration {
+impl DedupTracker {
+    /// Returns how far back deduplication is guaranteed to cover removed messages. `server` is the connected server.
+    pub(crate) fn guaranteed_window(&mut self, server: &ServerInfo, info: &StreamInfo, now: Instant) -> Duration {
         let leader = info.cluster.as_ref().and_then(|cluster| cluster.leader.as_ref());
         // It is unknown whether another server was restarted.
         if leader.is_some_and(|leader| *leader != server.server_name) {
@@ -123,13 +129,13 @@ pub(crate) fn front_removed(info: &StreamInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connect::api::{ClusterInfo, StreamConfig, StreamState};
+    use crate::connect::api::{ClusterInfo, StreamConfig, StreamCounters};
 
     fn removed(begin: u64, first_seq: u64, last_seq: u64) -> bool {
         let messages = (last_seq + 1).saturating_sub(first_seq.max(1));
         front_removed(&StreamInfo {
             config: StreamConfig { first_seq: begin, ..StreamConfig::default() },
-            state: StreamState { messages, first_seq, last_seq, ..StreamState::default() },
+            state: StreamCounters { messages, first_seq, last_seq, ..StreamCounters::default() },
             ..StreamInfo::default()
         })
     }
@@ -153,15 +159,15 @@ mod tests {
         let server = |id: &str| ServerInfo { server_id: id.into(), server_name: "a".into(), ..ServerInfo::default() };
         let config = StreamConfig { duplicate_window: 10_000_000_000, ..StreamConfig::default() };
         let info = StreamInfo { config, ..StreamInfo::default() };
-        let mut memory = Memory::default();
-        assert_eq!(memory.reaches(&server("1"), &info, now), Duration::ZERO);
-        assert_eq!(memory.reaches(&server("1"), &info, now + second), second);
-        assert_eq!(memory.reaches(&server("1"), &info, now + second * 20), second * 10);
+        let mut dedup = DedupTracker::default();
+        assert_eq!(dedup.guaranteed_window(&server("1"), &info, now), Duration::ZERO);
+        assert_eq!(dedup.guaranteed_window(&server("1"), &info, now + second), second);
+        assert_eq!(dedup.guaranteed_window(&server("1"), &info, now + second * 20), second * 10);
         // It was restarted.
-        assert_eq!(memory.reaches(&server("2"), &info, now + second * 30), Duration::ZERO);
-        assert_eq!(memory.reaches(&server("2"), &info, now + second * 31), second);
+        assert_eq!(dedup.guaranteed_window(&server("2"), &info, now + second * 30), Duration::ZERO);
+        assert_eq!(dedup.guaranteed_window(&server("2"), &info, now + second * 31), second);
         let elsewhere =
             StreamInfo { cluster: Some(ClusterInfo { leader: Some("b".into()), ..ClusterInfo::default() }), ..info };
-        assert_eq!(memory.reaches(&server("2"), &elsewhere, now + second * 32), Duration::ZERO);
+        assert_eq!(dedup.guaranteed_window(&server("2"), &elsewhere, now + second * 32), Duration::ZERO);
     }
 }

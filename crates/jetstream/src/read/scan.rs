@@ -1,8 +1,9 @@
 //! Reads the headers of a range of the stream, in order.
 //!
-//! Usually, an ordered consumer without acknowledgements reads them, headers only. This is not possible if the stream
-//! removes consumed messages, because it refuses such a consumer or would wait for it; nor if the maximum of consumers
-//! is reached, or this kind is not allowed. Then each message is requested from the leader.
+//! The headers normally come from a headers-only consumer without acknowledgements. That is impossible on a stream that
+//! removes consumed messages, which would reject the consumer or retain messages for it. It also fails if the consumer
+//! limit is reached, or such consumers are not allowed. In those cases, each message is requested from the stream's
+//! leader.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -10,9 +11,9 @@ use futures_util::future::{BoxFuture, try_join_all};
 use tokio::time::{Duration, Instant};
 use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
-use waljet_stream::{Cursor, Message, Part, Selection, places};
+use waljet_stream::{Cursor, Message, Part, Selection, stored_subjects};
 
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::{MessageHead, StoredHeaders};
 
@@ -30,22 +31,22 @@ const AT_ONCE: u64 = 64;
 const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
 
 /// How often the progress of a long read is logged.
-const PROGRESS: Duration = Duration::from_secs(3);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Takes a message, and says whether more are needed.
-type Take<'a> = dyn FnMut(&StoredHeaders) -> ControlFlow<()> + Send + 'a;
-/// The same with all of its headers.
-type TakeHead<'a> = dyn FnMut(Head) -> ControlFlow<()> + Send + 'a;
+/// A callback that receives the parsed event headers of each message, and decides whether to continue.
+type OnMessage<'a> = dyn FnMut(&StoredHeaders) -> ControlFlow<()> + Send + 'a;
+/// A callback that receives all headers of each message, and decides whether to continue.
+type OnHeaders<'a> = dyn FnMut(ScannedMessage) -> ControlFlow<()> + Send + 'a;
 
 /// A message without its payload, in the form in which it has arrived.
-pub(crate) enum Head {
+pub(crate) enum ScannedMessage {
     /// From the stream's leader.
     Requested(MessageHead),
     /// From a consumer.
     Delivered(Message),
 }
 
-impl Head {
+impl ScannedMessage {
     fn stored_headers(&self) -> StoredHeaders {
         match self {
             Self::Requested(head) => head.stored_headers(),
@@ -54,19 +55,19 @@ impl Head {
     }
 }
 
-impl From<Head> for Message {
-    fn from(head: Head) -> Self {
+impl From<ScannedMessage> for Message {
+    fn from(head: ScannedMessage) -> Self {
         match head {
-            Head::Requested(head) => head.into(),
-            Head::Delivered(message) => message,
+            ScannedMessage::Requested(head) => head.into(),
+            ScannedMessage::Delivered(message) => message,
         }
     }
 }
 
 /// A reader of one stream, which counts its messages.
 #[derive(Debug)]
-pub(crate) struct Scan<'a> {
-    api: &'a Api,
+pub(crate) struct HeaderScan<'a> {
+    api: &'a JetStreamApi,
     stream: &'a str,
     /// The stream as it was when the reader was made.
     info: &'a StreamInfo,
@@ -75,14 +76,14 @@ pub(crate) struct Scan<'a> {
     at_once: u64,
     messages: u64,
     last_logged: Instant,
-    /// Whether the server has refused a consumer, so that each message is requested from the leader.
+    /// Whether the server has rejected a consumer, so that each message is requested from the leader.
     pub(crate) is_consumer_refused: bool,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> HeaderScan<'a> {
     /// Creates a reader for the messages of `stream` below `space`.
-    pub(crate) fn new(api: &'a Api, stream: &'a str, space: &SubjectSpace, info: &'a StreamInfo) -> Self {
-        let filters = places(space, info.config.subject_transform.as_ref());
+    pub(crate) fn new(api: &'a JetStreamApi, stream: &'a str, space: &SubjectSpace, info: &'a StreamInfo) -> Self {
+        let filters = stored_subjects(space, info.config.subject_transform.as_ref());
         let size = info.state.bytes / info.state.messages.max(1);
         let at_once = (BYTES_AT_ONCE / size.max(1)).clamp(1, AT_ONCE);
         Self {
@@ -98,7 +99,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Creates a reader for all messages of `stream`.
-    pub(crate) fn of_all_subjects(api: &'a Api, stream: &'a str, info: &'a StreamInfo) -> Self {
+    pub(crate) fn of_all_subjects(api: &'a JetStreamApi, stream: &'a str, info: &'a StreamInfo) -> Self {
         Self { filters: vec![">".to_owned()], ..Self::new(api, stream, &">".into(), info) }
     }
 
@@ -122,15 +123,16 @@ impl<'a> Scan<'a> {
         Ok(found.into_iter().min_by_key(|message| message.seq))
     }
 
-    /// Returns a sequence before which all messages are `before` a position. The messages must be approximately in
-    /// order; the result may be too early by one step of 1,024, and by the number of messages that are out of order.
-    pub(crate) async fn in_front(
+    /// Returns a sequence below which `before` holds for all messages, using an exponential search from the end and
+    /// then a binary search. The messages must be approximately in order. The result may be too early by up to 1,024
+    /// sequences, plus the number of messages that are out of order.
+    pub(crate) async fn find_lower_bound(
         &mut self,
         range: RangeInclusive<u64>,
         before: impl Fn(&StoredHeaders) -> bool,
     ) -> Result<u64, Fault> {
-        // The first message of a relay there shows the direction. One without a position counts as past the searched
-        // position.
+        // Each probe tests the first message at or after a sequence. If there is none, the probe counts as past the
+        // searched position.
         let mut is_before =
             async |sequence| Ok::<_, Fault>(self.next(sequence).await?.is_some_and(|next| before(&next)));
         let (mut low, last) = range.into_inner();
@@ -151,33 +153,33 @@ impl<'a> Scan<'a> {
         Ok(low)
     }
 
-    /// Reads a range until `take` needs no more.
+    /// Reads a range until `on_message` needs no more.
     ///
     /// # Errors
     ///
-    /// Any fault of a request. The messages that were read so far are then not enough for a decision.
+    /// A request failed. The messages that were read so far are then not enough for a decision.
     pub(crate) fn read<'s>(
         &'s mut self,
         range: RangeInclusive<u64>,
-        take: &'s mut Take<'s>,
+        on_message: &'s mut OnMessage<'s>,
     ) -> BoxFuture<'s, Result<(), Fault>> {
-        Box::pin(async move { self.read_heads(range, &mut |head| take(&head.stored_headers())).await })
+        Box::pin(async move { self.read_heads(range, &mut |head| on_message(&head.stored_headers())).await })
     }
 
     /// Like [`read`](Self::read), for all messages from a sequence on.
-    pub(crate) async fn read_from(&mut self, sequence: u64, take: &mut Take<'_>) -> Result<(), Fault> {
+    pub(crate) async fn read_from(&mut self, sequence: u64, on_message: &mut OnMessage<'_>) -> Result<(), Fault> {
         let range = sequence.max(self.info.state.first_seq)..=self.info.state.last_seq;
-        if range.is_empty() { Ok(()) } else { self.read(range, take).await }
+        if range.is_empty() { Ok(()) } else { self.read(range, on_message).await }
     }
 
     /// Like [`read`](Self::read), with all headers of each message.
     pub(crate) async fn read_heads(
         &mut self,
         range: RangeInclusive<u64>,
-        take: &mut TakeHead<'_>,
+        on_message: &mut OnHeaders<'_>,
     ) -> Result<(), Fault> {
         if self.info.removes_consumed() || self.is_consumer_refused {
-            return self.read_singly(range, take).await;
+            return self.read_singly(range, on_message).await;
         }
         let (mut from, end) = range.into_inner();
         let (mut singly, mut requests) = (1, None);
@@ -186,34 +188,34 @@ impl<'a> Scan<'a> {
         while from <= end {
             let Some(first) = self.next_head(from).await?.filter(|first| first.seq <= end) else { break };
             from = first.seq + 1;
-            if take(Head::Requested(first)).is_break() || from > end {
+            if on_message(ScannedMessage::Requested(first)).is_break() || from > end {
                 break;
             }
             let requests = match &requests {
                 Some(requests) => requests,
-                None => &*requests.insert(self.api.requests_apart().await),
+                None => &*requests.insert(self.api.requests_on_new_connection().await),
             };
             let selection = Selection { stream: self.stream, filters: &self.filters, from, part: Part::Headers };
             let opened = Box::pin(Cursor::open(requests, selection, BATCH.min(end + 1 - from))).await;
             let Ok(mut cursor) = opened else {
                 tracing::debug!(stream = self.stream, "no consumer to read the stream back: asking for each message");
                 self.is_consumer_refused = true;
-                return self.read_singly(from..=end, take).await;
+                return self.read_singly(from..=end, on_message).await;
             };
             let before = from;
-            let is_done = Box::pin(self.pull(&mut cursor, &mut from, end, take)).await.is_break();
+            let is_done = Box::pin(self.pull(&mut cursor, &mut from, end, on_message)).await.is_break();
             Box::pin(cursor.close()).await;
             if is_done {
                 break;
             }
-            // The more often a consumer brings nothing, the more is read without one.
+            // Back off: each consumer that delivers nothing doubles the number of messages that are read without one.
             singly = if from > before { 1 } else { (singly * 2).min(BATCH) };
             if singly > 2 {
                 let (to, mut is_done) = (end.min(from + singly), false);
                 let mut note = |head| {
-                    let flow = take(head);
-                    is_done = flow.is_break();
-                    flow
+                    let result = on_message(head);
+                    is_done = result.is_break();
+                    result
                 };
                 self.read_singly(from..=to, &mut note).await?;
                 from = if is_done { end } else { to } + 1;
@@ -222,13 +224,13 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    async fn read_singly(&mut self, range: RangeInclusive<u64>, take: &mut TakeHead<'_>) -> Result<(), Fault> {
+    async fn read_singly(&mut self, range: RangeInclusive<u64>, on_message: &mut OnHeaders<'_>) -> Result<(), Fault> {
         let (mut sequence, end) = range.into_inner();
         let mut at_once = 1;
         while let Some(message) = self.next_head(sequence).await?.filter(|message| message.seq <= end) {
             self.log_progress(message.seq, end);
             let after = message.seq + 1;
-            if take(Head::Requested(message)).is_break() {
+            if on_message(ScannedMessage::Requested(message)).is_break() {
                 return Ok(());
             }
             // More messages may follow directly, so several are requested at once as long as all exist.
@@ -239,7 +241,7 @@ impl<'a> Scan<'a> {
             at_once = if found.iter().all(Option::is_some) { (at_once * 2).min(self.at_once) } else { 1 };
             for message in found.into_iter().flatten() {
                 self.messages += 1;
-                if take(Head::Requested(message)).is_break() {
+                if on_message(ScannedMessage::Requested(message)).is_break() {
                     return Ok(());
                 }
             }
@@ -247,13 +249,13 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Reads as far as the consumer gets. Breaks if nothing more is needed.
+    /// Reads until the consumer has nothing more to deliver. Breaks if no more messages are needed.
     async fn pull(
         &mut self,
         cursor: &mut Cursor,
         from: &mut u64,
         end: u64,
-        take: &mut TakeHead<'_>,
+        on_message: &mut OnHeaders<'_>,
     ) -> ControlFlow<()> {
         while cursor.pending() > 0
             && let Ok(Some(message)) = cursor.next_up_to(end).await
@@ -265,7 +267,7 @@ impl<'a> Scan<'a> {
             }
             (*from, self.messages) = (sequence + 1, self.messages + 1);
             self.log_progress(sequence, end);
-            take(Head::Delivered(message))?;
+            on_message(ScannedMessage::Delivered(message))?;
             if sequence == end {
                 return ControlFlow::Break(());
             }
@@ -275,7 +277,7 @@ impl<'a> Scan<'a> {
 
     /// Logs the progress of a long read.
     fn log_progress(&mut self, sequence: u64, end: u64) {
-        if self.last_logged.elapsed() >= PROGRESS {
+        if self.last_logged.elapsed() >= PROGRESS_LOG_INTERVAL {
             self.last_logged = Instant::now();
             let (stream, messages) = (self.stream, self.messages);
             tracing::info!(%stream, messages, sequence, end, "reading the stream back");

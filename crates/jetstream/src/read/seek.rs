@@ -1,4 +1,4 @@
-//! Lets a durable consumer start at a sequence, and reads which events a catch-up finds in the stream.
+//! Moves a durable consumer to a sequence (`waljet seek`), and lists the stored events that a catch-up must skip.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -10,19 +10,19 @@ use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_word};
 use waljet_pipeline::IdDigest;
-use waljet_stream::places;
+use waljet_stream::stored_subjects;
 
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::StoredHeaders;
 use crate::connect::version::{RESET_SINCE, Version, version};
 use crate::error::{CONSUMER_LOST, CONSUMER_RETENTION};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, Matching, NatsOptions};
 use crate::read::readback::read_back;
-use crate::read::scan::Scan;
+use crate::read::scan::HeaderScan;
 use crate::read::tail::info_and_tail;
 
-/// The broker's code for a consumer that does not exist.
+/// The server's code for a consumer that does not exist.
 const CONSUMER_MISSING: u64 = 10014;
 /// How often to try to create a deleted consumer again.
 const ATTEMPTS: u32 = 3;
@@ -38,7 +38,7 @@ pub async fn ids_since(
     (stream, space): (&str, &SubjectSpace),
     from: &Position,
 ) -> Result<HashSet<IdDigest>, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let (info, tail) = info_and_tail(&api, stream, space).await?;
     Ok(read_back(&api, stream, space, &info, &tail, from, Matching::Id).await?.0.ids)
 }
@@ -49,27 +49,27 @@ pub async fn commits(
     nats: &NatsOptions,
     (stream, space): (&str, &SubjectSpace),
 ) -> Result<HashMap<IdDigest, (Position, Timestamp)>, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
     let mut commits = HashMap::new();
     let mut take = |message: &StoredHeaders| {
         commits.extend(message.id.zip(message.position.or(message.late).zip(message.commit_time)));
         ControlFlow::Continue(())
     };
-    Scan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
+    HeaderScan::new(&api, stream, space, &info).read_from(1, &mut take).await?;
     Ok(commits)
 }
 
-/// A durable consumer, as the broker describes it.
+/// A durable consumer, as the server describes it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Consumer {
+pub struct ExistingConsumer {
     /// The name.
     pub name: String,
     /// Everything up to this sequence is acknowledged.
     pub acknowledged: u64,
     /// The number of messages that it has not received yet.
     pub pending: u64,
-    /// Its complete configuration, including fields that this version does not know.
+    /// The consumer's complete configuration, including fields that this version does not know.
     config: Value,
 }
 
@@ -79,7 +79,7 @@ pub async fn consumer(
     nats: &NatsOptions,
     stream: &str,
     name: &str,
-) -> Result<Option<Consumer>, Fault> {
+) -> Result<Option<ExistingConsumer>, Fault> {
     #[derive(Deserialize)]
     struct Info {
         name: String,
@@ -92,17 +92,18 @@ pub async fn consumer(
     struct Floor {
         stream_seq: u64,
     }
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     match api.consumer_info::<Info>(stream, name).await {
         Ok(Info { name, config, ack_floor, num_pending }) => {
-            Ok(Some(Consumer { name, acknowledged: ack_floor.stream_seq, pending: num_pending, config }))
+            Ok(Some(ExistingConsumer { name, acknowledged: ack_floor.stream_seq, pending: num_pending, config }))
         }
         Err(ApiError::Broker { err_code: CONSUMER_MISSING, .. }) => Ok(None),
         Err(error) => Err(error.fault("read the consumer", stream)),
     }
 }
 
-/// Lets a durable consumer start at a sequence: `before`, or, for `None`, a new one on the subjects of `space`.
+/// Makes a durable consumer start at `sequence`. `before` is the existing consumer; if it is `None`, a new one is
+/// created on the subjects of `space`.
 ///
 /// If the server cannot move an existing one, it is deleted and created again. Only the start in its configuration then
 /// changes. Its readers get an error, and must bind to it again.
@@ -112,18 +113,18 @@ pub async fn consumer(
 ///
 /// # Errors
 ///
-/// The stream removes consumed messages, so that the consumer could not read them again; any fault of a request.
+/// The stream removes consumed messages, so that the consumer could not read them again, or a request failed.
 /// [`CONSUMER_LOST`] if the old consumer was deleted and the new one could not be created; the hint then contains its
 /// configuration.
-pub async fn place_consumer(
+pub async fn seek_consumer(
     client: &Client,
     nats: &NatsOptions,
     (stream, space): (&str, &SubjectSpace),
     name: &str,
-    before: Option<&Consumer>,
+    before: Option<&ExistingConsumer>,
     sequence: u64,
 ) -> Result<Option<Hint>, Fault> {
-    let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+    let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
     let info = api.state(stream).await?;
     if info.removes_consumed() {
         let what = format!(
@@ -136,15 +137,16 @@ pub async fn place_consumer(
     }
     if before.is_some_and(|before| before.config["durable_name"].as_str().is_none()) {
         let what = format!("consumer {name:?} is not durable, and could not be created again as it is");
-        return Err(Fault::new(CONSUMER_RETENTION, what).hint("let its reader create it with the new start sequence"));
+        return Err(Fault::new(CONSUMER_RETENTION, what)
+            .hint("have the application that reads from it recreate it with the new start sequence"));
     }
-    let filters = places(space, info.config.subject_transform.as_ref());
+    let filters = stored_subjects(space, info.config.subject_transform.as_ref());
     let count = before.map_or(filters.len(), |before| before.config["filter_subjects"].as_array().map_or(0, Vec::len));
     let server = client.server_info().version;
     let warning = filter_warning(name, count, &server);
     let can_reset = version(&server) >= Some(RESET_SINCE);
     if before.is_some() && can_reset {
-        // The server refuses a sequence before the start in the configuration, and a user may lack the permission.
+        // The server rejects a sequence before the start in the configuration, and a user may lack the permission.
         if api.reset_consumer(stream, name, sequence.max(1)).await.is_ok() {
             return Ok(warning);
         }
@@ -153,14 +155,14 @@ pub async fn place_consumer(
     let mut exists = before.is_some();
     if start.is_some() && before.is_none() && can_reset {
         // A service's setup call states the deliver policy "all", and NATS rejects any change of the policy.
-        let created = api.create_durable(stream, name, &placed(name, &filters, None, None)).await;
+        let created = api.create_durable(stream, name, &config_with_start(name, &filters, None, None)).await;
         created.map_err(|error| error.fault("create the consumer", stream))?;
         if api.reset_consumer(stream, name, sequence).await.is_ok() {
             return Ok(warning);
         }
         exists = true;
     }
-    let config = placed(name, &filters, before.map(|before| &before.config), start);
+    let config = config_with_start(name, &filters, before.map(|before| &before.config), start);
     let warning = match (warning, policy_warning(name, before, &config)) {
         (Some(filters), Some(policy)) => Some(hint!("{}\n{}", filters, policy)),
         (filters, policy) => filters.or(policy),
@@ -171,7 +173,7 @@ pub async fn place_consumer(
             Err(error @ ApiError::Broker { .. }) => return Err(error.fault("delete the consumer", stream)),
             // It may have been deleted nevertheless, so it is created again in any case.
             Err(ApiError::Other(fault)) => {
-                tracing::warn!(error = fault.summary(), "no answer to the deletion of the consumer");
+                tracing::warn!(error = fault.summary(), "the request to delete the consumer got no response");
             }
         }
     }
@@ -199,7 +201,7 @@ pub async fn place_consumer(
 }
 
 /// Returns a warning if the consumer's start differs from what its service's setup call is likely to state.
-fn policy_warning(name: &str, before: Option<&Consumer>, config: &Value) -> Option<Hint> {
+fn policy_warning(name: &str, before: Option<&ExistingConsumer>, config: &Value) -> Option<Hint> {
     let (policy, start) = (&config["deliver_policy"], &config["opt_start_seq"]);
     let is_unchanged = match before {
         Some(before) => before.config["deliver_policy"] == *policy && before.config["opt_start_seq"] == *start,
@@ -230,9 +232,9 @@ fn filter_warning(name: &str, filters: usize, server: &str) -> Option<Hint> {
 }
 
 /// Returns the configuration of a consumer that starts at a sequence, or with the first message of the stream.
-fn placed(name: &str, filters: &[String], before: Option<&Value>, start: Option<u64>) -> Value {
+fn config_with_start(name: &str, filters: &[String], before: Option<&Value>, start: Option<u64>) -> Value {
     let mut config = before.cloned().unwrap_or_else(|| {
-        // With several messages under way, one that is delivered again is overtaken by later ones.
+        // With several messages in flight, one that is delivered again is overtaken by later ones.
         let mut new = json!({ "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 1 });
         match filters {
             [filter] => new["filter_subject"] = json!(filter),
@@ -242,7 +244,8 @@ fn placed(name: &str, filters: &[String], before: Option<&Value>, start: Option<
     });
     if let Some(config) = config.as_object_mut() {
         config.retain(|setting, _| !setting.starts_with("opt_start_"));
-        // A program that states its consumer at each start expects "all", and the server refuses to change this.
+        // An application that declares its consumer at each start expects "all", and NATS rejects a change of the
+        // policy.
         config.insert("deliver_policy".to_owned(), json!(if start.is_some() { "by_start_sequence" } else { "all" }));
         config.extend(start.map(|sequence| ("opt_start_seq".to_owned(), json!(sequence))));
     }
@@ -259,7 +262,7 @@ mod tests {
             "durable_name": "orders", "ack_policy": "all", "deliver_policy": "by_start_time",
             "opt_start_time": "2026-01-01T00:00:00Z", "max_deliver": 5, "something_new": [1, 2],
         });
-        let config = placed("orders", &["outbox.>".to_owned()], Some(&old), Some(42));
+        let config = config_with_start("orders", &["outbox.>".to_owned()], Some(&old), Some(42));
         let expected = json!({
             "durable_name": "orders", "ack_policy": "all", "deliver_policy": "by_start_sequence",
             "opt_start_seq": 42, "max_deliver": 5, "something_new": [1, 2],
@@ -285,6 +288,6 @@ mod tests {
             "durable_name": "orders", "ack_policy": "explicit", "deliver_policy": "all",
             "filter_subject": "outbox.>", "max_ack_pending": 1,
         });
-        assert_eq!(placed("orders", &["outbox.>".to_owned()], None, None), expected);
+        assert_eq!(config_with_start("orders", &["outbox.>".to_owned()], None, None), expected);
     }
 }

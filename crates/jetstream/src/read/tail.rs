@@ -1,4 +1,4 @@
-//! The tail of the stream: the relay's last event in it.
+//! Finds the *tail* of a stream: the last event that this relay published to it.
 //!
 //! A message is the relay's if it has a position and is stored under one of the relay's subjects, or if the checkpoint
 //! names it. Events on other subjects are those of other relays, and their positions mean nothing to this one.
@@ -12,14 +12,14 @@ use futures_util::future::{BoxFuture, try_join_all};
 use waljet_event::{Position, SubjectSpace, Timestamp};
 use waljet_fault::{Action, Fault, shell_word};
 use waljet_pipeline::{StoredEvent, StreamMark};
-use waljet_stream::places;
+use waljet_stream::stored_subjects;
 
 use self::search::{ForeignHistory, search};
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::connect::api_error::ApiError;
 use crate::connect::stored::{StoredHeaders, is_marker};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions, StreamOptions};
-use crate::read::scan::Scan;
+use crate::read::scan::HeaderScan;
 
 /// The maximum number of filters whose last messages are requested. With more, the search begins at the stream's end.
 const MAX_FILTERS: usize = 32;
@@ -29,9 +29,9 @@ const ATTEMPTS: usize = 16;
 /// The relay's last event in a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tail {
-    /// Its position; `None` if there is none, or if it cannot be determined.
+    /// The event's WAL position; `None` if there is no such event, or if the position cannot be determined.
     pub position: Option<Position>,
-    /// Its sequence; 0 if there is none.
+    /// The event's stream sequence; 0 if there is no such event.
     pub sequence: u64,
     /// Whether the stream's last message came from another publisher.
     pub other_publisher: bool,
@@ -41,7 +41,7 @@ pub struct Tail {
     pub(crate) marked: u64,
     /// How many messages were read to find it.
     pub(crate) messages_read: u64,
-    /// If there is none: the newest messages of other publishers on the relay's subjects.
+    /// If the relay has no event in the stream: the newest messages from other publishers on the relay's subjects.
     pub(crate) history: Option<Arc<ForeignHistory>>,
 }
 
@@ -52,8 +52,7 @@ impl Tail {
         self.position.map(|position| StoredEvent { sequence: self.sequence, position })
     }
 
-    /// If the search has found no event and has left older messages unread: returns when the oldest message that it
-    /// read was stored.
+    /// Returns the time before which messages were not searched, if the search gave up without finding an event.
     #[must_use]
     pub fn unread_before(&self) -> Option<Timestamp> {
         self.history.as_ref()?.unread_before
@@ -68,19 +67,19 @@ pub fn read_tail<'a>(
     subject_space: &'a SubjectSpace,
 ) -> BoxFuture<'a, Result<Tail, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         Ok(info_and_tail(&api, stream, subject_space).await?.1)
     })
 }
 
 /// Reads the information that identifies a stream.
-pub fn mark<'a>(
+pub fn read_stream_mark<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
     stream: &'a StreamOptions,
 ) -> BoxFuture<'a, Result<StreamMark, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let (info, tail) = info_and_tail(&api, &stream.stream, &stream.subject_space).await?;
         Ok(StreamMark {
             stream: stream.stream.clone(),
@@ -98,10 +97,16 @@ pub fn event_at<'a>(
     stream: &'a str,
     sequence: u64,
 ) -> BoxFuture<'a, Result<Option<Option<Position>>, Fault>> {
-    Box::pin(async move { read_event(&Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT), stream, sequence).await })
+    Box::pin(async move {
+        read_event(&JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT), stream, sequence).await
+    })
 }
 
-pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result<Option<Option<Position>>, Fault> {
+pub(crate) async fn read_event(
+    api: &JetStreamApi,
+    stream: &str,
+    sequence: u64,
+) -> Result<Option<Option<Position>>, Fault> {
     let found = api.message(stream, sequence).await;
     let found = found.map_err(|e| e.fault("read the last event of the stream", stream))?;
     Ok(found.map(|found| found.position.or(found.late)))
@@ -109,9 +114,13 @@ pub(crate) async fn read_event(api: &Api, stream: &str, sequence: u64) -> Result
 
 /// Returns whether a stream still contains all messages that it ever stored; this is also true for one that does not
 /// exist.
-pub fn is_whole<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) -> BoxFuture<'a, Result<bool, Fault>> {
+pub fn has_all_messages<'a>(
+    client: &'a Client,
+    nats: &'a NatsOptions,
+    stream: &'a str,
+) -> BoxFuture<'a, Result<bool, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let Some(info) = api.find_stream("read the state of the stream", stream).await? else { return Ok(true) };
         // A stream may have been created with another first sequence than 1.
         let has_first = info.state.last_seq == 0 || info.state.first_seq <= info.config.first_seq.max(1);
@@ -123,14 +132,14 @@ pub fn is_whole<'a>(client: &'a Client, nats: &'a NatsOptions, stream: &'a str) 
 ///
 /// # Errors
 ///
-/// There is none, or more than one; or any fault of a request.
+/// There is none, or more than one; or a request failed.
 pub fn stream_of<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
     filter: &'a str,
 ) -> BoxFuture<'a, Result<String, Fault>> {
     Box::pin(async move {
-        let api = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
+        let api = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT);
         let names = api.streams_on(filter).await.map_err(|error| error.fault("look for streams", filter))?;
         match names.as_slice() {
             [name] => Ok(name.clone()),
@@ -141,23 +150,28 @@ pub fn stream_of<'a>(
             }
             several => {
                 let what = format!("several streams store subjects of {filter:?}: {}", several.join(", "));
-                Err(Fault::new(crate::error::STREAM_OVERLAP, what).hint("name one that stores all of them"))
+                Err(Fault::new(crate::error::STREAM_OVERLAP, what)
+                    .hint("specify a single stream that stores all of these subjects"))
             }
         }
     })
 }
 
-/// Reads the stream's state and its tail so that no event of a relay was stored in between.
+/// Reads the stream's state and its tail consistently: no relay event is stored between the two reads.
 ///
-/// If the last sequence were older than the tail, the broker would refuse the first message, and the second one would
-/// take its sequence.
-pub(crate) async fn info_and_tail(api: &Api, stream: &str, space: &SubjectSpace) -> Result<(StreamInfo, Tail), Fault> {
+/// Fencing depends on this. If the last sequence were older than the tail, the server would reject the first message,
+/// and store the second one in its place.
+pub(crate) async fn info_and_tail(
+    api: &JetStreamApi,
+    stream: &str,
+    space: &SubjectSpace,
+) -> Result<(StreamInfo, Tail), Fault> {
     info_and_tail_since(api, stream, space, None).await
 }
 
 /// Like [`info_and_tail`], for a relay that is `known` to have stored an event. The search goes back at least that far.
 pub(crate) async fn info_and_tail_since(
-    api: &Api,
+    api: &JetStreamApi,
     stream: &str,
     space: &SubjectSpace,
     known: Option<StoredEvent>,
@@ -167,13 +181,14 @@ pub(crate) async fn info_and_tail_since(
         attempt += 1;
         let info = api.state(stream).await?;
         let tail = locate(api, stream, space, &info, known).await?;
-        // Another publisher may never pause, and the relay predicts no sequences beside one.
+        // Another publisher may never pause, and the relay does not use fencing on a shared stream.
         let newest = if tail.other_publisher { tail.sequence } else { tail.marked };
         if newest <= info.state.last_seq {
             return Ok((info, tail));
         }
         if attempt == ATTEMPTS {
-            let what = format!("could not read the tail of stream {stream:?}: it changes faster than it can be read");
+            let what =
+                format!("could not find the last event in stream {stream:?}: it changes faster than it can be read");
             return Err(Fault::new(crate::error::FENCE, what));
         }
     }
@@ -181,7 +196,7 @@ pub(crate) async fn info_and_tail_since(
 
 /// Finds the relay's last message with a position.
 async fn locate(
-    api: &Api,
+    api: &JetStreamApi,
     stream: &str,
     space: &SubjectSpace,
     info: &StreamInfo,
@@ -191,8 +206,8 @@ async fn locate(
     if state.messages == 0 || state.last_seq == 0 {
         return Ok(Tail::default());
     }
-    let failed = |error: ApiError| error.fault("read the tail of the stream", stream);
-    let subjects = SubjectSpace::from(places(space, info.config.subject_transform.as_ref()));
+    let failed = |error: ApiError| error.fault("find the last event in the stream", stream);
+    let subjects = SubjectSpace::from(stored_subjects(space, info.config.subject_transform.as_ref()));
     let (mut other_publisher, mut copies) = (false, false);
     if let Some(last) = api.head(stream, state.last_seq).await.map_err(failed)? {
         let stored = last.stored_headers();
@@ -206,7 +221,7 @@ async fn locate(
         other_publisher = !(copies || may_be_ours && stored.unreadable || is_marker(&last.headers));
     }
     let mut newest = None;
-    if subjects.filters().len() <= MAX_FILTERS && !api.may_end_leaf_connection(info) {
+    if subjects.filters().len() <= MAX_FILTERS && !api.may_close_leaf_connection(info) {
         let found = try_join_all(subjects.filters().iter().map(|filter| api.last_message(stream, filter))).await;
         let found = found.map_err(failed)?;
         let is_certain = found.iter().all(Option::is_some);
@@ -214,7 +229,7 @@ async fn locate(
         // 2.9 finds nothing by subject after the last message was deleted, although earlier ones may exist.
         let after = newest.as_ref().map_or(state.first_seq, |newest| newest.sequence + 1);
         if !is_certain {
-            match Scan::new(api, stream, space, info).next(after).await? {
+            match HeaderScan::new(api, stream, space, info).next(after).await? {
                 Some(_) => newest = None,
                 None if newest.is_none() => return Ok(Tail { other_publisher, copies, ..Tail::default() }),
                 None => {}

@@ -1,4 +1,5 @@
-//! The checks of the broker: one line for each, with its remedy.
+//! The NATS part of `waljet check`: checks the server, JetStream, the stream and the permissions, with a hint for each
+//! problem.
 
 mod publisher_mode;
 
@@ -7,11 +8,11 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Check, Fault, Finding, Hint, hint, shell_word};
 
-use crate::connect::api::{Api, ClusterInfo, StreamInfo, nanos};
+use crate::connect::api::{ClusterInfo, JetStreamApi, StreamInfo, nanos};
 use crate::connect::api_error::ApiError;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::version;
-use crate::options::{DEFAULT_DUPLICATE_WINDOW, LaneOptions, NatsOptions, StreamOptions};
+use crate::options::{DEFAULT_DUPLICATE_WINDOW, NatsOptions, PublisherOptions, StreamOptions};
 use crate::publish::limits;
 use crate::setup::permission;
 use crate::{error, subject};
@@ -19,20 +20,20 @@ use crate::{error, subject};
 /// The first version whose stream state and message requests work as the sink needs them.
 const OLDEST: (u64, u64, u64) = (2, 9, 0);
 
-/// Like [`check_with_lane`], for the default options of a lane.
+/// Like [`check_with_publisher`], with the default publisher options.
 pub fn check<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Vec<Check>> {
-    check_with_lane(nats, options, LaneOptions::default())
+    check_with_publisher(nats, options, PublisherOptions::default())
 }
 
-/// Checks the broker. Stops after a fault that makes the other checks impossible.
-pub fn check_with_lane<'a>(
+/// Checks the server. Stops after a fault that makes the other checks impossible.
+pub fn check_with_publisher<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
-    lane: LaneOptions,
+    publisher: PublisherOptions,
 ) -> BoxFuture<'a, Vec<Check>> {
     Box::pin(async move {
         let mut checks = Vec::new();
-        let connection = match Connection::open(nats, &[], Reconnect::Once).await {
+        let connection = match ApiConnection::open(nats, &[], Reconnect::Once).await {
             Ok(connection) => connection,
             Err(fault) => return vec![Check::fault("nats server", fault)],
         };
@@ -47,7 +48,7 @@ pub fn check_with_lane<'a>(
             }
             _ => Check::good("nats server version", server.version.clone()),
         });
-        let api = Api::new(&connection, nats, nats.connect_timeout);
+        let api = JetStreamApi::new(&connection, nats, nats.connect_timeout);
         match jetstream(&api, &nats.js_prefix()).await {
             Ok(check) => checks.extend(check),
             Err(check) => {
@@ -71,7 +72,7 @@ pub fn check_with_lane<'a>(
         ));
         checks.extend(subjects(&info, options, nats.inbox_prefix.as_deref()));
         checks.extend(overlaps(&api, options).await);
-        checks.push(publisher_mode::check(&server.version, &info, options, lane));
+        checks.push(publisher_mode::check(&server.version, &info, options, publisher));
         checks.extend(settings(&info, options));
         checks.push(replicas(&info, options));
         checks.extend(fullness(&info, &options.stream));
@@ -89,18 +90,18 @@ pub fn check_with_lane<'a>(
 ///
 /// # Errors
 ///
-/// Any fault of the connection, or JetStream is off.
+/// The connection failed, or JetStream is off.
 pub fn stream_conflicts<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
-    lane: LaneOptions,
+    publisher: PublisherOptions,
 ) -> BoxFuture<'a, Result<Vec<Fault>, Fault>> {
     Box::pin(async move {
         let client = crate::connect::client::connect(nats).await?;
-        let api = Api::on_client(&client, nats, nats.connect_timeout);
+        let api = JetStreamApi::on_client(&client, nats, nats.connect_timeout);
         let Some(info) = api.find_stream("look for the stream", &options.stream).await? else { return Ok(Vec::new()) };
         let mut checks = subjects(&info, options, nats.inbox_prefix.as_deref());
-        checks.push(publisher_mode::check(&api.server().version, &info, options, lane));
+        checks.push(publisher_mode::check(&api.server().version, &info, options, publisher));
         checks.extend(settings(&info, options));
         let conflict = |check: Check| match check.finding {
             Finding::Fault(fault) => Some(fault),
@@ -110,11 +111,11 @@ pub fn stream_conflicts<'a>(
     })
 }
 
-/// Finds an account without JetStream. A user who is not allowed to read the account's information may still be able to
-/// publish.
-async fn jetstream(api: &Api, prefix: &str) -> Result<Option<Check>, Check> {
+/// Checks that JetStream is enabled for the account. A permission violation is not reported: a user who may not read
+/// the account's information may still be able to publish.
+async fn jetstream(api: &JetStreamApi, prefix: &str) -> Result<Option<Check>, Check> {
     let fault = match api.account().await {
-        Ok(()) => return Ok(Some(Check::good("jetstream", format!("answers on {prefix}")))),
+        Ok(()) => return Ok(Some(Check::good("jetstream", format!("responds on {prefix}")))),
         Err(ApiError::Other(fault)) if fault.code == error::PERMISSION => return Ok(None),
         Err(ApiError::Broker { err_code, description }) => {
             error::broker_fault(err_code, &description, "ask for JetStream", "")
@@ -144,9 +145,12 @@ fn subjects(info: &StreamInfo, options: &StreamOptions, inbox_prefix: Option<&st
     }
     let mut checks = Vec::new();
     if let Some(wide) = filters.iter().find(has_replies) {
-        let what = format!("stream {stream:?} stores {wide:?}, which includes replies of the broker");
+        let what = format!("stream {stream:?} stores {wide:?}, which also captures JetStream's replies");
         let fault = Fault::new(error::STREAM_CAPTURES_REPLIES, what);
-        let hint = format!("add what other publishers need of {wide:?} to this list: {}", set_subjects(stream, &all));
+        let hint = format!(
+            "replace {wide:?} with specific subjects, adding any that other publishers need: {}",
+            set_subjects(stream, &all)
+        );
         checks.push(Check::fault("stream subjects", fault.hint(hint)));
     } else if space.is_within(filters) {
         checks.push(Check::good("stream subjects", format!("{taken} covers {space}")));
@@ -175,7 +179,7 @@ fn set_subjects(stream: &str, subjects: &[String]) -> String {
 }
 
 /// Finds other streams with the same subjects.
-async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
+async fn overlaps(api: &JetStreamApi, options: &StreamOptions) -> Option<Check> {
     let mut others = api.streams_in(&options.subject_space).await.ok()?;
     others.retain(|name| *name != options.stream);
     if others.is_empty() {
@@ -187,7 +191,7 @@ async fn overlaps(api: &Api, options: &StreamOptions) -> Option<Check> {
     Some(Check::fault("other streams", Fault::new(error::STREAM_OVERLAP, what).hint(hint)))
 }
 
-/// Reports a stream that refuses every event, because it has reached a limit. A relay waits until there is room.
+/// Reports a stream that rejects every event because it is full. The relay waits until the stream has capacity again.
 fn fullness(StreamInfo { config, state, .. }: &StreamInfo, stream: &str) -> Option<Check> {
     /// No event takes fewer bytes, with its headers.
     const SMALLEST: u64 = 200;
@@ -259,7 +263,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
     if window < DEFAULT_DUPLICATE_WINDOW {
         warn(
             "duplicate window",
-            format!("the broker remembers message ids for {window:?}, which is shorter than a restart may take"),
+            format!("NATS remembers message ids for {window:?}, which is shorter than a restart may take"),
             edit("--dupe-window=2m").into(),
         );
     }
@@ -279,13 +283,13 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
         );
     }
     if config.max_msgs_per_subject > 0 {
-        let most = config.max_msgs_per_subject;
+        let max = config.max_msgs_per_subject;
         warn(
             "stream messages per subject",
             if config.discard_new_per_subject && config.discard == "new" {
-                format!("each subject stores only {most} events; later events wait, also on other subjects")
+                format!("each subject stores only {max} events; later events wait, also on other subjects")
             } else {
-                format!("only the last {most} events of each subject are kept")
+                format!("only the last {max} events of each subject are kept")
             },
             edit("--max-msgs-per-subject=-1").into(),
         );
@@ -307,7 +311,7 @@ fn settings(info: &StreamInfo, options: &StreamOptions) -> Vec<Check> {
     if config.allow_rollup_hdrs && options.row_headers {
         warn(
             "stream rollup",
-            "the stream allows rollup headers, which remove messages; waljet refuses them in rows, but other \
+            "the stream allows rollup headers, which remove messages; waljet rejects them in rows, but other \
              publishers may send them"
                 .into(),
             edit("--no-allow-rollup").into(),

@@ -1,4 +1,5 @@
-//! Finds the streams and subscribers that copy a stream. A replay or a refill can repeat events there.
+//! Finds the downstream copies of a stream: sources, mirrors and republish rules. A replay or a refill can cause
+//! duplicates there.
 
 use std::fmt;
 
@@ -8,18 +9,18 @@ use serde_json::Value;
 use waljet_event::SubjectSpace;
 use waljet_fault::Fault;
 
-use crate::connect::api::Api;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::api::JetStreamApi;
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::options::NatsOptions;
-use crate::setup::provision::Inherited;
+use crate::setup::provision::InheritedSettings;
 
-/// Something that NATS passes the messages of a stream on to. Scripts rely on the serialized names.
+/// A downstream destination to which NATS copies a stream's messages. Scripts rely on the serialized names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", content = "name", rename_all = "lowercase")]
 pub enum Copier {
-    /// A stream that has it as a source.
+    /// Another stream that has this stream as a source.
     Source(String),
-    /// A stream that mirrors it. It gets the copies of a replay, but no sequence a second time.
+    /// A mirror of this stream. It receives the copies of a replay, but never the same sequence twice.
     Mirror(String),
     /// The subjects to which the stream republishes each message that it stores.
     Republish(String),
@@ -28,7 +29,7 @@ pub enum Copier {
 }
 
 impl Copier {
-    /// Returns whether it may get the events of a refill a second time.
+    /// Returns whether a refill may cause duplicates at this destination.
     #[must_use]
     pub fn repeats_refill(&self) -> bool {
         !matches!(self, Self::Mirror(_))
@@ -46,17 +47,17 @@ impl fmt::Display for Copier {
     }
 }
 
-/// Returns what copies the messages of a stream that match `subjects`, within its account and domain. If the stream
-/// is lost, `inherited` says what the new one will republish.
+/// Returns the destinations that copy the messages of a stream that match `subjects`, within its account and domain. If
+/// the stream is lost, `inherited` says what the new one will republish.
 pub fn copiers<'a>(
     nats: &'a NatsOptions,
     stream: &'a str,
     subjects: SubjectSpace,
-    inherited: Option<&'a Inherited>,
+    inherited: Option<&'a InheritedSettings>,
 ) -> BoxFuture<'a, Result<Vec<Copier>, Fault>> {
     Box::pin(async move {
-        let connection = Connection::open(nats, &[], Reconnect::Once).await?;
-        let api = Api::new(&connection, nats, nats.connect_timeout);
+        let connection = ApiConnection::open(nats, &[], Reconnect::Once).await?;
+        let api = JetStreamApi::new(&connection, nats, nats.connect_timeout);
         let config = api.find_stream("read the settings of the stream", stream).await?.map(|info| info.config);
         let republish = match &config {
             Some(config) => config.republish.as_ref(),
@@ -70,7 +71,12 @@ pub fn copiers<'a>(
 }
 
 /// Like [`copiers`], for a stream with this setting `republish`.
-pub(super) async fn find(api: &Api, stream: &str, subjects: &SubjectSpace, republish: Option<&Value>) -> Vec<Copier> {
+pub(super) async fn find(
+    api: &JetStreamApi,
+    stream: &str,
+    subjects: &SubjectSpace,
+    republish: Option<&Value>,
+) -> Vec<Copier> {
     let selects = |filter: &Value| filter.as_str().is_none_or(|filter| filter.is_empty() || subjects.overlaps(filter));
     let copies = |origin: &Value| {
         let transforms = origin["subject_transforms"].as_array();

@@ -1,17 +1,18 @@
-//! The settings of a stream that `waljet init` would not have chosen. The journal keeps them for the next stream.
+//! Tracks manual edits to a stream: settings that differ from what `waljet init` would choose. The journal stores them,
+//! so that a replacement for a lost stream gets the same settings.
 //!
-//! Each has the form `"max_age": {"planned": 0, "actual": 3600000000000}`. If the configuration plans another value by
-//! then, that is the later wish, and it counts.
+//! Each edit has the form `"max_age": {"planned": 0, "actual": 3600000000000}`. If waljet's configuration has changed
+//! the planned value since, the configuration is the more recent decision, and it wins.
 
 use serde_json::{Map, Value, json};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
 use crate::subject::covers;
 
-/// A new stream is the only way to get rid of these, or they keep a relay from publishing.
+/// Settings that are never carried over: they can be removed only by recreating the stream, or they prevent publishing.
 const NEVER: [&str; 7] = ["storage", "persist_mode", "first_seq", "mirror", "sealed", "no_ack", "allow_batched"];
 
-/// These would keep a refill from leaving sequences empty, or would take its sequences.
+/// Settings that are restored only after a refill: they would keep it from skipping sequences, or use up its sequences.
 const AFTER_REFILL: [&str; 3] = ["deny_purge", "deny_delete", "sources"];
 
 /// Compares the settings of a stream with the planned ones.
@@ -29,7 +30,8 @@ pub(crate) fn of(mut actual: Value, planned: &Value) -> Map<String, Value> {
     edited.map(|(name, value)| (name.clone(), json!({ "planned": planned[name], "actual": value }))).collect()
 }
 
-/// The same for a stream that a service sets up. Its next start would fail at a better stream than the one it asks for.
+/// Like [`of`], for a stream that a service declares. It also keeps settings that waljet would improve, because the
+/// service's next start would fail if the stream differed from its declaration.
 pub(crate) fn of_service(actual: Value, planned: &Value) -> Map<String, Value> {
     let edited =
         ["storage", "persist_mode", "allow_batched"].into_iter().filter(|name| actual[*name] != planned[*name]);
@@ -39,7 +41,7 @@ pub(crate) fn of_service(actual: Value, planned: &Value) -> Map<String, Value> {
     edits
 }
 
-/// Returns the planned settings with the edits that a stream can have during a refill.
+/// Returns the planned settings, with those edits applied that do not interfere with a refill.
 pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
     let mut settings = planned.clone();
     for (name, edit) in edits {
@@ -50,7 +52,7 @@ pub(crate) fn apply(edits: &Map<String, Value>, planned: &Value) -> Value {
     if !subjects(planned).all(|ours| subjects(&settings).any(|filter| covers(filter, ours))) {
         settings["subjects"] = planned["subjects"].clone();
     }
-    // The broker refuses a duplicate window that is longer than the messages are kept.
+    // The server rejects a duplicate window that is longer than the messages are kept.
     if let Some(age @ 1..) = settings["max_age"].as_u64() {
         settings["duplicate_window"] = json!(settings["duplicate_window"].as_u64().unwrap_or(age).min(age));
     }

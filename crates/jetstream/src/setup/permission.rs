@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use waljet_fault::{Check, Fault};
 
-use crate::connect::link;
-use crate::connect::link::Outgoing;
+use crate::connect::raw_connection;
+use crate::connect::raw_connection::OutgoingMessage;
 use crate::connect::version::{Version, version};
 use crate::options::NatsOptions;
 use crate::subject;
 
 /// The name of the check.
 const PERMISSION: &str = "permission to publish";
-/// The first version that can trace messages without delivering them.
+/// The first version that supports message tracing without delivery (`Nats-Trace-Only`).
 const TRACES_SINCE: Version = (2, 11, 0);
 /// Only servers may use reply subjects with this prefix.
 const RESERVED_REPLY: &str = "_R_.waljet-check";
 /// No stream has this name, so even a server that delivered the probe would not store it.
 const NEVER_STORED: &str = "Nats-Expected-Stream: waljet-check-no-such-stream\r\n";
 /// How long a probe may take.
-const PROBE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks that the user may publish to `space`, the subjects of the events.
 pub(crate) async fn check(server_version: &str, nats: &NatsOptions, space: &str) -> Check {
@@ -32,28 +32,33 @@ pub(crate) async fn check(server_version: &str, nats: &NatsOptions, space: &str)
     }
 }
 
-/// Publishes the probe. If the server refuses it, its error comes before its answer to a ping.
+/// Publishes the probe. If the server rejects it, its error comes before its response to a ping.
 async fn probe(server_version: &str, nats: &NatsOptions, space: &str) -> Result<(), Fault> {
     let subject = subject::probe(space);
-    let mut link = link::open(nats, &[]).await?;
+    let mut raw_connection = raw_connection::open(nats, &[]).await?;
     // A trace comes first, because it leaves no error in the server's log. But the user may not be allowed to trace.
     if version(server_version) >= Some(TRACES_SINCE) {
         let inbox = format!("{}.waljet-check", nats.inbox_prefix.as_deref().unwrap_or("_INBOX"));
         let added = format!("Nats-Trace-Dest: {inbox}\r\nNats-Trace-Only: true\r\n");
-        link.publish(&Outgoing { subject: &subject, reply: (&inbox, ""), added: &added, ..Outgoing::default() });
-        if link.settle(PROBE).await?.is_none() {
+        raw_connection.publish(&OutgoingMessage {
+            subject: &subject,
+            reply: (&inbox, ""),
+            added: &added,
+            ..OutgoingMessage::default()
+        });
+        if raw_connection.round_trip(PROBE_TIMEOUT).await?.is_none() {
             return Ok(());
         }
     }
     // The server checks the subject before the reply subject. It drops this message in any case, and its error names
     // the reason.
-    link.publish(&Outgoing {
+    raw_connection.publish(&OutgoingMessage {
         subject: &subject,
         reply: (RESERVED_REPLY, ""),
         added: NEVER_STORED,
-        ..Outgoing::default()
+        ..OutgoingMessage::default()
     });
-    match link.settle(PROBE).await? {
+    match raw_connection.round_trip(PROBE_TIMEOUT).await? {
         Some(violation) if violation.subject != RESERVED_REPLY => Err(violation.fault(space)),
         _ => Ok(()),
     }

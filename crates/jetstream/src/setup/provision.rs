@@ -12,9 +12,9 @@ use waljet_fault::{Action, Fault, Hint, hint, shell_word};
 use waljet_stream::{Copies, RefillNote, note_copies};
 
 use super::edits;
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::connect::version::{ATOMIC_SINCE, BATCHES_SINCE, Version, version};
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
@@ -30,13 +30,13 @@ const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub struct StreamSettings {
     /// The stream's name.
     pub name: String,
-    /// Its subjects.
+    /// The subjects that the stream captures.
     pub subjects: Vec<String>,
     /// `limits`: consumers do not determine what is kept, so that the relay can read the stream back.
     pub retention: &'static str,
     /// `file`: a memory stream loses messages and ids at a restart.
     pub storage: &'static str,
-    /// `new` if there is a size limit: a full stream refuses new events, which then wait in the database. It does not
+    /// `new` if there is a size limit: a full stream rejects new events, which then wait in the database. It does not
     /// remove old ones that nobody may have read.
     pub discard: &'static str,
     /// How many servers store it.
@@ -77,7 +77,7 @@ pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings
         max_bytes: options.max_bytes.map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
         max_msgs: -1,
         max_msg_size: options.max_msg_size.map_or(-1, i64::from),
-        // The broker refuses a duplicate window that is longer than the messages are kept.
+        // The server rejects a duplicate window that is longer than the messages are kept.
         duplicate_window: nanos(
             options.max_age.map_or(options.duplicate_window, |age| age.min(options.duplicate_window)),
         ),
@@ -87,69 +87,69 @@ pub fn plan(options: &StreamOptions, version: Option<Version>) -> StreamSettings
     }
 }
 
-/// The same for the server of a connection, in the form of a request.
-pub(crate) fn planned(api: &Api, options: &StreamOptions) -> Value {
+/// Returns the [`plan`] for the connected server's version, as the JSON body of a request.
+pub(crate) fn planned(api: &JetStreamApi, options: &StreamOptions) -> Value {
     serde_json::json!(plan(options, version(&api.server().version)))
 }
 
-/// What a new stream gets from the relay's journal.
+/// What a new stream inherits from the relay's journal.
 #[derive(Clone, Debug, Default)]
-pub struct Inherited {
-    /// Tells readers that a relay can refill it.
+pub struct InheritedSettings {
+    /// The note that tells readers that a relay can refill the stream.
     pub note: RefillNote,
-    /// The copies that the lost stream had.
+    /// The sequences at which the lost stream had the copies of replays.
     pub copies: Copies,
-    /// Its [settings](waljet_pipeline::journal::StreamState::settings).
+    /// The lost stream's manually edited [settings](waljet_pipeline::journal::StreamState::settings).
     pub settings: Map<String, Value>,
 }
 
-/// An object that `init` checked or created.
+/// The result of `init` for one stream or bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Done {
-    /// Its description, such as `stream "OUTBOX"`.
+pub struct InitResult {
+    /// A description of the object, such as `stream "OUTBOX"`.
     pub what: String,
     /// Whether it was created.
-    pub outcome: Outcome,
+    pub outcome: InitOutcome,
     /// What the operator has to know about its settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<Hint>,
 }
 
-/// The result for an object.
+/// Whether `init` had to create an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
-    /// It did not exist, and was created.
+pub enum InitOutcome {
+    /// The object did not exist, and was created.
     Created,
-    /// It existed. A warning says if it was changed.
+    /// The object already existed. If `init` changed it, there is a warning.
     Existed,
 }
 
-/// Checks that JetStream answers, before [`init`] changes anything.
+/// Checks that JetStream responds, before [`init`] changes anything.
 ///
 /// # Errors
 ///
-/// Any fault of the connection, or JetStream is off.
+/// The connection failed, or JetStream is off.
 pub fn check_init<'a>(nats: &'a NatsOptions, options: &'a StreamOptions) -> BoxFuture<'a, Result<(), Fault>> {
     Box::pin(async move {
         let client = crate::connect::client::connect(nats).await?;
-        let api = Api::on_client(&client, nats, nats.connect_timeout);
+        let api = JetStreamApi::on_client(&client, nats, nats.connect_timeout);
         api.find_stream("look for the stream", &options.stream).await.map(drop)
     })
 }
 
 /// Creates the stream if it does not exist. `inherited` is `None` for a relay without a journal.
 ///
-/// In an existing stream, nothing is changed but whether it has a [`RefillNote`]. That needs a permission which the users of
-/// many installations lack, so a failure there is no fault: `waljet check` says if the note is missing.
+/// In an existing stream, only the [`RefillNote`] is added or removed. Many installations lack the permission for this,
+/// so a failure is not an error: `waljet check` reports a missing note.
 pub fn init<'a>(
     nats: &'a NatsOptions,
     options: &'a StreamOptions,
-    inherited: Option<&'a Inherited>,
-) -> BoxFuture<'a, Result<Vec<Done>, Fault>> {
+    inherited: Option<&'a InheritedSettings>,
+) -> BoxFuture<'a, Result<Vec<InitResult>, Fault>> {
     Box::pin(async move {
-        let connection = Connection::open(nats, &[], Reconnect::Once).await?;
-        let (api, name) = (Api::new(&connection, nats, nats.connect_timeout), &options.stream);
+        let connection = ApiConnection::open(nats, &[], Reconnect::Once).await?;
+        let (api, name) = (JetStreamApi::new(&connection, nats, nats.connect_timeout), &options.stream);
         let (outcome, warning) = match api.find_stream("read the stream", name).await? {
             None => create(&api, options, inherited).await.map(|(outcome, text)| (outcome, text.map(Hint::from)))?,
             Some(info) => {
@@ -159,15 +159,15 @@ pub fn init<'a>(
                     (Some(_), false) => remove_note(&api, name).await.filter(|_| !options.notes),
                     _ => None,
                 };
-                (Outcome::Existed, warning)
+                (InitOutcome::Existed, warning)
             }
         };
-        Ok(vec![Done { what: format!("stream {name:?}"), outcome, warning }])
+        Ok(vec![InitResult { what: format!("stream {name:?}"), outcome, warning }])
     })
 }
 
-/// Returns a report if that has changed the stream.
-async fn add_note(api: &Api, name: &str) -> Option<Hint> {
+/// Adds the refill note to an existing stream. Returns a warning for the operator if the stream was changed.
+async fn add_note(api: &JetStreamApi, name: &str) -> Option<Hint> {
     api.set_note(name, Some(&RefillNote::default())).await.ok()?;
     let setting = if api.has_metadata() { "metadata" } else { "description" };
     Some(hint!(
@@ -177,8 +177,8 @@ async fn add_note(api: &Api, name: &str) -> Option<Hint> {
     ))
 }
 
-/// Returns a warning if the note stays.
-async fn remove_note(api: &Api, name: &str) -> Option<Hint> {
+/// Removes the refill note from an existing stream. Returns a warning if that fails.
+async fn remove_note(api: &JetStreamApi, name: &str) -> Option<Hint> {
     let remove = |settings: &mut Value| {
         RefillNote::set(None, settings, api.has_metadata());
         note_copies(&Copies::new(), settings, api.has_metadata());
@@ -187,15 +187,15 @@ async fn remove_note(api: &Api, name: &str) -> Option<Hint> {
     Some(hint!("{}; as a user of NATS that may update the stream, run: {}", fault.summary(), Init))
 }
 
-/// Creates the stream, and returns the [warning](Done::warning) with the outcome.
+/// Creates the stream, and returns the [warning](InitResult::warning) with the outcome.
 async fn create(
-    api: &Api,
+    api: &JetStreamApi,
     options: &StreamOptions,
-    inherited: Option<&Inherited>,
-) -> Result<(Outcome, Option<String>), Fault> {
+    inherited: Option<&InheritedSettings>,
+) -> Result<(InitOutcome, Option<String>), Fault> {
     let (name, planned) = (&options.stream, planned(api, options));
     let create = |mut settings: Value| async move {
-        if let Some(Inherited { note, copies, .. }) = inherited.filter(|_| options.notes) {
+        if let Some(InheritedSettings { note, copies, .. }) = inherited.filter(|_| options.notes) {
             RefillNote::set(Some(note), &mut settings, api.has_metadata());
             note_copies(copies, &mut settings, api.has_metadata());
         }
@@ -203,27 +203,27 @@ async fn create(
     };
     let edited = inherited.map(|lost| edits::apply(&lost.settings, &planned)).filter(|edited| *edited != planned);
     let mut created = create(edited.clone().unwrap_or_else(|| planned.clone())).await;
-    // Somebody may have raised them while no relay ran.
+    // The recorded limits may be stale: someone may have raised them while no relay was running.
     let limits = edited.as_ref().map(|settings| edits::other_limits(settings, &planned).join(", "));
     let mut warning = limits.filter(|limits| !limits.is_empty()).map(|limits| {
         format!(
-            "stream {name:?} has the limits that the relay last saw on the lost one ({limits}); if they are out of \
-             date, change them before the refill: nats stream edit {}",
+            "stream {name:?} has the limits that the relay last saw on the lost stream ({limits}); if they are out of \
+             date, change them before the relay restores the events: nats stream edit {}",
             shell_word(name)
         )
     });
     // The new server may be smaller or older than the lost one.
     if let (Some(settings), Err(ApiError::Broker { description, .. })) = (edited, &created) {
         warning = Some(format!(
-            "stream {name:?} has the configured settings, because the server answered {description:?} to those of the \
-             lost one: {settings}"
+            "stream {name:?} has the configured settings, because the server rejected those of the lost stream with \
+             {description:?}: {settings}"
         ));
         created = create(planned).await;
     }
     match created {
-        Ok(()) => Ok((Outcome::Created, warning)),
+        Ok(()) => Ok((InitOutcome::Created, warning)),
         // Another client has just created it with other settings.
-        Err(ApiError::Broker { err_code: 10058, .. }) => Ok((Outcome::Existed, None)),
+        Err(ApiError::Broker { err_code: 10058, .. }) => Ok((InitOutcome::Existed, None)),
         Err(ApiError::Broker { err_code, description }) => Err(refused(api, options, err_code, &description).await),
         Err(error) => Err(error.fault(&format!("create stream {name:?}"), name)),
     }
@@ -252,11 +252,11 @@ fn is_peer_offline(err_code: u64, description: &str) -> bool {
     err_code == NO_SUITABLE_PEERS && description.contains("peer offline")
 }
 
-/// Returns why the broker does not create the stream, and how to fix it.
-async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description: &str) -> Fault {
+/// Returns why the server does not create the stream, and how to fix it.
+async fn refused(api: &JetStreamApi, options: &StreamOptions, err_code: u64, description: &str) -> Fault {
     let name = &options.stream;
     let mut message =
-        format!("could not create stream {name:?}: the broker answered {description:?} (error {err_code})");
+        format!("could not create stream {name:?}: NATS responded with {description:?} (error {err_code})");
     let (code, hint) = match err_code {
         10065 => {
             let others = api.streams_in(&options.subject_space).await.unwrap_or_default().join(", ");
@@ -287,7 +287,7 @@ async fn refused(api: &Api, options: &StreamOptions, err_code: u64, description:
         }
         _ => (
             error::STREAM_CREATE,
-            hint!("{} shows the settings; correct the one in the broker's message", command("init --print")),
+            hint!("{} shows the settings; correct the one that the NATS error names", command("init --print")),
         ),
     };
     Fault::acting(code, Action::Halt, message).hint(hint)

@@ -1,16 +1,16 @@
-//! Checks the settings of a stream that dispatcher and deliverer depend on.
+//! Checks the stream settings that the dispatcher and the webhook deliverer depend on.
 //!
-//! They take each missing sequence for a lost event. So a stream must not leave out sequences by design.
+//! Both treat every missing sequence as a lost event, so the stream must not skip sequences by design.
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use waljet_fault::{Check, Fault, Hint, shell_word};
 
 use crate::Client;
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::options::{DEFAULT_CONNECT_TIMEOUT, NatsOptions};
 
-/// Returns a warning for each setting that stops readers, who need so many `consumers` of NATS at once.
+/// Returns a warning for each setting that would stop these readers. They need `consumers` JetStream consumers at once.
 pub fn check_for_readers<'a>(
     client: &'a Client,
     nats: &'a NatsOptions,
@@ -18,11 +18,11 @@ pub fn check_for_readers<'a>(
     consumers: i64,
 ) -> BoxFuture<'a, Result<Vec<Check>, Fault>> {
     Box::pin(async move {
-        let info = Api::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT).state(stream).await?;
+        let info = JetStreamApi::on_client(client, nats, DEFAULT_CONNECT_TIMEOUT).state(stream).await?;
         let warning = |what: String, hint: Hint| Check::warning(format!("stream {stream:?}"), what, hint);
         let mut checks = Vec::new();
         if let Some((why, hint)) = skips_sequences(&info, stream) {
-            checks.push(warning(format!("{why}: workers and webhooks take that for a gap, and stop"), hint.into()));
+            checks.push(warning(format!("{why}: workers and webhooks treat that as data loss, and stop"), hint.into()));
         }
         if info.config.sources.as_ref().and_then(Value::as_array).is_some_and(|sources| sources.len() > 1) {
             let what = "merges several sources: if NATS loses messages, its consumers stop, and then repeat events";
@@ -30,11 +30,11 @@ pub fn check_for_readers<'a>(
                 "name the sources in dispatch.streams, and give each a consumer of its own, with the option stream";
             checks.push(warning(what.to_owned(), hint.into()));
         }
-        let most = info.config.max_consumers;
-        if (1..consumers).contains(&most) {
+        let max = info.config.max_consumers;
+        if (1..consumers).contains(&max) {
             let hint =
-                format!("create the stream with a max_consumers of {consumers} more than your own programs need");
-            checks.push(warning(format!("allows {most} consumers, and the deliverer needs {consumers}"), hint.into()));
+                format!("create the stream with a max_consumers of {consumers} more than your own applications need");
+            checks.push(warning(format!("allows {max} consumers, and the deliverer needs {consumers}"), hint.into()));
         }
         Ok(checks)
     })

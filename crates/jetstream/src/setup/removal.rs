@@ -2,8 +2,8 @@
 
 use waljet_fault::Fault;
 
-use crate::connect::api::Api;
-use crate::connect::client::{Connection, Reconnect};
+use crate::connect::api::JetStreamApi;
+use crate::connect::client::{ApiConnection, Reconnect};
 use crate::options::NatsOptions;
 
 /// Deletes a stream with its messages and its consumers.
@@ -12,7 +12,7 @@ use crate::options::NatsOptions;
 ///
 /// Any fault of the server, such as a missing permission.
 pub async fn delete_stream(nats: &NatsOptions, stream: &str) -> Result<(), Fault> {
-    let connection = Connection::open(nats, &[], Reconnect::Once).await?;
-    let api = Api::new(&connection, nats, nats.connect_timeout);
+    let connection = ApiConnection::open(nats, &[], Reconnect::Once).await?;
+    let api = JetStreamApi::new(&connection, nats, nats.connect_timeout);
     api.delete_stream(stream).await.map_err(|error| error.fault("delete the stream", stream))
 }

@@ -1,6 +1,6 @@
-//! A JetStream bucket: a stream with one subject for each key.
+//! A minimal client for a JetStream key-value bucket, which is a stream with one subject per key.
 //!
-//! It is accessed with plain API requests, because the client's own functions for buckets cannot parse the answers of
+//! It is accessed with plain API requests, because the client's own functions for buckets cannot parse the responses of
 //! servers before 2.10.
 
 use std::time::Duration;
@@ -10,14 +10,14 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::Mutex;
 use waljet_fault::Fault;
-use waljet_stream::answer::NO_STREAM;
+use waljet_stream::response::NO_STREAM;
 use waljet_stream::{Cursor, Part, Refused, Selection};
 
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::options::{NatsOptions, StreamOptions};
 use crate::publish::limits;
-use crate::setup::provision::{Done, Outcome};
+use crate::setup::provision::{InitOutcome, InitResult};
 use crate::{error, read};
 
 /// How long a write waits for its acknowledgement.
@@ -34,13 +34,13 @@ pub(crate) struct Bucket {
     /// Creates the fault for a bucket that does not exist.
     missing: fn() -> Fault,
     client: Mutex<Option<Client>>,
-    /// The largest message that the server accepts from this user, after it was first needed.
-    most: Mutex<Option<usize>>,
+    /// The server's `max_payload` for this user, cached on first use.
+    max_size: Mutex<Option<usize>>,
 }
 
 /// A key's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Value {
+pub(crate) struct BucketEntry {
     /// The whole key.
     pub(crate) key: String,
     /// The sequence of its last change.
@@ -51,7 +51,7 @@ pub(crate) struct Value {
 
 impl Bucket {
     pub(crate) fn new(nats: NatsOptions, name: &'static str, missing: fn() -> Fault) -> Self {
-        Self { nats, name, missing, client: Mutex::new(None), most: Mutex::new(None) }
+        Self { nats, name, missing, client: Mutex::new(None), max_size: Mutex::new(None) }
     }
 
     /// Returns the name of the bucket's stream.
@@ -64,7 +64,7 @@ impl Bucket {
     }
 
     /// Creates the bucket if it does not exist.
-    pub(crate) async fn init(&self, options: &StreamOptions) -> Result<Done, Fault> {
+    pub(crate) async fn init(&self, options: &StreamOptions) -> Result<InitResult, Fault> {
         let api = self.api().await?.1;
         let (what, stream) = (format!("bucket {:?}", self.name), self.stream());
         let settings = json!({
@@ -79,55 +79,55 @@ impl Bucket {
             "allow_direct": true,
         });
         if api.find_stream("read the bucket", &stream).await?.is_some() {
-            return Ok(Done { what, outcome: Outcome::Existed, warning: None });
+            return Ok(InitResult { what, outcome: InitOutcome::Existed, warning: None });
         }
         api.create_stream(&stream, &settings).await.map_err(|error| error.fault("create the bucket", &stream))?;
-        Ok(Done { what, outcome: Outcome::Created, warning: None })
+        Ok(InitResult { what, outcome: InitOutcome::Created, warning: None })
     }
 
-    async fn api(&self) -> Result<(Client, Api), Fault> {
+    async fn api(&self) -> Result<(Client, JetStreamApi), Fault> {
         let mut client = self.client.lock().await;
         let client = match &*client {
             Some(client) => client.clone(),
             None => client.insert(crate::connect::client::connect(&self.nats).await?).clone(),
         };
-        let api = Api::on_client(&client, &self.nats, self.nats.connect_timeout);
+        let api = JetStreamApi::on_client(&client, &self.nats, self.nats.connect_timeout);
         Ok((client, api))
     }
 
     /// Returns the maximum size of a value, with space for headers.
-    pub(crate) async fn most(&self) -> Result<usize, Fault> {
-        let mut most = self.most.lock().await;
-        let most = match *most {
-            Some(most) => most,
-            None => *most.insert(limits::max_payload(&self.nats).await?),
+    pub(crate) async fn max_value_size(&self) -> Result<usize, Fault> {
+        let mut max_size = self.max_size.lock().await;
+        let max_size = match *max_size {
+            Some(max_size) => max_size,
+            None => *max_size.insert(limits::max_payload(&self.nats).await?),
         };
-        Ok(most / 2)
+        Ok(max_size / 2)
     }
 
-    /// Closes the connection after a failed request: the credentials may have been changed.
-    pub(crate) async fn settle<T>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
+    /// Returns `result`, and drops the connection if it is an error, so that the next request uses current credentials.
+    pub(crate) async fn disconnect_on_error<T>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
         if result.is_err() {
             *self.client.lock().await = None;
-            *self.most.lock().await = None;
+            *self.max_size.lock().await = None;
         }
         result
     }
 
     /// Reads a key with its sequence, from the leader; `None` if it never existed, or was purged.
-    pub(crate) async fn get(&self, key: &str) -> Result<Option<Value>, Fault> {
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<BucketEntry>, Fault> {
         let stream = self.stream();
         match self.api().await?.1.last_value(&stream, &self.subject(key)).await {
             Ok(found) => {
-                Ok(found.map(|(sequence, value)| Value { key: key.to_owned(), sequence, value: value.into() }))
+                Ok(found.map(|(sequence, value)| BucketEntry { key: key.to_owned(), sequence, value: value.into() }))
             }
             Err(ApiError::Broker { err_code: NO_STREAM, .. }) => Err((self.missing)()),
             Err(error) => Err(error.fault("read the bucket", &stream)),
         }
     }
 
-    /// Writes a key if its last sequence is the `expected` one, 0 for a key that does not exist. Returns `false` if it
-    /// is another one.
+    /// Compare-and-swap: writes a key if its revision is `expected`, which is 0 for a new key. Returns `false` on a
+    /// mismatch.
     pub(crate) async fn put(&self, key: &str, expected: Option<u64>, value: Bytes) -> Result<bool, Fault> {
         Ok(self.replace(key, expected, value).await?.is_some())
     }
@@ -159,17 +159,17 @@ impl Bucket {
                 .cause(cause)
                 .hint(format!("check that the user may publish to {subject:?}"))
         };
-        let answer = client.send_request(subject.clone(), request).await.map_err(|cause| failed(cause.into()))?;
-        let answer: serde_json::Value =
-            serde_json::from_slice(&answer.payload).map_err(|cause| failed(cause.into()))?;
-        match answer["error"]["err_code"].as_u64() {
+        let response = client.send_request(subject.clone(), request).await.map_err(|cause| failed(cause.into()))?;
+        let response: serde_json::Value =
+            serde_json::from_slice(&response.payload).map_err(|cause| failed(cause.into()))?;
+        match response["error"]["err_code"].as_u64() {
             // The expected sequence was wrong. In clusters, this may also be a race.
             Some(10070 | 10071 | 10164) => Ok(None),
             Some(code) => {
-                let description = answer["error"]["description"].as_str().unwrap_or_default();
+                let description = response["error"]["description"].as_str().unwrap_or_default();
                 Err(error::broker_fault(code, description, "write to the bucket", &stream))
             }
-            None => Ok(Some(answer["seq"].as_u64().unwrap_or_default())),
+            None => Ok(Some(response["seq"].as_u64().unwrap_or_default())),
         }
     }
 
@@ -181,7 +181,7 @@ impl Bucket {
     }
 
     /// Reads all keys of a filter in the order of their last changes. A key that is changed meanwhile may come twice.
-    pub(crate) async fn each(&self, filter: &str, each: &mut (dyn FnMut(Value) + Send)) -> Result<(), Fault> {
+    pub(crate) async fn each(&self, filter: &str, each: &mut (dyn FnMut(BucketEntry) + Send)) -> Result<(), Fault> {
         let (api, stream, subject) = (self.api().await?.1, self.stream(), self.subject(filter));
         let failed = |error: ApiError| error.fault("read the bucket", &stream);
         let mut from = match api.next_value(&stream, &subject, 1).await {
@@ -199,7 +199,7 @@ impl Bucket {
                     && let Ok(Some(message)) = cursor.next().await
                 {
                     let sequence = message.position.sequence;
-                    each(Value { key: key(&message.subject), sequence, value: message.payload });
+                    each(BucketEntry { key: key(&message.subject), sequence, value: message.payload });
                     from = sequence + 1;
                 }
                 let is_complete = cursor.pending() == 0 && last.is_some_and(|last| last.sequence < from);
@@ -210,10 +210,10 @@ impl Bucket {
             }
             // The account may allow no more consumers, or not this kind.
             Err(Refused::Answered(..)) => {}
-            Err(refused) => return Err(read::failed(refused, &stream)),
+            Err(refused) => return Err(read::read_fault(refused, &stream)),
         }
         while let Some((sequence, subject, value)) = api.next_value(&stream, &subject, from).await.map_err(failed)? {
-            each(Value { key: key(&subject), sequence, value: value.into() });
+            each(BucketEntry { key: key(&subject), sequence, value: value.into() });
             from = sequence + 1;
         }
         Ok(())

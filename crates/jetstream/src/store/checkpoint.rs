@@ -11,8 +11,8 @@ use waljet_pipeline::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark, V
 
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
-use crate::setup::provision::Done;
-use crate::store::bucket::{Bucket, Value};
+use crate::setup::provision::InitResult;
+use crate::store::bucket::{Bucket, BucketEntry};
 
 /// The name of the bucket, as in `nats kv`.
 pub const CHECKPOINT_BUCKET: &str = "waljet";
@@ -27,9 +27,9 @@ pub struct CheckpointBucket {
     key: String,
 }
 
-/// The value of a key. Numbers that are too large for JavaScript are texts.
+/// The stored JSON form of a checkpoint. Numbers that are too large for JavaScript are stored as strings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct StoredCheckpoint {
     system_id: String,
     timeline: u32,
     confirmed_lsn: String,
@@ -55,17 +55,17 @@ impl CheckpointBucket {
     }
 
     /// Creates the bucket if it does not exist.
-    pub fn init<'a>(&'a self, options: &'a StreamOptions) -> BoxFuture<'a, Result<Done, Fault>> {
+    pub fn init<'a>(&'a self, options: &'a StreamOptions) -> BoxFuture<'a, Result<InitResult, Fault>> {
         Box::pin(self.bucket.init(options))
     }
 
     /// Checks whether the checkpoint can be read.
     pub fn check(&self) -> BoxFuture<'_, Check> {
         Box::pin(async move {
-            let place = format!("key {:?} of bucket {CHECKPOINT_BUCKET:?}", self.key);
+            let location = format!("key {:?} of bucket {CHECKPOINT_BUCKET:?}", self.key);
             let found = self.load().await.map(|found| match found {
-                Some(found) => format!("{place} is at {}", found.confirmed.lsn),
-                None => format!("{place} does not exist yet"),
+                Some(found) => format!("{location} is at {}", found.confirmed.lsn),
+                None => format!("{location} does not exist yet"),
             });
             store_check("checkpoint", found)
         })
@@ -82,24 +82,24 @@ impl CheckpointBucket {
 
     /// Reads the key with its sequence, 0 if it does not exist.
     async fn read(&self) -> Result<(u64, Option<Checkpoint>), Fault> {
-        let Some(Value { sequence, value, .. }) = self.bucket.get(&self.key).await? else {
+        let Some(BucketEntry { sequence, value, .. }) = self.bucket.get(&self.key).await? else {
             return Ok((0, None));
         };
         // A deleted key has an empty value.
         if value.is_empty() {
             return Ok((sequence, None));
         }
-        let record = serde_json::from_slice::<Record>(&value).ok().and_then(|record| record.checkpoint());
+        let record = serde_json::from_slice::<StoredCheckpoint>(&value).ok().and_then(|record| record.checkpoint());
         let unreadable = || {
             let what = format!("the value of key {:?} in bucket {CHECKPOINT_BUCKET:?} is not a checkpoint", self.key);
-            Fault::new(error::UNEXPECTED_ANSWER, what)
+            Fault::new(error::UNEXPECTED_RESPONSE, what)
                 .hint(format!("nats kv del {CHECKPOINT_BUCKET} {} removes it", self.key))
         };
         Ok((sequence, Some(record.ok_or_else(unreadable)?)))
     }
 
-    /// Saves for the holder of a lock. It is checked after the key's revision was read, so a holder that loses the lock
-    /// cannot overwrite what its successor has stored.
+    /// Saves a checkpoint on behalf of a lock holder. `check_lock` runs after the key's revision was read, so the
+    /// revision acts as a fencing token: a holder that has lost the lock cannot overwrite its successor's checkpoint.
     pub async fn save_checked<F: Future<Output = Result<(), Fault>>>(
         &self,
         checkpoint: &Checkpoint,
@@ -107,7 +107,7 @@ impl CheckpointBucket {
         check_lock: impl Fn() -> F,
     ) -> Result<(), Fault> {
         let result = self.replace(checkpoint, replace, check_lock).await;
-        self.bucket.settle(result).await
+        self.bucket.disconnect_on_error(result).await
     }
 
     async fn replace<F: Future<Output = Result<(), Fault>>>(
@@ -122,12 +122,12 @@ impl CheckpointBucket {
                 return Ok(());
             }
             check_lock().await?;
-            let body = serde_json::to_vec(&Record::of(checkpoint)).unwrap_or_default();
+            let body = serde_json::to_vec(&StoredCheckpoint::of(checkpoint)).unwrap_or_default();
             if self.bucket.put(&self.key, Some(sequence), body.into()).await? {
                 return Ok(());
             }
         }
-        Err(Fault::new(error::FENCE, "could not store the checkpoint: its key changes faster than it can be written"))
+        Err(Fault::new(error::FENCE, "could not store the checkpoint: another process keeps writing to its key"))
     }
 }
 
@@ -138,7 +138,7 @@ impl Checkpoints for CheckpointBucket {
 
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         let found = self.read().await.map(|(_, found)| found);
-        self.bucket.settle(found).await
+        self.bucket.disconnect_on_error(found).await
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
@@ -146,7 +146,7 @@ impl Checkpoints for CheckpointBucket {
     }
 }
 
-impl Record {
+impl StoredCheckpoint {
     fn of(checkpoint: &Checkpoint) -> Self {
         let Confirmed { history: History { system_id, timeline }, lsn } = checkpoint.confirmed;
         let stream = checkpoint.stream.as_ref();
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn a_value_of_format_1_is_read() {
         let value = r#"{"system_id":"7","timeline":1,"confirmed_lsn":"0/5","stream":"S","stream_created":"then","stream_sequence":3}"#;
-        let found = serde_json::from_str::<Record>(value).ok().and_then(|record| record.checkpoint());
+        let found = serde_json::from_str::<StoredCheckpoint>(value).ok().and_then(|record| record.checkpoint());
         let stream = found.as_ref().and_then(|found| found.stream.clone());
         assert!(stream.is_some_and(|stream| stream.last_sequence == 3 && stream.event.is_none()));
         assert!(found.is_some_and(|found| found.last_commit.is_none()));
@@ -219,13 +219,13 @@ mod tests {
             let last_commit = Some(LastCommit { lsn: Lsn(5), at });
             let checkpoint =
                 Checkpoint { confirmed, last_commit, stream, visible, publication, gap: Some("why".into()), at };
-            assert_eq!(Record::of(&checkpoint).checkpoint(), Some(checkpoint));
+            assert_eq!(StoredCheckpoint::of(&checkpoint).checkpoint(), Some(checkpoint));
         }
     }
 
     #[test]
     fn an_invalid_value_is_not_a_checkpoint() {
-        let record = Record { confirmed_lsn: "x".into(), ..Record::of(&example()) };
+        let record = StoredCheckpoint { confirmed_lsn: "x".into(), ..StoredCheckpoint::of(&example()) };
         assert_eq!(record.checkpoint(), None);
     }
 

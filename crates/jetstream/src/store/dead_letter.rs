@@ -1,19 +1,19 @@
-//! Dead letters in a JetStream bucket, for roles that are not allowed to write to the database, and for standbys.
+//! Stores dead letters in a JetStream key-value bucket, for roles that may not write to the database, and for standbys.
 //!
 //! ```text
 //! <stream>.<slot>.<number>.letter              the data for lists; written last, so that a dead letter is stored
 //!                                              completely or not at all
 //! <stream>.<slot>.<number>.part.<version>.<n>  the event in parts, because it may be larger than a message;
 //!                                              each version has its own name
-//! <stream>.<slot>.relay                        which run of a relay stores dead letters: one that was
-//!                                              suspended meanwhile must not
+//! <stream>.<slot>.relay                        the fencing token of the relay process that may store dead
+//!                                              letters, which locks out one that was suspended
 //! <stream>.<slot>.count                        how often dead letters were stored, to detect a bucket that went back
 //! <stream>.<slot>.published                    the state of the stream after the last dead letter was published
 //! <stream>.<slot>.<number>.ask                 exists until the relay has read the decision of an operator
 //! ```
 //!
-//! A request that got no answer may be executed at any later time. So one that could undo a later request names the
-//! sequence that it expects.
+//! A request that timed out may still be executed at any later time. So any write that could undo a later one uses
+//! compare-and-swap on the revision.
 
 mod operator;
 mod record;
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use record::{Parts, Record, join, split};
+use record::{Parts, StoredDeadLetter, join, split};
 use tokio::sync::Mutex;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Remedy::Init;
@@ -38,8 +38,8 @@ use waljet_pipeline::{
 
 use crate::error;
 use crate::options::{NatsOptions, StreamOptions};
-use crate::setup::provision::Done;
-use crate::store::bucket::{Bucket, Value};
+use crate::setup::provision::InitResult;
+use crate::store::bucket::{Bucket, BucketEntry};
 
 /// The name of the bucket, as in `nats kv`.
 pub const DEAD_LETTER_BUCKET: &str = "waljet_dead_letters";
@@ -47,7 +47,7 @@ pub const DEAD_LETTER_BUCKET: &str = "waljet_dead_letters";
 /// The maximum size of one part of an event.
 const PART: usize = 512 * 1024;
 
-/// The number of characters in the name of an event's version, and in a relay's token.
+/// The length of the random strings that name an event version and a relay's fencing token.
 const NAME: usize = 12;
 
 /// The maximum number of requests at the same time.
@@ -71,9 +71,9 @@ enum Notify {
 pub struct DeadLetterBucket {
     bucket: Bucket,
     prefix: String,
-    /// The token that identifies this relay.
+    /// The random fencing token of this relay process.
     token: String,
-    /// The last used number, as long as it is known, and the events that were stored last.
+    /// The last used number, if it is known, and the events of the most recent `put`.
     last: Mutex<Option<(u64, HashSet<Place>)>>,
     clock: fn() -> Timestamp,
 }
@@ -87,7 +87,7 @@ impl DeadLetterBucket {
     }
 
     /// Creates the bucket if it does not exist.
-    pub async fn init(&self, options: &StreamOptions) -> Result<Done, Fault> {
+    pub async fn init(&self, options: &StreamOptions) -> Result<InitResult, Fault> {
         self.bucket.init(options).await
     }
 
@@ -112,14 +112,15 @@ impl DeadLetterBucket {
         format!("{}.{number}.{what}", self.prefix)
     }
 
-    /// Reads the list data of all dead letters, and returns the last used number. The number of a dead letter that
-    /// somebody deleted by hand is not used again. Only what `pick` returns is kept: whole records need much memory.
+    /// Reads the summary records of all dead letters, and returns the last used number. The number of a dead letter
+    /// that somebody deleted by hand is not used again. Only what `pick` returns is kept: whole records need much
+    /// memory.
     async fn records<T: Send>(
         &self,
-        mut pick: impl FnMut(u64, Record) -> Option<T> + Send,
+        mut pick: impl FnMut(u64, StoredDeadLetter) -> Option<T> + Send,
     ) -> Result<(BTreeMap<u64, T>, u64), Fault> {
         let (mut picked, mut last, mut invalid) = (BTreeMap::new(), 0, None);
-        let mut each = |value: Value| {
+        let mut each = |value: BucketEntry| {
             let number = value.key.rsplit('.').nth(1).and_then(|number| number.parse::<u64>().ok());
             let record = (!value.value.is_empty()).then(|| serde_json::from_slice(&value.value)).transpose();
             let (Some(number), Ok(record)) = (number, record) else {
@@ -135,10 +136,10 @@ impl DeadLetterBucket {
         self.bucket.each(&format!("{}.*.letter", self.prefix), &mut each).await?;
         let Some(key) = invalid else { return Ok((picked, last)) };
         let what = format!("the value of key {key:?} in bucket {DEAD_LETTER_BUCKET:?} is not a dead letter");
-        Err(Fault::new(error::UNEXPECTED_ANSWER, what))
+        Err(Fault::new(error::UNEXPECTED_RESPONSE, what))
     }
 
-    async fn record(&self, number: u64) -> Result<Option<(u64, Record)>, Fault> {
+    async fn record(&self, number: u64) -> Result<Option<(u64, StoredDeadLetter)>, Fault> {
         let value = self.bucket.get(&self.key(number, "letter")).await?;
         Ok(value.and_then(|value| Some((value.sequence, serde_json::from_slice(&value.value).ok()?))))
     }
@@ -148,26 +149,27 @@ impl DeadLetterBucket {
         self.bucket.put(&self.key(number, "ask"), None, Bytes::from_static(b"?")).await.map(drop)
     }
 
-    async fn write(&self, number: u64, expected: u64, record: &Record) -> Result<bool, Fault> {
-        let body = record.to_json(self.bucket.most().await?);
+    async fn write(&self, number: u64, expected: u64, record: &StoredDeadLetter) -> Result<bool, Fault> {
+        let body = record.to_json(self.bucket.max_value_size().await?);
         self.bucket.put(&self.key(number, "letter"), Some(expected), body).await
     }
 
     /// Changes a dead letter, and retries if somebody else changes it at the same time. `None` if it does not exist, or
-    /// if `change` refuses.
+    /// if `change` rejects.
     async fn change(
         &self,
         number: u64,
         notify: Notify,
-        change: impl Fn(&mut Record) -> bool,
-    ) -> Result<Option<Record>, Fault> {
+        change: impl Fn(&mut StoredDeadLetter) -> bool,
+    ) -> Result<Option<StoredDeadLetter>, Fault> {
         for _ in 0..ATTEMPTS {
             let Some((sequence, mut record)) = self.record(number).await? else { return Ok(None) };
             if !change(&mut record) {
                 return Ok(None);
             }
-            // Before the write, which may get no answer. After the reading, so that the relay cannot take it for the
-            // notification of a decision that it has settled by then. Without a decision, it has no effect.
+            // Notify before the write, which may time out, but after the read, so that the relay cannot mistake this
+            // for the notification of a decision that it has already carried out. Without a decision, a notification
+            // has no effect.
             if notify == Notify::Relay {
                 self.notify_relay(number).await?;
             }
@@ -177,14 +179,14 @@ impl DeadLetterBucket {
         }
         Err(Fault::new(
             error::FENCE,
-            format!("could not change dead letter {number}: it changes faster than it can be written"),
+            format!("could not change dead letter {number}: another process keeps changing it"),
         ))
     }
 
     /// Stores an event in parts. Nobody else writes to these keys, and no dead letter uses them yet.
     async fn put_event(&self, number: u64, dead_letter: &DeadLetter) -> Result<Parts, Fault> {
         let version = random();
-        let size = PART.min(self.bucket.most().await?);
+        let size = PART.min(self.bucket.max_value_size().await?);
         let mut parts = 0;
         for part in join(&dead_letter.event, size) {
             self.bucket.put(&self.key(number, &format!("part.{version}.{parts}")), None, part).await?;
@@ -193,8 +195,8 @@ impl DeadLetterBucket {
         Ok(Parts { version, parts })
     }
 
-    /// Reads the present event of a dead letter; `None` if its parts were removed.
-    async fn event(&self, number: u64, record: &Record) -> Result<Option<waljet_pipeline::RawEvent>, Fault> {
+    /// Reads the current event of a dead letter; `None` if its parts were removed.
+    async fn event(&self, number: u64, record: &StoredDeadLetter) -> Result<Option<waljet_pipeline::RawEvent>, Fault> {
         let mut event = Vec::new();
         for part in 0..record.event.parts {
             let key = self.key(number, &format!("part.{}.{part}", record.event.version));
@@ -204,7 +206,7 @@ impl DeadLetterBucket {
         Ok(split(&event.into()))
     }
 
-    /// Returns the sequence of this relay's token. Fails if another relay has replaced it.
+    /// Returns the revision of this relay's fencing token. Fails if another relay has replaced it.
     async fn check_owner(&self) -> Result<u64, Fault> {
         let relay = self.bucket.get(&format!("{}.relay", self.prefix)).await?;
         let ours = relay.filter(|relay| relay.value == self.token.as_bytes());
@@ -215,18 +217,19 @@ impl DeadLetterBucket {
         Fault::new(DEAD_LETTERS_TAKEN, format!("another relay has taken over the dead letters of {:?}", self.prefix))
     }
 
-    /// Returns a sequence of the bucket at which this relay was the one that may store dead letters. To find it, the
-    /// relay writes its token again.
+    /// Returns a sequence of the bucket at which this relay still owned the dead letters, by rewriting its fencing
+    /// token.
     async fn confirm_owner(&self) -> Result<u64, Fault> {
         let (key, token) = (format!("{}.relay", self.prefix), Bytes::copy_from_slice(self.token.as_bytes()));
         let sequence = self.check_owner().await?;
         self.bucket.replace(&key, Some(sequence), token).await?.ok_or_else(|| self.taken_over())
     }
 
-    /// Stores a new dead letter if nothing was written to the bucket since a sequence, in particular no token of
-    /// another relay. Returns its own sequence. If something was written, this checks the token first.
-    async fn append(&self, number: u64, record: &Record, mut at: u64) -> Result<u64, Fault> {
-        let body = record.to_json(self.bucket.most().await?);
+    /// Stores a new dead letter, provided that nothing was written to the bucket after sequence `at`, in particular no
+    /// other relay's fencing token. After a conflict, it checks the token and retries. Returns the sequence of the
+    /// write.
+    async fn append(&self, number: u64, record: &StoredDeadLetter, mut at: u64) -> Result<u64, Fault> {
+        let body = record.to_json(self.bucket.max_value_size().await?);
         for _ in 0..APPENDS {
             if let Some(sequence) = self.bucket.append(&self.key(number, "letter"), at, body.clone()).await? {
                 return Ok(sequence);
@@ -236,18 +239,18 @@ impl DeadLetterBucket {
                 break;
             }
         }
-        Err(Fault::new(error::FENCE, format!("dead letter {number} was stored at the same time")))
+        Err(Fault::new(error::FENCE, format!("dead letter {number} was stored concurrently by another process")))
     }
 
     /// Reads a value that belongs to no single dead letter. A bucket that does not exist has none.
     async fn shared<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
-        match self.bucket.settle(self.bucket.get(&format!("{}.{name}", self.prefix)).await).await {
+        match self.bucket.disconnect_on_error(self.bucket.get(&format!("{}.{name}", self.prefix)).await).await {
             Err(fault) if fault.code == DEAD_LETTERS_MISSING => Ok(None),
             found => Ok(found?.and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok())),
         }
     }
 
-    /// Replaces a value that belongs to no single dead letter by what `next` makes of it.
+    /// Updates a value that belongs to no single dead letter, by applying `next` to the old value.
     async fn set_shared(&self, name: &str, next: impl Fn(&[u8]) -> String) -> Result<(), Fault> {
         let key = format!("{}.{name}", self.prefix);
         let write = async {
@@ -258,25 +261,22 @@ impl DeadLetterBucket {
                     return Ok(());
                 }
             }
-            Err(Fault::new(
-                error::FENCE,
-                format!("could not write key {key:?}: it changes faster than it can be written"),
-            ))
+            Err(Fault::new(error::FENCE, format!("could not write key {key:?}: another process keeps changing it")))
         };
-        self.bucket.settle(write.await).await
+        self.bucket.disconnect_on_error(write.await).await
     }
 
-    /// Stores the result of a dead letter, and removes the notification about the decision that led to it.
+    /// Stores the outcome of a retry or discard, and removes the notification of the operator's decision.
     async fn settle_one(&self, number: u64, outcome: &Outcome, now: Timestamp) -> Result<(), Fault> {
         let ask = self.key(number, "ask");
         // After a failed retry, an operator decides again. The notification about that has a later sequence.
         let is_refused = matches!(outcome, Outcome::Refused { .. });
-        let answered = if is_refused { self.bucket.get(&ask).await? } else { None };
-        match (self.change(number, Notify::No, |record| record.settle(outcome, now)).await?, answered) {
+        let notification = if is_refused { self.bucket.get(&ask).await? } else { None };
+        match (self.change(number, Notify::No, |record| record.settle(outcome, now)).await?, notification) {
             // An empty history means that no operator has requested anything.
             (Some(record), _) if !record.open && !record.history.is_empty() => self.bucket.purge(&ask, None).await,
-            (Some(record), Some(answered)) if !record.is_asked() => {
-                self.bucket.purge(&ask, Some(answered.sequence)).await
+            (Some(record), Some(notification)) if !record.has_pending_decision() => {
+                self.bucket.purge(&ask, Some(notification.sequence)).await
             }
             _ => Ok(()),
         }
@@ -290,13 +290,17 @@ impl DeadLetterBucket {
         // After a failure, the last number is unknown: the write may have succeeded nevertheless, and another relay may
         // use numbers, too. A call that succeeded is also repeated, if a step of the caller failed after it.
         let remembered = held.take().filter(|(_, before)| before.is_disjoint(&wanted));
-        let pick = |_, record: Record| record.place().is_some_and(|place| wanted.contains(&place)).then_some(record);
+        let pick = |_, record: StoredDeadLetter| {
+            record.event_identity().is_some_and(|event| wanted.contains(&event)).then_some(record)
+        };
         let (records, mut last) = match remembered {
             Some((last, _)) => (BTreeMap::new(), last),
             None => self.records(pick).await?,
         };
-        let mut known: HashMap<_, _> =
-            records.into_iter().filter_map(|(number, record)| Some((record.place()?, (number, record)))).collect();
+        let mut known: HashMap<_, _> = records
+            .into_iter()
+            .filter_map(|(number, record)| Some((record.event_identity()?, (number, record))))
+            .collect();
         let mut prepared = Vec::new();
         for dead_letter in dead_letters {
             let found = known.remove(&dead_letter.place());
@@ -306,7 +310,11 @@ impl DeadLetterBucket {
                 if let Some((number, record)) = found {
                     return Ok((number, record, true));
                 }
-                Ok::<_, Fault>((last, Record::new(dead_letter, self.put_event(last, dead_letter).await?), false))
+                Ok::<_, Fault>((
+                    last,
+                    StoredDeadLetter::new(dead_letter, self.put_event(last, dead_letter).await?),
+                    false,
+                ))
             });
         }
         let prepared = try_join_all(prepared).await?;
@@ -355,27 +363,27 @@ impl DeadLetters for DeadLetterBucket {
         let near = |position: Position| {
             position.history.system_id == since.history.system_id && position.commit_lsn >= since.commit_lsn
         };
-        let pick = |number, record: Record| {
-            let (place, id) = (record.place(), record.event_id.as_ref().map(|id| IdDigest::of(id)));
-            known.places.extend(place.filter(|_| record.position.parse().is_ok_and(near)));
+        let pick = |number, record: StoredDeadLetter| {
+            let (identity, id) = (record.event_identity(), record.event_id.as_ref().map(|id| IdDigest::of(id)));
+            known.places.extend(identity.filter(|_| record.position.parse().is_ok_and(near)));
             known.ids.extend(id.filter(|_| ids && record.state != DeadLetterState::Stored));
-            let event = (place.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
+            let event = (identity.unwrap_or((Lsn::ZERO, 0, Timestamp(0))), id);
             record.open.then(|| Box::new((record.open_letter(number), event)))
         };
         self.set_shared("relay", |_| self.token.clone()).await?;
-        let (open, _) = self.bucket.settle(self.records(pick).await).await?;
+        let (open, _) = self.bucket.disconnect_on_error(self.records(pick).await).await?;
         *self.last.lock().await = None;
         (known.open, known.events) = open.into_values().map(|both| *both).unzip();
         Ok(known)
     }
 
     async fn put(&self, dead_letters: &[DeadLetter]) -> Result<Vec<OpenDeadLetter>, Fault> {
-        self.bucket.settle(self.store_all(dead_letters).await).await
+        self.bucket.disconnect_on_error(self.store_all(dead_letters).await).await
     }
 
     async fn decisions(&self) -> Result<Vec<OpenDeadLetter>, Fault> {
         let asked = async {
-            let look = async |ask: &Value| {
+            let read_decision = async |ask: &BucketEntry| {
                 let Some(number) = ask.key.rsplit('.').nth(1).and_then(|number| number.parse().ok()) else {
                     return Ok(None);
                 };
@@ -383,18 +391,20 @@ impl DeadLetters for DeadLetterBucket {
                 if found.is_none() {
                     self.bucket.purge(&ask.key, Some(ask.sequence)).await?;
                 }
-                Ok::<_, Fault>(found.filter(Record::is_asked).map(|record| record.open_letter(number)))
+                Ok::<_, Fault>(
+                    found.filter(StoredDeadLetter::has_pending_decision).map(|record| record.open_letter(number)),
+                )
             };
             let (mut all, mut dead_letters) = (Vec::new(), Vec::new());
             self.bucket.each(&format!("{}.*.ask", self.prefix), &mut |ask| all.push(ask)).await?;
             for asks in all.chunks(AT_ONCE) {
-                dead_letters.extend(try_join_all(asks.iter().map(look)).await?.into_iter().flatten());
+                dead_letters.extend(try_join_all(asks.iter().map(read_decision)).await?.into_iter().flatten());
             }
             dead_letters.sort_unstable_by_key(|dead_letter| dead_letter.number);
             self.check_owner().await?;
             Ok(dead_letters)
         };
-        self.bucket.settle(asked.await).await
+        self.bucket.disconnect_on_error(asked.await).await
     }
 
     async fn take(&self, numbers: &[u64], sequence: u64) -> Result<Vec<(u64, DeadLetter)>, Fault> {
@@ -403,10 +413,13 @@ impl DeadLetters for DeadLetterBucket {
             let Some(event) = self.event(number, &record).await? else { return Ok(None) };
             let dead_letter = record.with_event(event);
             if record.sent_after.is_none() {
-                let sent = Record { sent_after: Some(sequence), ..record };
+                let sent = StoredDeadLetter { sent_after: Some(sequence), ..record };
                 if !self.write(number, last, &sent).await? {
                     // An operator was faster, and may have changed the event.
-                    return Err(Fault::new(error::FENCE, format!("dead letter {number} was changed at the same time")));
+                    return Err(Fault::new(
+                        error::FENCE,
+                        format!("dead letter {number} was changed concurrently by another process"),
+                    ));
                 }
             }
             Ok::<_, Fault>(Some((number, dead_letter)))
@@ -415,13 +428,13 @@ impl DeadLetters for DeadLetterBucket {
             let taken = try_join_all(numbers.iter().map(|number| take(*number))).await?;
             self.check_owner().await.map(|_| taken)
         };
-        Ok(self.bucket.settle(take_all.await).await?.into_iter().flatten().collect())
+        Ok(self.bucket.disconnect_on_error(take_all.await).await?.into_iter().flatten().collect())
     }
 
     async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
         let now = (self.clock)();
         let settle = async |(number, outcome): &(u64, Outcome)| self.settle_one(*number, outcome, now).await;
-        self.bucket.settle(try_join_all(outcomes.iter().map(settle)).await.map(drop)).await
+        self.bucket.disconnect_on_error(try_join_all(outcomes.iter().map(settle)).await.map(drop)).await
     }
 
     async fn published(&self) -> Result<Option<StreamMark>, Fault> {
@@ -434,11 +447,11 @@ impl DeadLetters for DeadLetterBucket {
 
     async fn forget(&self, keep: Duration, keep_payload: Duration) -> Result<(), Fault> {
         let now = (self.clock)();
-        let older = |record: &Record, than: Duration| {
+        let older = |record: &StoredDeadLetter, than: Duration| {
             !record.open && now.unix_micros() - record.last_at > i64::try_from(than.as_micros()).unwrap_or(i64::MAX)
         };
         let forget = async {
-            let keys = |_, record: Record| {
+            let keys = |_, record: StoredDeadLetter| {
                 let parts = older(&record, keep_payload) && record.event.parts > 0;
                 if older(&record, keep) { Some(">") } else { parts.then_some("part.>") }
             };
@@ -447,6 +460,6 @@ impl DeadLetters for DeadLetterBucket {
             }
             Ok(())
         };
-        self.bucket.settle(forget.await).await
+        self.bucket.disconnect_on_error(forget.await).await
     }
 }

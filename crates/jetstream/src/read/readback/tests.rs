@@ -13,20 +13,20 @@ fn id_at(lsn: u64) -> IdDigest {
     IdDigest::of(&lsn.to_string()).at(waljet_event::Lsn(lsn))
 }
 
-fn collect(from: u64, most: usize, disorder: usize, lsns: &[u64]) -> (Vec<u64>, Option<u64>) {
-    let mut collected = Collected { most, disorder, ..Collected::new(position(from)) };
+fn collect(from: u64, max_ids: usize, max_reordering: usize, lsns: &[u64]) -> (Vec<u64>, Option<u64>) {
+    let mut collected = IdCollector { max_ids, max_reordering, ..IdCollector::new(position(from)) };
     for lsn in lsns {
         if collected.is_full() {
             break;
         }
         let id = Some(IdDigest::of(&lsn.to_string()));
-        collected.take(&stored::StoredHeaders {
+        collected.add_message(&stored::StoredHeaders {
             id,
             position: Some(position(*lsn)),
             ..stored::StoredHeaders::default()
         });
     }
-    let stored = if collected.is_full() { collected.part() } else { collected.whole() };
+    let stored = if collected.is_full() { collected.into_partial() } else { collected.into_complete() };
     let held = lsns.iter().copied().filter(|lsn| stored.ids.contains(&id_at(*lsn))).collect();
     (held, stored.through.map(|through| through.commit_lsn.0))
 }
@@ -46,65 +46,70 @@ fn a_partial_result_is_complete_only_up_to_events_that_may_be_out_of_order() {
 
 #[test]
 fn an_event_from_the_table_is_identified_by_its_id_alone() {
-    let mut collected = Collected::new(position(800));
+    let mut collected = IdCollector::new(position(800));
     let id = IdDigest::of("1");
-    collected.take(&stored::StoredHeaders {
+    collected.add_message(&stored::StoredHeaders {
         id: Some(id),
         position: Some(position(807)),
         ..stored::StoredHeaders::default()
     });
-    assert!(collected.whole().ids.contains(&id));
+    assert!(collected.into_complete().ids.contains(&id));
 }
 
 #[test]
 fn ids_without_a_position_count_within_the_limit() {
-    let mut collected = Collected { most: 2, ..Collected::new(position(100)) };
+    let mut collected = IdCollector { max_ids: 2, ..IdCollector::new(position(100)) };
     let id = |text: &str| Some(IdDigest::of(text));
     for text in ["a", "b"] {
-        collected.take(&stored::StoredHeaders { id: id(text), unreadable: true, ..stored::StoredHeaders::default() });
+        collected.add_message(&stored::StoredHeaders {
+            id: id(text),
+            unreadable: true,
+            ..stored::StoredHeaders::default()
+        });
     }
-    assert!(!collected.forgotten && !collected.is_full());
-    collected.take(&stored::StoredHeaders { id: id("c"), ..stored::StoredHeaders::default() });
-    assert!(collected.forgotten);
-    let held = collected.whole().ids;
+    assert!(!collected.dropped_relay_ids && !collected.is_full());
+    collected.add_message(&stored::StoredHeaders { id: id("c"), ..stored::StoredHeaders::default() });
+    assert!(collected.dropped_relay_ids);
+    let held = collected.into_complete().ids;
     assert!(["b", "c"].iter().all(|text| held.contains(&IdDigest::of(text))) && held.len() == 2);
 }
 
 #[test]
 fn the_same_id_in_another_transaction_is_another_event() {
-    let mut collected = Collected::new(position(100));
+    let mut collected = IdCollector::new(position(100));
     let id = IdDigest::of("1");
-    collected.take(&stored::StoredHeaders {
+    collected.add_message(&stored::StoredHeaders {
         id: Some(id),
         position: Some(position(101)),
         ..stored::StoredHeaders::default()
     });
-    let held = collected.whole().ids;
+    let held = collected.into_complete().ids;
     let at = |lsn| held.contains(&id.at(waljet_event::Lsn(lsn)));
     assert!(at(101) && !at(102) && !held.contains(&id));
 }
 
 #[test]
 fn with_matching_by_id_all_ids_are_kept() {
-    let mut collected = Collected { matching: Matching::Id, most: 1, disorder: 1, ..Collected::new(position(100)) };
+    let mut collected =
+        IdCollector { matching: Matching::Id, max_ids: 1, max_reordering: 1, ..IdCollector::new(position(100)) };
     for lsn in [99, 101, 102, 103] {
         let id = Some(IdDigest::of(&lsn.to_string()));
-        collected.take(&stored::StoredHeaders {
+        collected.add_message(&stored::StoredHeaders {
             id,
             position: Some(position(lsn)),
             ..stored::StoredHeaders::default()
         });
     }
     assert!(!collected.is_full());
-    let held = collected.whole().ids;
+    let held = collected.into_complete().ids;
     assert!((101..104_u64).all(|lsn| held.contains(&IdDigest::of(&lsn.to_string()))) && held.len() == 3);
 }
 
 #[test]
 fn the_events_around_the_resume_position_are_noted() {
-    let mut collected = Collected::new(position(100));
+    let mut collected = IdCollector::new(position(100));
     for (sequence, lsn) in [(1, 98), (2, 99), (3, 101), (4, 102)] {
-        collected.take(&stored::StoredHeaders {
+        collected.add_message(&stored::StoredHeaders {
             sequence,
             position: Some(position(lsn)),
             ..stored::StoredHeaders::default()
@@ -112,8 +117,8 @@ fn the_events_around_the_resume_position_are_noted() {
     }
     assert_eq!((collected.before, collected.first), (Some(2), Some(position(101))));
     // If the event itself is found, nothing before it matters.
-    let mut collected = Collected::new(position(100));
-    collected.take(&stored::StoredHeaders {
+    let mut collected = IdCollector::new(position(100));
+    collected.add_message(&stored::StoredHeaders {
         sequence: 7,
         position: Some(position(100)),
         ..stored::StoredHeaders::default()
@@ -125,10 +130,10 @@ fn the_events_around_the_resume_position_are_noted() {
 fn a_catch_up_keeps_each_published_dead_letter_beyond_the_limit() {
     for (matching, is_late, kept) in [(Matching::Id, true, 1), (Matching::Id, false, 0), (Matching::Position, true, 0)]
     {
-        let mut collected = Collected { matching, most: 0, ..Collected::new(position(100)) };
+        let mut collected = IdCollector { matching, max_ids: 0, ..IdCollector::new(position(100)) };
         let (id, late) = (Some(id_at(1)), is_late.then(|| position(1)));
-        collected.take(&stored::StoredHeaders { id, late, ..stored::StoredHeaders::default() });
-        assert_eq!(collected.whole().ids.len(), kept);
+        collected.add_message(&stored::StoredHeaders { id, late, ..stored::StoredHeaders::default() });
+        assert_eq!(collected.into_complete().ids.len(), kept);
     }
 }
 

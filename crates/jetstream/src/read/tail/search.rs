@@ -1,7 +1,8 @@
 //! Searches backwards for the relay's last event, among the messages of other publishers on its subjects.
 //!
-//! A stream that a relay takes over has no such event, but may have millions of messages. So the search stops after
-//! [`LIMIT`] messages, unless it is known that the relay has published further back.
+//! A stream that a relay takes over from another publisher has no event from the relay, but may have millions of
+//! messages. So the search stops after [`LIMIT`] messages, unless it is known that the relay has published further
+//! back.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -10,12 +11,12 @@ use tokio::sync::Mutex;
 use waljet_event::{SubjectSpace, Timestamp};
 use waljet_fault::Fault;
 use waljet_pipeline::{IdDigest, StoredEvent};
-use waljet_stream::{Message, places};
+use waljet_stream::{Message, stored_subjects};
 
 use super::Tail;
-use crate::connect::api::{Api, StreamInfo};
+use crate::connect::api::{JetStreamApi, StreamInfo};
 use crate::connect::stored::StoredHeaders;
-use crate::read::scan::Scan;
+use crate::read::scan::HeaderScan;
 
 /// How many messages the search may read. A command reads at most 10,000, and needs a few for other purposes.
 pub(crate) const LIMIT: u64 = 9_800;
@@ -28,8 +29,8 @@ const PREFETCH: u64 = 1024;
 /// The maximum number of limited steps. It is reached only if most messages are on other subjects.
 const MAX_STEPS: usize = 32;
 
-/// The result of the last search that found no event. Several parts of a command look for the tail, each over its own
-/// connection, and the limit applies to all of them together.
+/// Caches the last search that found no event. Several parts of a command look for the tail, each over its own
+/// connection, and [`LIMIT`] applies to all of them together.
 static LAST_RESULT: Mutex<Option<Arc<ForeignHistory>>> = Mutex::const_new(None);
 
 /// The newest messages on the relay's subjects, if none of them is from a relay.
@@ -43,22 +44,23 @@ pub(crate) struct ForeignHistory {
     newest: StoredHeaders,
     /// When the oldest message that was read had been stored, if there are older ones.
     pub(crate) unread_before: Option<Timestamp>,
-    /// Their ids, newest first: each alone, and combined with its subject.
+    /// The digests of the messages' ids, newest first: each id alone, and combined with its subject.
     pub(crate) ids: Vec<(IdDigest, IdDigest)>,
 }
 
 impl ForeignHistory {
-    /// Returns whether the stream still has the same messages at these sequences, unless it has removed them.
-    async fn is_valid(&self, api: &Api, info: &StreamInfo) -> Result<bool, Fault> {
+    /// Returns whether the cached result still applies: the stream has the same newest message, or has removed it.
+    async fn is_valid(&self, api: &JetStreamApi, info: &StreamInfo) -> Result<bool, Fault> {
         let (stream, sequence) = (&self.source.0, self.newest.sequence);
-        let found = api.head(stream, sequence).await.map_err(|e| e.fault("read the tail of the stream", stream))?;
+        let found =
+            api.head(stream, sequence).await.map_err(|e| e.fault("find the last event in the stream", stream))?;
         Ok(sequence <= info.state.last_seq && found.is_none_or(|found| found.stored_headers() == self.newest))
     }
 }
 
-/// What the steps of a search have found.
+/// The accumulated results of a backward search.
 #[derive(Default)]
-struct Findings {
+struct TailSearch {
     tail: Tail,
     /// Whether a message was a relay's, such as a dead letter or a replay's copy. Its events may be further back.
     has_relay_message: bool,
@@ -68,9 +70,9 @@ struct Findings {
     ids: Vec<(IdDigest, IdDigest)>,
 }
 
-impl Findings {
+impl TailSearch {
     /// Reads the sequences before those of the previous step.
-    async fn read(&mut self, scan: &mut Scan<'_>, low: u64, high: u64) -> Result<(), Fault> {
+    async fn read(&mut self, scan: &mut HeaderScan<'_>, low: u64, high: u64) -> Result<(), Fault> {
         let (mut ids, mut last, mut oldest_time) = (Vec::new(), None, None);
         let mut take = |head| {
             let message = Message::from(head);
@@ -101,7 +103,7 @@ impl Findings {
 
 /// Finds the last event up to sequence `last`. The limit does not apply after the `known` event.
 pub(super) async fn search(
-    api: &Api,
+    api: &JetStreamApi,
     (stream, space): (&str, &SubjectSpace),
     info: &StreamInfo,
     last: u64,
@@ -115,8 +117,8 @@ pub(super) async fn search(
     };
     let first = earlier.as_ref().map_or(0, |earlier| earlier.newest.sequence + 1).max(info.state.first_seq).max(1);
     // With several filters, the server also sends the messages on other subjects.
-    let server_filters = places(space, info.config.subject_transform.as_ref()).len() == 1;
-    let (mut scan, mut found) = (Scan::new(api, stream, space, info), Findings::default());
+    let server_filters = stored_subjects(space, info.config.subject_transform.as_ref()).len() == 1;
+    let (mut scan, mut found) = (HeaderScan::new(api, stream, space, info), TailSearch::default());
     let (mut end, mut step, mut budget, mut steps) = (last + 1, FIRST_STEP, LIMIT, 0);
     while end > first && found.tail.position.is_none() {
         let floor = if found.has_relay_message { first } else { known.map_or(end, |known| known.sequence) };
@@ -142,7 +144,7 @@ pub(super) async fn search(
         }
         (end, step) = (low, step.saturating_mul(STEP_FACTOR));
     }
-    let Findings { mut tail, has_relay_message, newest, oldest_time, mut ids, .. } = found;
+    let TailSearch { mut tail, has_relay_message, newest, oldest_time, mut ids, .. } = found;
     if tail.position.is_none() && !has_relay_message {
         tail.history = match (earlier.filter(|_| end <= first), newest) {
             (earlier, None) => earlier,

@@ -4,7 +4,7 @@ use waljet_fault::{Check, Code, Fault};
 
 use crate::connect::api::StreamInfo;
 use crate::error::{STREAM_NO_BATCHES, STREAM_NOT_ATOMIC};
-use crate::options::{LaneOptions, ModeChoice, StreamOptions};
+use crate::options::{ModeChoice, PublisherOptions, StreamOptions};
 use crate::publish::{atomic, fast};
 
 const NAME: &str = "publisher mode";
@@ -13,17 +13,17 @@ const USE_OWN_STREAM: &str =
     "give the outbox a stream of its own, with nats.stream and another prefix in route.subject";
 
 /// Checks the configured mode on a nats-server with version `server`.
-pub(super) fn check(server: &str, info: &StreamInfo, options: &StreamOptions, lane: LaneOptions) -> Check {
+pub(super) fn check(server: &str, info: &StreamInfo, options: &StreamOptions, publisher: PublisherOptions) -> Check {
     let (stream, space) = (&options.stream, &options.subject_space);
     let others: Vec<&str> =
         info.config.subjects.iter().map(String::as_str).filter(|filter| !space.covers(filter)).collect();
     let other_subjects = (!others.is_empty()).then(|| format!("stream {stream:?} also stores {}", others.join(", ")));
     let no_batches = fast::unsupported(server, info, stream);
-    match if options.atomic { ModeChoice::Atomic } else { lane.mode } {
-        ModeChoice::Auto => auto(no_batches, other_subjects, lane),
+    match if options.atomic { ModeChoice::Atomic } else { publisher.mode } {
+        ModeChoice::Auto => auto(no_batches, other_subjects, publisher),
         ModeChoice::Atomic => match (atomic::unsupported(server, info, stream), other_subjects) {
             (Some(reason), _) => unsupported(STREAM_NOT_ATOMIC, "atomic", reason),
-            (None, _) if lane.shared => Check::warning(
+            (None, _) if publisher.shared => Check::warning(
                 NAME,
                 "atomic, one transaction at a time: its messages have Nats-Batch-… headers, with which NATS rejects \
                  copies of them",
@@ -36,9 +36,9 @@ pub(super) fn check(server: &str, info: &StreamInfo, options: &StreamOptions, la
         },
         ModeChoice::Fast => match no_batches {
             Some(reason) => unsupported(STREAM_NO_BATCHES, "fast", reason),
-            None => Check::good(NAME, "fast: batches that the broker keeps in order"),
+            None => Check::good(NAME, "fast: batches that NATS keeps in order"),
         },
-        ModeChoice::Chain if lane.shared => {
+        ModeChoice::Chain if publisher.shared => {
             Check::warning(NAME, "serial: chain needs a header that publisher.shared turns off", SET_AUTO)
         }
         ModeChoice::Chain => match other_subjects {
@@ -53,15 +53,15 @@ pub(super) fn check(server: &str, info: &StreamInfo, options: &StreamOptions, la
     }
 }
 
-fn auto(no_batches: Option<(String, String)>, other_subjects: Option<String>, lane: LaneOptions) -> Check {
+fn auto(no_batches: Option<(String, String)>, other_subjects: Option<String>, publisher: PublisherOptions) -> Check {
     let Some((why, hint)) = no_batches else {
-        return Check::good(NAME, "auto is fast: batches that the broker keeps in order");
+        return Check::good(NAME, "auto is fast: batches that NATS keeps in order");
     };
     match other_subjects {
-        _ if lane.shared && lane.has_keys => {
+        _ if publisher.shared && publisher.has_keys => {
             Check::good(NAME, format!("auto is lanes, which keeps the order of each key: {why}"))
         }
-        _ if lane.shared => {
+        _ if publisher.shared => {
             let what = format!("auto is serial, one event at a time: a table has no ordering key, and {why}");
             Check::warning(NAME, what, format!("{hint}; or set outbox.columns.aggregate_id"))
         }
@@ -102,12 +102,13 @@ mod tests {
         ] {
             let subjects = subjects.split(' ').map(Into::into).collect();
             let config = StreamConfig { subjects, allow_batched, ..StreamConfig::default() };
-            let (info, lane) = (StreamInfo { config, ..StreamInfo::default() }, LaneOptions::default());
-            let line = match check(server, &info, &StreamOptions::default(), LaneOptions { mode, ..lane }).finding {
-                Finding::Good(text) => format!("ok {text}"),
-                Finding::Warning { message, .. } => format!("warn {message}"),
-                Finding::Fault(fault) => format!("fault {fault}"),
-            };
+            let (info, publisher) = (StreamInfo { config, ..StreamInfo::default() }, PublisherOptions::default());
+            let line =
+                match check(server, &info, &StreamOptions::default(), PublisherOptions { mode, ..publisher }).finding {
+                    Finding::Good(text) => format!("ok {text}"),
+                    Finding::Warning { message, .. } => format!("warn {message}"),
+                    Finding::Fault(fault) => format!("fault {fault}"),
+                };
             assert!(line.starts_with(expected), "{line}");
         }
     }

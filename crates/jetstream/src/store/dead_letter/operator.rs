@@ -6,7 +6,7 @@ use waljet_fault::Fault;
 use waljet_pipeline::DeadLetterState;
 use waljet_pipeline::dead_letter::{DeadLetterRecord, Decision, Edit, HistoryEntry, Scope};
 
-use super::record::Record;
+use super::record::StoredDeadLetter;
 use super::{AT_ONCE, DeadLetterBucket, Notify};
 
 /// How many dead letters a list keeps in memory. It reads the others a second time.
@@ -28,12 +28,12 @@ impl DeadLetterBucket {
             return Ok(());
         }
         // The bucket has them in the order of their last changes. Sorting whole records would need much memory.
-        let is_wanted = |record: &Record| *scope == Scope::All || record.open;
-        let mut room = SORTED;
-        let pick = |number, record: Record| {
+        let is_wanted = |record: &StoredDeadLetter| *scope == Scope::All || record.open;
+        let mut capacity = SORTED;
+        let pick = |number, record: StoredDeadLetter| {
             is_wanted(&record).then(|| {
-                room = room.saturating_sub(1);
-                (room > 0).then(|| Box::new(record.summary(number)))
+                capacity = capacity.saturating_sub(1);
+                (capacity > 0).then(|| Box::new(record.summary(number)))
             })
         };
         let mut found = self.records(pick).await?.0.into_iter().peekable();
@@ -51,7 +51,7 @@ impl DeadLetterBucket {
         Ok(())
     }
 
-    /// Reads the present payload of a dead letter. `None` if it is NULL, or was removed.
+    /// Reads the current payload of a dead letter. `None` if it is NULL, or was removed.
     pub async fn payload(&self, number: u64) -> Result<Option<Bytes>, Fault> {
         let Some((_, record)) = self.record(number).await? else { return Ok(None) };
         Ok(self.event(number, &record).await?.and_then(|event| event.payload))
@@ -83,7 +83,7 @@ impl DeadLetterBucket {
         let mut letter = record.with_event(event);
         let entry = HistoryEntry { changes: edit.apply(&mut letter), ..entry };
         record.event = self.put_event(number, &letter).await?;
-        record.show(&letter.event);
+        record.set_listed_fields(&letter.event);
         record.subject.clone_from(&letter.subject);
         record.last_at = (self.clock)().unix_micros();
         record.history.push(entry);

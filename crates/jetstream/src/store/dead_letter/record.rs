@@ -6,12 +6,12 @@ use waljet_event::{History, Lsn, OrderingKey, Position, Timestamp, headers};
 use waljet_pipeline::dead_letter::{DeadLetterRecord, HistoryEntry};
 use waljet_pipeline::{DeadLetter, DeadLetterState, OpenDeadLetter, Outcome, RawEvent};
 
-/// Longer texts are shortened.
+/// The maximum number of characters of each field in a listing.
 const SHOWN: usize = 1024;
 
 /// A dead letter without its event. Times are microseconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct StoredDeadLetter {
     pub(super) state: DeadLetterState,
     /// Whether it is not settled yet.
     pub(super) open: bool,
@@ -42,12 +42,12 @@ pub(super) struct Record {
 /// The location of a dead letter's event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Parts {
-    /// The name of the present version: each edit creates a new one.
+    /// The name of the current version: each edit creates a new one.
     pub(super) version: String,
     pub(super) parts: u32,
 }
 
-impl Record {
+impl StoredDeadLetter {
     pub(super) fn new(letter: &DeadLetter, event: Parts) -> Self {
         let mut record = Self {
             state: letter.state,
@@ -64,12 +64,12 @@ impl Record {
             sent_after: letter.sent_after,
             ..Self::default()
         };
-        record.show(&letter.event);
+        record.set_listed_fields(&letter.event);
         record
     }
 
-    /// Takes the data of an event that lists show.
-    pub(super) fn show(&mut self, event: &RawEvent) {
+    /// Copies the fields of `event` that listings show.
+    pub(super) fn set_listed_fields(&mut self, event: &RawEvent) {
         let whole = |value: &Option<Bytes>| Some(std::str::from_utf8(value.as_ref()?).ok()?.to_owned());
         let shown = |value: &Option<Bytes>| {
             value.as_ref().map(|value| String::from_utf8_lossy(value).chars().take(SHOWN).collect::<String>())
@@ -87,29 +87,29 @@ impl Record {
 
     /// Returns JSON that fits into one message. Only long texts can exceed that size. Then the changes of edits are
     /// omitted first, and after that the ordering key; an event with such a key is too large to be published anyway.
-    pub(super) fn to_json(&self, most: usize) -> Bytes {
+    pub(super) fn to_json(&self, max_size: usize) -> Bytes {
         let json = |record: &Self| Bytes::from(serde_json::to_vec(record).unwrap_or_default());
         let whole = json(self);
-        if whole.len() <= most {
+        if whole.len() <= max_size {
             return whole;
         }
         let mut short = self.clone();
         short.history.iter_mut().for_each(|entry| entry.changes.clear());
         let shorter = json(&short);
-        if shorter.len() <= most {
+        if shorter.len() <= max_size {
             return shorter;
         }
         json(&Self { key: None, ..short })
     }
 
-    /// Returns what identifies its event.
-    pub(super) fn place(&self) -> Option<(Lsn, u64, Timestamp)> {
+    /// Returns the commit LSN, ordinal and commit time, which together identify the event.
+    pub(super) fn event_identity(&self) -> Option<(Lsn, u64, Timestamp)> {
         let Position { commit_lsn, ordinal, .. } = self.position.parse().ok()?;
         Some((commit_lsn, ordinal, Timestamp::from_unix_micros(self.commit_time)))
     }
 
     /// Returns whether an operator has made a decision that is not executed yet.
-    pub(super) fn is_asked(&self) -> bool {
+    pub(super) fn has_pending_decision(&self) -> bool {
         matches!(self.state, DeadLetterState::Retry | DeadLetterState::Discarded)
     }
 
@@ -270,18 +270,18 @@ mod tests {
             at: Timestamp(0),
             sent_after: None,
         };
-        let mut record = Record::new(&letter, Parts { version: "v".into(), parts: 1 });
-        let read = |most| {
-            let json = record.to_json(most);
-            assert!(json.len() <= most, "{} bytes", json.len());
-            serde_json::from_slice::<Record>(&json).expect("a record")
+        let mut record = StoredDeadLetter::new(&letter, Parts { version: "v".into(), parts: 1 });
+        let read = |max_size| {
+            let json = record.to_json(max_size);
+            assert!(json.len() <= max_size, "{} bytes", json.len());
+            serde_json::from_slice::<StoredDeadLetter>(&json).expect("a record")
         };
         assert_eq!(read(200_000), record);
-        assert_eq!(read(90_000), Record { key: None, ..record.clone() });
+        assert_eq!(read(90_000), StoredDeadLetter { key: None, ..record.clone() });
         let change = Change { field: "headers".into(), before: None, after: Some("y".repeat(100_000)) };
         record.history.push(HistoryEntry { by: "me".into(), changes: vec![change], ..HistoryEntry::default() });
         let json = record.to_json(150_000);
-        let short: Record = serde_json::from_slice(&json).expect("a record");
+        let short: StoredDeadLetter = serde_json::from_slice(&json).expect("a record");
         assert!(short.key.is_some() && short.history[0].by == "me" && json.len() <= 150_000);
     }
 

@@ -1,8 +1,9 @@
-//! The connection for events, between the lane and the socket.
+//! A raw NATS protocol connection, over which the sink publishes events and receives their acknowledgements.
 //!
-//! There is no other task and no queue in between. A published message is in the [`Output`] at once, in its final form,
-//! so that it is known exactly what was written and what was lost with a connection. All other requests use a
-//! connection of the client library; see `docs/contributing/decisions/0013`.
+//! No background task or queue sits between the sink and the socket. A published message is serialized straight into
+//! the [`WriteBuffer`], so the sink knows exactly what was written, and what was lost with a connection. The sink
+//! applies backpressure by checking [`RawConnection::has_capacity`] before it sends more of a batch. All other requests
+//! use an async-nats client; see `docs/contributing/decisions/0013`.
 
 mod consumed;
 mod dial;
@@ -22,10 +23,10 @@ use tokio::time::{Instant, timeout};
 use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
-pub(crate) use self::consumed::Consumed;
+pub(crate) use self::consumed::ConsumedMessage;
 pub(crate) use self::dial::{open, open_named};
-use self::output::Output;
-pub(crate) use self::protocol::Delivery;
+use self::output::WriteBuffer;
+pub(crate) use self::protocol::InboxMessage;
 use self::protocol::{ServerInfo, ServerMessage};
 use crate::connect::api::inbox_filter;
 use crate::connect::client::Violation;
@@ -34,28 +35,29 @@ use crate::error;
 
 /// The space that is reserved for one read.
 const READ_BLOCK: usize = 16 * 1024;
-/// Published messages are written at the latest when they reach this size, so that the broker can start while more are
-/// created.
+/// Buffered messages are written as soon as they reach this size, so that the server can start on them while more are
+/// serialized.
 const WRITE_BLOCK: usize = 64 * 1024;
-/// There is space for more if less than this is waiting. A batch of large messages must not be in memory twice.
-const ROOM: usize = 256 * 1024;
-/// If this many pings are unanswered when the next one is due, the connection counts as lost.
-const UNANSWERED: u32 = 2;
+/// The high watermark of the write buffer, for backpressure. It keeps a batch of large messages from being in memory
+/// twice.
+const HIGH_WATERMARK: usize = 256 * 1024;
+/// The connection is considered lost if this many pings are outstanding when the next one is due.
+const MAX_PINGS_OUTSTANDING: u32 = 2;
 
-/// The parts of a message, in the form in which they are sent.
+/// A message to publish, as borrowed parts in wire format.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Outgoing<'a> {
+pub(crate) struct OutgoingMessage<'a> {
     pub(crate) subject: &'a str,
-    /// The reply subject, in two parts.
+    /// The reply subject, as a prefix and a suffix.
     pub(crate) reply: (&'a str, &'a str),
-    /// Headers that the lane adds, as lines.
+    /// The header lines that the sink adds, such as the expected last sequence.
     pub(crate) added: &'a str,
     /// The message's own headers, as lines.
     pub(crate) headers: &'a str,
     pub(crate) payload: Option<&'a Bytes>,
 }
 
-impl<'a> Outgoing<'a> {
+impl<'a> OutgoingMessage<'a> {
     /// Creates the message of an event.
     pub(crate) fn event(message: &'a OutboundMessage, reply: (&'a str, &'a str), added: &'a str) -> Self {
         let (subject, headers) = (message.subject.as_str(), message.headers.as_str());
@@ -63,14 +65,14 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-/// What the server sends to the lane.
+/// What the server sends to the sink.
 #[derive(Debug)]
 pub(crate) enum ServerEvent {
     /// A message for the subscription.
-    Message(Delivery),
-    /// The server refused an operation.
+    Message(InboxMessage),
+    /// The server reported a permission violation.
     Refused(Violation),
-    /// The answer to a ping.
+    /// The response to a ping.
     Pong,
 }
 
@@ -80,33 +82,33 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
 
 /// A connection with at most one subscription.
-pub(crate) struct Link {
+pub(crate) struct RawConnection {
     stream: Box<dyn Duplex>,
     is_encrypted: bool,
-    /// The server's address, for messages.
+    /// The server's address, for error messages.
     server: String,
     /// The server's name in its cluster.
     pub(crate) server_name: String,
     input: BytesMut,
-    output: Output,
+    output: WriteBuffer,
     /// Whether written bytes may still be in the buffer of the TLS session.
     unflushed: bool,
     /// The largest message that the server accepts, including headers.
     pub(crate) max_payload: usize,
-    /// The servers that the cluster has announced. They need TLS if this connection has it.
+    /// The addresses that the cluster has advertised. They require TLS if this connection is encrypted.
     pub(crate) servers: Vec<String>,
-    /// The number of the subscription; 0 before the first.
+    /// The id (`sid`) of the current subscription; 0 before the first one.
     subscription: u64,
     ping_interval: Duration,
     /// When the server last sent anything.
     last_received: Instant,
     pinged: Instant,
-    unanswered: u32,
+    pings_outstanding: u32,
     /// The last error that the server sent, which may explain why it closed the connection.
     last_error: Option<String>,
 }
 
-impl Link {
+impl RawConnection {
     fn new(stream: Box<dyn Duplex>, server: String, ping_interval: Duration) -> Self {
         let now = Instant::now();
         Self {
@@ -115,7 +117,7 @@ impl Link {
             server,
             server_name: String::new(),
             input: BytesMut::new(),
-            output: Output::default(),
+            output: WriteBuffer::default(),
             unflushed: false,
             max_payload: 0,
             servers: Vec::new(),
@@ -123,7 +125,7 @@ impl Link {
             ping_interval,
             last_received: now,
             pinged: now,
-            unanswered: 0,
+            pings_outstanding: 0,
             last_error: None,
         }
     }
@@ -133,15 +135,16 @@ impl Link {
         self.output.waiting() == 0 && !self.unflushed
     }
 
-    /// Subscribes to a subject filter, in place of the last one, and waits for the confirmation.
+    /// Subscribes to `filter`, replacing the previous subscription, and waits until the server has processed the
+    /// request.
     ///
     /// # Errors
     ///
-    /// The user is not allowed to subscribe to it, or the connection was lost or does not answer within `limit`.
+    /// The user may not subscribe to `filter`, the connection was lost, or the server did not respond within `limit`.
     ///
     /// # Cancel safety
     ///
-    /// After a cancelled call, the link must not be used any more.
+    /// After a cancelled call, the connection must not be used again.
     pub(crate) async fn subscribe(&mut self, filter: &str, limit: Duration) -> Result<(), Fault> {
         let before = self.subscription;
         self.subscription += 1;
@@ -149,17 +152,17 @@ impl Link {
             self.output.text(&format!("UNSUB {before}\r\n"));
         }
         self.output.text(&format!("SUB {filter} {}\r\n", self.subscription));
-        self.settle(limit).await.map(drop)
+        self.round_trip(limit).await.map(drop)
     }
 
-    /// Waits until the server has handled everything that was sent to it, and has sent its information for new clients.
-    /// Returns a publish operation that it refused, if there was one.
-    pub(crate) async fn settle(&mut self, limit: Duration) -> Result<Option<Violation>, Fault> {
+    /// Performs a PING/PONG round trip, after which the server has processed everything sent so far, and has sent its
+    /// post-login `INFO`. Returns the last publish permission violation, if there was one.
+    pub(crate) async fn round_trip(&mut self, limit: Duration) -> Result<Option<Violation>, Fault> {
         self.ping();
-        let answered = async {
+        let round_trip = async {
             let mut refused = None;
-            while self.unanswered > 0 {
-                match self.next().await? {
+            while self.pings_outstanding > 0 {
+                match self.next_event().await? {
                     ServerEvent::Refused(violation) if violation.permission == "subscribe" => {
                         return Err(violation.fault(&inbox_filter(&violation.subject)));
                     }
@@ -169,13 +172,13 @@ impl Link {
             }
             Ok(refused)
         };
-        let answered = timeout(limit, answered).await;
-        answered.unwrap_or_else(|_| Err(self.lost(Error::from(ErrorKind::TimedOut))))
+        let round_trip = timeout(limit, round_trip).await;
+        round_trip.unwrap_or_else(|_| Err(self.disconnect_fault(Error::from(ErrorKind::TimedOut))))
     }
 
-    /// Adds a message to those that are waiting to be written.
-    pub(crate) fn publish(&mut self, message: &Outgoing<'_>) {
-        let Outgoing { subject, reply, added, headers, payload } = *message;
+    /// Serializes a message into the write buffer.
+    pub(crate) fn publish(&mut self, message: &OutgoingMessage<'_>) {
+        let OutgoingMessage { subject, reply, added, headers, payload } = *message;
         let size = payload.map_or(0, Bytes::len);
         let output = &mut self.output;
         let block =
@@ -200,62 +203,63 @@ impl Link {
         }
         output.text(END);
         if output.waiting() >= WRITE_BLOCK {
-            // What cannot be written now is written later; an error will occur again then.
+            // Whatever the socket does not accept now is written later. A write error will recur then.
             let _ = self.poll_write(&mut Context::from_waker(Waker::noop()));
         }
     }
 
-    /// Writes as much as the connection accepts at once. The rest is written while [`next`](Self::next) waits.
+    /// Writes as much as the socket accepts without blocking. [`next_event`](Self::next_event) writes the rest while it
+    /// waits.
     pub(crate) async fn flush(&mut self) -> Result<(), Fault> {
         let write = poll_fn(|cx| match self.poll_write(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ => Poll::Ready(Ok(())),
         });
-        write.await.map_err(|error| self.lost(error))
+        write.await.map_err(|error| self.disconnect_fault(error))
     }
 
-    /// Waits for the next message of the server, and writes meanwhile.
+    /// Waits for the next event from the server, and meanwhile drains the write buffer.
     ///
     /// # Cancel safety
     ///
     /// A cancelled call loses nothing.
-    pub(crate) async fn next(&mut self) -> Result<ServerEvent, Fault> {
+    pub(crate) async fn next_event(&mut self) -> Result<ServerEvent, Fault> {
         loop {
-            if let Some(event) = self.next_or_room(false).await? {
+            if let Some(event) = self.next_event_or_capacity(false).await? {
                 return Ok(event);
             }
         }
     }
 
-    /// Like [`next`](Self::next), but if there is a `rest` to publish, it returns `None` as soon as there is space for
-    /// it.
-    pub(crate) async fn next_or_room(&mut self, rest: bool) -> Result<Option<ServerEvent>, Fault> {
+    /// Like [`next_event`](Self::next_event). If the caller `has_unsent` messages, it also returns `None` as soon as
+    /// the write buffer has capacity for them.
+    pub(crate) async fn next_event_or_capacity(&mut self, has_unsent: bool) -> Result<Option<ServerEvent>, Fault> {
         loop {
-            if let Some(event) = self.take()? {
+            if let Some(event) = self.try_next_event()? {
                 return Ok(Some(event));
             }
-            if rest && self.has_room() {
+            if has_unsent && self.has_capacity() {
                 return Ok(None);
             }
-            let exchange = poll_fn(|cx| self.poll_exchange(cx, rest));
-            exchange.await.map_err(|error| self.lost(error))?;
+            let exchange = poll_fn(|cx| self.poll_exchange(cx, has_unsent));
+            exchange.await.map_err(|error| self.disconnect_fault(error))?;
         }
     }
 
-    /// Returns whether there is space to publish more.
-    pub(crate) fn has_room(&self) -> bool {
-        self.output.waiting() < ROOM
+    /// Returns whether the write buffer is below its high watermark.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.output.waiting() < HIGH_WATERMARK
     }
 
-    /// Returns the next message of the server, if it was already read.
+    /// Returns the next event from the read buffer, without any I/O.
     ///
     /// # Errors
     ///
     /// The data does not follow the NATS protocol.
-    pub(crate) fn take(&mut self) -> Result<Option<ServerEvent>, Fault> {
+    pub(crate) fn try_next_event(&mut self) -> Result<Option<ServerEvent>, Fault> {
         loop {
-            let server_message =
-                protocol::next(&mut self.input).map_err(|what| self.lost(Error::new(ErrorKind::InvalidData, what)))?;
+            let server_message = protocol::next(&mut self.input)
+                .map_err(|what| self.disconnect_fault(Error::new(ErrorKind::InvalidData, what)))?;
             match server_message {
                 None => return Ok(None),
                 Some(ServerMessage::Message(delivery)) if delivery.subscription == self.subscription => {
@@ -263,10 +267,10 @@ impl Link {
                 }
                 Some(ServerMessage::Ping) => self.output.text("PONG\r\n"),
                 Some(ServerMessage::Pong) => {
-                    self.unanswered = self.unanswered.saturating_sub(1);
+                    self.pings_outstanding = self.pings_outstanding.saturating_sub(1);
                     return Ok(Some(ServerEvent::Pong));
                 }
-                Some(ServerMessage::Info(info)) => self.take_note(&info),
+                Some(ServerMessage::Info(info)) => self.apply_server_info(&info),
                 Some(ServerMessage::Error(text)) => match Violation::parse(&text) {
                     Some(violation) => return Ok(Some(ServerEvent::Refused(violation))),
                     None => self.last_error = Some(text),
@@ -276,8 +280,8 @@ impl Link {
         }
     }
 
-    /// Stores the information that a server sends about itself and its cluster, at the beginning and after each change.
-    fn take_note(&mut self, info: &ServerInfo) {
+    /// Applies an `INFO` message, which the server sends on connect and whenever its cluster changes.
+    fn apply_server_info(&mut self, info: &ServerInfo) {
         if info.max_payload > 0 {
             self.max_payload = info.max_payload;
         }
@@ -292,17 +296,17 @@ impl Link {
         self.last_received.max(self.pinged) + self.ping_interval
     }
 
-    /// Sends a ping to a silent server.
+    /// Sends a keepalive ping if nothing was received for one ping interval.
     ///
     /// # Errors
     ///
-    /// It did not answer the earlier ones.
+    /// The server did not respond to the previous pings.
     pub(crate) fn ping_if_due(&mut self, now: Instant) -> Result<(), Fault> {
         if now < self.ping_at() {
             return Ok(());
         }
-        if self.unanswered >= UNANSWERED {
-            return Err(self.lost(Error::from(ErrorKind::TimedOut)));
+        if self.pings_outstanding >= MAX_PINGS_OUTSTANDING {
+            return Err(self.disconnect_fault(Error::from(ErrorKind::TimedOut)));
         }
         self.ping();
         Ok(())
@@ -311,15 +315,16 @@ impl Link {
     fn ping(&mut self) {
         self.output.text("PING\r\n");
         self.pinged = Instant::now();
-        self.unanswered += 1;
+        self.pings_outstanding += 1;
     }
 
-    /// Ready when something was read, or, if there is a `rest` to publish, when there is space for it.
-    fn poll_exchange(&mut self, cx: &mut Context<'_>, rest: bool) -> Poll<Result<(), Error>> {
+    /// Writes and reads. Ready when data was read or, if the caller `has_unsent` messages, when the write buffer has
+    /// capacity.
+    fn poll_exchange(&mut self, cx: &mut Context<'_>, has_unsent: bool) -> Poll<Result<(), Error>> {
         if let Poll::Ready(Err(error)) = self.poll_write(cx) {
             return Poll::Ready(Err(error));
         }
-        if rest && self.has_room() {
+        if has_unsent && self.has_capacity() {
             return Poll::Ready(Ok(()));
         }
         if self.input.capacity() - self.input.len() < READ_BLOCK / 4 {
@@ -351,7 +356,7 @@ impl Link {
     }
 
     /// Creates the fault for a lost connection, with the last error of the server if there was one.
-    fn lost(&mut self, error: Error) -> Fault {
+    fn disconnect_fault(&mut self, error: Error) -> Fault {
         let what = format!("the connection to {} was lost", self.server);
         Fault::new(error::DISCONNECTED, what).cause(self.last_error.take().map_or(error, Error::other))
     }
@@ -362,12 +367,12 @@ const BEGIN: &str = "NATS/1.0\r\n";
 /// The end of lines and payloads.
 const END: &str = "\r\n";
 
-impl fmt::Debug for Link {
+impl fmt::Debug for RawConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("subscription", &self.subscription).finish_non_exhaustive()
+        f.debug_struct("RawConnection").field("subscription", &self.subscription).finish_non_exhaustive()
     }
 }
 
 #[cfg(test)]
-#[path = "link/tests.rs"]
+#[path = "raw_connection/tests.rs"]
 mod tests;

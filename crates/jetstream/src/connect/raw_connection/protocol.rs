@@ -1,4 +1,4 @@
-//! What the server sends (NATS client protocol).
+//! Parses the server-to-client messages of the NATS client protocol.
 //!
 //! ```text
 //! INFO {…}\r\n
@@ -19,7 +19,7 @@ pub(crate) const MAX_LINE: usize = 1024 * 1024;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ServerMessage {
     Info(Box<ServerInfo>),
-    Message(Delivery),
+    Message(InboxMessage),
     Ping,
     Pong,
     /// An error, with its text.
@@ -30,9 +30,9 @@ pub(crate) enum ServerMessage {
 
 /// A message for a subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Delivery {
+pub(crate) struct InboxMessage {
     pub(crate) subject: ByteString,
-    /// The number of the subscription.
+    /// The subscription id (`sid`).
     pub(crate) subscription: u64,
     /// The status in the header line, if there is one: 503 means that nobody receives the subject.
     pub(crate) status: Option<u16>,
@@ -60,9 +60,11 @@ pub(crate) struct ServerInfo {
 pub(crate) fn next(input: &mut BytesMut) -> Result<Option<ServerMessage>, String> {
     let Some(end) = memchr(b'\n', input) else {
         let long = input.len() > MAX_LINE;
-        return if long { Err("a line has no end".to_owned()) } else { Ok(None) };
+        return if long { Err("the server sent a protocol line that is too long".to_owned()) } else { Ok(None) };
     };
-    let text = std::str::from_utf8(&input[..end]).map_err(|_| "a line is not text")?.trim_ascii_end();
+    let text = std::str::from_utf8(&input[..end])
+        .map_err(|_| "the server sent a protocol line that is not UTF-8")?
+        .trim_ascii_end();
     let (verb, rest) = text.split_once([' ', '\t']).unwrap_or((text, ""));
     let server_message = match verb {
         "MSG" | "HMSG" => return message(input, end + 1, verb == "HMSG"),
@@ -73,7 +75,9 @@ pub(crate) fn next(input: &mut BytesMut) -> Result<Option<ServerMessage>, String
         "PONG" => ServerMessage::Pong,
         "+OK" => ServerMessage::Ignored,
         "-ERR" => ServerMessage::Error(rest.trim_matches([' ', '\'']).to_owned()),
-        _ => return Err(format!("it sent {:?}", verb.chars().take(20).collect::<String>())),
+        _ => {
+            return Err(format!("the server sent the unknown command {:?}", verb.chars().take(20).collect::<String>()));
+        }
     };
     input.advance(end + 1);
     Ok(Some(server_message))
@@ -82,7 +86,7 @@ pub(crate) fn next(input: &mut BytesMut) -> Result<Option<ServerMessage>, String
 /// Removes a message whose payload begins at `begin`, if it is complete.
 fn message(input: &mut BytesMut, begin: usize, has_headers: bool) -> Result<Option<ServerMessage>, String> {
     let malformed = || "a message has a malformed first line".to_owned();
-    // This was checked before.
+    // The caller has already validated the line as UTF-8.
     let text = std::str::from_utf8(&input[..begin]).map_err(|_| malformed())?;
     let mut words = text.split_ascii_whitespace();
     words.next();
@@ -102,7 +106,7 @@ fn message(input: &mut BytesMut, begin: usize, has_headers: bool) -> Result<Opti
     let status = std::str::from_utf8(&all[begin..begin + headers]).ok().and_then(status);
     let subject = ByteString::from_utf8(all.slice(subject)).map_err(|_| malformed())?;
     let payload = all.slice(begin + headers..end);
-    Ok(Some(ServerMessage::Message(Delivery { subject, subscription, status, payload })))
+    Ok(Some(ServerMessage::Message(InboxMessage { subject, subscription, status, payload })))
 }
 
 /// Parses the status of a header block: `NATS/1.0 503`.
@@ -125,7 +129,7 @@ mod tests {
     }
 
     fn delivery(payload: &'static str, status: Option<u16>) -> ServerMessage {
-        ServerMessage::Message(Delivery {
+        ServerMessage::Message(InboxMessage {
             subject: "_INBOX.a.7".into(),
             subscription: 3,
             status,

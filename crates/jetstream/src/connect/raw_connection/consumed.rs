@@ -1,7 +1,7 @@
-//! Receives the messages of a consumer, with their reply subject and headers.
+//! Receives the messages of a JetStream consumer on a raw connection, including their reply subjects and headers.
 //!
-//! A [`Delivery`](super::Delivery) has neither, because acknowledgements do not need them. The messages stay in the
-//! read buffer, so reading allocates nothing.
+//! A [`InboxMessage`](super::InboxMessage) omits both, because publish acknowledgements do not need them. The messages
+//! here are borrowed from the read buffer, so reading allocates nothing.
 
 use std::future::poll_fn;
 use std::io::{Error, ErrorKind};
@@ -10,7 +10,7 @@ use bytes::Buf;
 use memchr::memchr;
 use waljet_fault::Fault;
 
-use super::Link;
+use super::RawConnection;
 use super::protocol::{self, ServerMessage};
 use crate::connect::client::Violation;
 
@@ -19,30 +19,32 @@ const READ_BLOCK: usize = 128 * 1024;
 
 /// A message as the server sent it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Consumed<'a> {
+pub(crate) struct ConsumedMessage<'a> {
     pub(crate) subject: &'a [u8],
-    /// Empty for a status of the server.
+    /// The reply subject. Empty for a status message from the server.
     pub(crate) reply: &'a [u8],
     pub(crate) headers: &'a [u8],
     pub(crate) payload: &'a [u8],
 }
 
-impl Link {
-    /// Writes what is waiting, and waits for more data of the server.
+impl RawConnection {
+    /// Drains the write buffer, and waits for more data from the server.
     pub(crate) async fn receive(&mut self) -> Result<(), Fault> {
         self.input.reserve(READ_BLOCK);
-        poll_fn(|cx| self.poll_exchange(cx, false)).await.map_err(|error| self.lost(error))
+        poll_fn(|cx| self.poll_exchange(cx, false)).await.map_err(|error| self.disconnect_fault(error))
     }
 
     /// Passes the next message to `take`. Returns `None` if no complete message was received yet.
-    pub(crate) fn consume<T>(&mut self, take: impl FnOnce(&Consumed<'_>) -> T) -> Result<Option<T>, Fault> {
+    pub(crate) fn consume<T>(&mut self, take: impl FnOnce(&ConsumedMessage<'_>) -> T) -> Result<Option<T>, Fault> {
         loop {
             if let Some((message, length)) = parse(&self.input) {
                 let taken = take(&message);
                 self.input.advance(length);
                 return Ok(Some(taken));
             }
-            match protocol::next(&mut self.input).map_err(|what| self.lost(Error::new(ErrorKind::InvalidData, what)))? {
+            match protocol::next(&mut self.input)
+                .map_err(|what| self.disconnect_fault(Error::new(ErrorKind::InvalidData, what)))?
+            {
                 None => return Ok(None),
                 Some(ServerMessage::Ping) => self.output.text("PONG\r\n"),
                 Some(ServerMessage::Error(text)) => match Violation::parse(&text) {
@@ -57,7 +59,7 @@ impl Link {
 
 /// Returns the message at the beginning of `input` and its length; `None` if it is incomplete, or something else is
 /// there.
-fn parse(input: &[u8]) -> Option<(Consumed<'_>, usize)> {
+fn parse(input: &[u8]) -> Option<(ConsumedMessage<'_>, usize)> {
     let (line, body) = input.split_at(memchr(b'\n', input)? + 1);
     let mut words = line.trim_ascii_end().split(|byte| *byte == b' ').filter(|word| !word.is_empty());
     let verb = words.next().filter(|verb| matches!(*verb, b"MSG" | b"HMSG"))?;
@@ -67,7 +69,7 @@ fn parse(input: &[u8]) -> Option<(Consumed<'_>, usize)> {
     body.get(total.checked_add(1)?)?;
     let (headers, payload) = body.get(..total)?.split_at_checked(of_headers)?;
     let (subject, reply) = (words.next()?, words.nth(1).unwrap_or_default());
-    Some((Consumed { subject, reply, headers, payload }, line.len() + total + 2))
+    Some((ConsumedMessage { subject, reply, headers, payload }, line.len() + total + 2))
 }
 
 #[cfg(test)]
@@ -77,7 +79,7 @@ mod tests {
     #[test]
     fn only_a_complete_message_is_parsed() {
         let whole = b"HMSG a.b 3 r 12 14\r\nNATS/1.0\r\n\r\nhi\r\n";
-        let message = Consumed { subject: b"a.b", reply: b"r", headers: b"NATS/1.0\r\n\r\n", payload: b"hi" };
+        let message = ConsumedMessage { subject: b"a.b", reply: b"r", headers: b"NATS/1.0\r\n\r\n", payload: b"hi" };
         assert_eq!(parse(whole), Some((message, whole.len())));
         assert!((0..whole.len()).all(|cut| parse(&whole[..cut]).is_none()));
         assert!(parse(b"MSG a 3  0\r\n\r\n").is_some_and(|(message, _)| message.reply.is_empty()));

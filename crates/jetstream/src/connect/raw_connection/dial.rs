@@ -1,4 +1,4 @@
-//! Connects to a server and logs in.
+//! Opens a raw connection: TCP, the optional TLS handshake, and the `CONNECT` login.
 
 use std::io::{Error, ErrorKind};
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use waljet_fault::Fault;
-use waljet_tls::{FailureExplainer, Prepared};
+use waljet_tls::{FailureExplainer, PreparedTls};
 
-use super::Link;
+use super::RawConnection;
 use super::protocol::{self, ServerMessage};
 use crate::connect::client;
 use crate::connect::client::addresses;
@@ -26,7 +26,7 @@ use crate::error;
 use crate::options::NatsOptions;
 
 /// Connects once, to a configured server or to one that the cluster has announced earlier.
-pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link, Fault> {
+pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<RawConnection, Fault> {
     let mut servers = addresses(options, known)?;
     let credentials = Credentials::read(options, &servers)?;
     // Like other clients of a cluster, to distribute the connections over its servers.
@@ -34,8 +34,8 @@ pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link
     let mut last = None;
     for server in &servers {
         let opened = timeout(options.connect_timeout, log_in(options, &credentials, server, None)).await;
-        match opened.unwrap_or_else(|_| Err(client::silent(options))) {
-            Ok(link) => return Ok(link),
+        match opened.unwrap_or_else(|_| Err(client::timeout_fault(options))) {
+            Ok(connection) => return Ok(connection),
             Err(fault) if fault.code == error::AUTHENTICATION => return Err(fault),
             Err(fault) => last = Some(fault),
         }
@@ -45,35 +45,35 @@ pub(crate) async fn open(options: &NatsOptions, known: &[String]) -> Result<Link
 
 /// Connects to the server with this name, if it can be reached. A cluster does not announce which address has which
 /// name, so all are tried.
-pub(crate) async fn open_named(options: &NatsOptions, known: &[String], name: &str) -> Option<Link> {
+pub(crate) async fn open_named(options: &NatsOptions, known: &[String], name: &str) -> Option<RawConnection> {
     let servers = addresses(options, known).ok()?;
     let credentials = Credentials::read(options, &servers).ok()?;
     let mut attempts: FuturesUnordered<_> =
         servers.iter().map(|server| log_in(options, &credentials, server, Some(name))).collect();
     loop {
-        if let Ok(link) = attempts.next().await? {
-            return Some(link);
+        if let Ok(connection) = attempts.next().await? {
+            return Some(connection);
         }
     }
 }
 
-/// Connects to one server and logs in. If a name is wanted, a server with another one does not get the credentials.
+/// Connects to one server and logs in. If a server name is `wanted`, no other server receives the credentials.
 async fn log_in(
     options: &NatsOptions,
     credentials: &Credentials,
     server: &ServerAddr,
     wanted: Option<&str>,
-) -> Result<Link, Fault> {
+) -> Result<RawConnection, Fault> {
     let unreachable = |error: Error| client::unreachable(options, error);
     let tcp = TcpStream::connect((server.host(), server.port())).await.map_err(unreachable)?;
     tcp.set_nodelay(true).map_err(unreachable)?;
-    let mut link =
-        Link::new(Box::new(tcp), format!("nats://{}:{}", server.host(), server.port()), options.ping_interval);
+    let mut connection =
+        RawConnection::new(Box::new(tcp), format!("nats://{}:{}", server.host(), server.port()), options.ping_interval);
     let mut explainer = None;
     if options.tls.first {
-        (link, explainer) = secure(options, server, link).await?;
+        (connection, explainer) = secure(options, server, connection).await?;
     }
-    // A server may refuse the client's certificate only after the TLS session has begun.
+    // A server may reject the client's certificate only after the TLS session has begun.
     let lost = |explainer: &Option<FailureExplainer>, error: Error| {
         let explained = explainer.as_ref().and_then(|explainer| explainer.explain(&options.describe(), &error));
         match explained {
@@ -82,7 +82,7 @@ async fn log_in(
         }
     };
     // Ignore servers that accept no payload: all events would become dead letters.
-    let info = match server_message(&mut link).await.map_err(|error| lost(&explainer, error))? {
+    let info = match server_message(&mut connection).await.map_err(|error| lost(&explainer, error))? {
         ServerMessage::Info(info) if info.max_payload > 0 => info,
         _ => return Err(client::unreachable(options, "it is not a NATS server")),
     };
@@ -90,46 +90,47 @@ async fn log_in(
         return Err(client::unreachable(options, "it is another server"));
     }
     if !options.tls.first && (options.tls.required || info.tls_required || server.tls_required()) {
-        (link, explainer) = secure(options, server, link).await?;
+        (connection, explainer) = secure(options, server, connection).await?;
     }
-    if !link.is_encrypted {
+    if !connection.is_encrypted {
         warn_of_plain_text(options, &addresses(options, &[])?);
     }
-    let proof = credentials.clone().answer(info.nonce.as_bytes())?;
-    let login = Login::new(options, server, &proof);
-    link.take_note(&info);
-    link.server_name.clone_from(&info.server_name);
-    // A structure of texts always has a JSON form.
-    link.output.text(&format!("CONNECT {}\r\n", serde_json::to_string(&login).unwrap_or_default()));
-    link.ping();
+    let auth = credentials.clone().into_auth(info.nonce.as_bytes())?;
+    let login = Login::new(options, server, &auth);
+    connection.apply_server_info(&info);
+    connection.server_name.clone_from(&info.server_name);
+    // Serializing strings and booleans cannot fail.
+    connection.output.text(&format!("CONNECT {}\r\n", serde_json::to_string(&login).unwrap_or_default()));
+    connection.ping();
     loop {
-        match server_message(&mut link).await.map_err(|error| lost(&explainer, error))? {
+        match server_message(&mut connection).await.map_err(|error| lost(&explainer, error))? {
             ServerMessage::Pong => break,
             ServerMessage::Error(text) if text.to_ascii_lowercase().contains("auth") => {
                 return Err(client::unauthorized(options, text));
             }
             ServerMessage::Error(text) => return Err(client::unreachable(options, text)),
-            ServerMessage::Info(info) => link.take_note(&info),
+            ServerMessage::Info(info) => connection.apply_server_info(&info),
             _ => {}
         }
     }
-    link.unanswered = 0;
-    Ok(link)
+    connection.pings_outstanding = 0;
+    Ok(connection)
 }
 
 /// Waits for the next message of the server during the login.
-async fn server_message(link: &mut Link) -> Result<ServerMessage, Error> {
+async fn server_message(connection: &mut RawConnection) -> Result<ServerMessage, Error> {
     loop {
         if let Some(server_message) =
-            protocol::next(&mut link.input).map_err(|what| Error::new(ErrorKind::InvalidData, what))?
+            protocol::next(&mut connection.input).map_err(|what| Error::new(ErrorKind::InvalidData, what))?
         {
             return Ok(server_message);
         }
-        // A login has only single lines. Anybody may have answered, and could fill the memory with an endless payload.
-        if link.input.len() > protocol::MAX_LINE {
-            return Err(Error::new(ErrorKind::InvalidData, "it sent a message that is too large for a login"));
+        // A login consists of single lines. The peer is not authenticated yet, and could exhaust memory with an endless
+        // payload.
+        if connection.input.len() > protocol::MAX_LINE {
+            return Err(Error::new(ErrorKind::InvalidData, "the server sent an oversized message during login"));
         }
-        std::future::poll_fn(|cx| link.poll_exchange(cx, false)).await?;
+        std::future::poll_fn(|cx| connection.poll_exchange(cx, false)).await?;
     }
 }
 
@@ -137,18 +138,18 @@ async fn server_message(link: &mut Link) -> Result<ServerMessage, Error> {
 async fn secure(
     options: &NatsOptions,
     server: &ServerAddr,
-    link: Link,
-) -> Result<(Link, Option<FailureExplainer>), Fault> {
-    // Data that came before the session is not protected, and must not be used.
-    if !link.input.is_empty() {
-        return Err(client::tls(options, "the server sent something before the session began"));
+    connection: RawConnection,
+) -> Result<(RawConnection, Option<FailureExplainer>), Fault> {
+    // Data that arrived before the handshake is unprotected, and must not be used.
+    if !connection.input.is_empty() {
+        return Err(client::tls(options, "the server sent unexpected data before the TLS handshake"));
     }
-    let Prepared { config, explainer } = client::tls_session(options, Arc::default())?;
+    let PreparedTls { config, explainer } = client::tls_session(options, Arc::default())?;
     let name = ServerName::try_from(server.host().to_owned()).map_err(|error| client::tls(options, error))?;
-    match TlsConnector::from(Arc::new(config)).connect(name, link.stream).await {
+    match TlsConnector::from(Arc::new(config)).connect(name, connection.stream).await {
         Ok(session) => {
-            let link = Link::new(Box::new(session), link.server, options.ping_interval);
-            Ok((Link { is_encrypted: true, ..link }, Some(explainer)))
+            let connection = RawConnection::new(Box::new(session), connection.server, options.ping_interval);
+            Ok((RawConnection { is_encrypted: true, ..connection }, Some(explainer)))
         }
         Err(error) => Err(match explainer.explain(&options.describe(), &error) {
             Some(fault) => fault.cause(error),
@@ -166,7 +167,7 @@ struct Login<'a> {
     name: &'a str,
     lang: &'static str,
     version: &'static str,
-    /// 1: the server sends later changes.
+    /// Version 1 makes the server send `INFO` updates when the cluster changes.
     protocol: u8,
     headers: bool,
     no_responders: bool,
@@ -185,7 +186,7 @@ struct Login<'a> {
 }
 
 impl<'a> Login<'a> {
-    fn new(options: &'a NatsOptions, server: &ServerAddr, proof: &'a Auth) -> Self {
+    fn new(options: &'a NatsOptions, server: &ServerAddr, auth: &'a Auth) -> Self {
         Self {
             verbose: false,
             pedantic: false,
@@ -196,12 +197,12 @@ impl<'a> Login<'a> {
             protocol: 1,
             headers: true,
             no_responders: true,
-            user: proof.username.as_deref(),
-            pass: proof.password.as_deref(),
-            auth_token: proof.token.as_deref(),
-            jwt: proof.jwt.as_deref(),
-            nkey: proof.nkey.as_deref(),
-            sig: proof.signature.as_ref().map(|signature| URL_SAFE_NO_PAD.encode(signature)),
+            user: auth.username.as_deref(),
+            pass: auth.password.as_deref(),
+            auth_token: auth.token.as_deref(),
+            jwt: auth.jwt.as_deref(),
+            nkey: auth.nkey.as_deref(),
+            sig: auth.signature.as_ref().map(|signature| URL_SAFE_NO_PAD.encode(signature)),
         }
     }
 }

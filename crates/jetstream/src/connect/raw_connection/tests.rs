@@ -1,4 +1,4 @@
-//! Tests of a link with a scripted server.
+//! Tests of a raw connection against a scripted server.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -8,9 +8,9 @@ use super::*;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-fn link() -> (Link, DuplexStream) {
+fn connection() -> (RawConnection, DuplexStream) {
     let (ours, theirs) = tokio::io::duplex(1024 * 1024);
-    (Link::new(Box::new(ours), "nats://here:4222".to_owned(), INTERVAL), theirs)
+    (RawConnection::new(Box::new(ours), "nats://here:4222".to_owned(), INTERVAL), theirs)
 }
 
 /// Returns the data that has reached the server.
@@ -22,16 +22,20 @@ async fn written(server: &mut DuplexStream) -> String {
 
 #[tokio::test]
 async fn a_message_is_sent_with_its_own_headers_and_the_added_ones() {
-    let (mut link, mut server) = link();
+    let (mut connection, mut server) = connection();
     let payload = Bytes::from_static(b"hello");
-    let message =
-        Outgoing { subject: "a.b", reply: ("_INBOX.x.", "7"), payload: Some(&payload), ..Outgoing::default() };
-    link.publish(&Outgoing { added: "N: 1\r\n", headers: "A: 2\r\n", ..message });
-    link.publish(&message);
-    link.publish(&Outgoing { payload: None, ..message });
-    assert!(!link.is_idle());
-    link.flush().await.unwrap();
-    assert!(link.is_idle());
+    let message = OutgoingMessage {
+        subject: "a.b",
+        reply: ("_INBOX.x.", "7"),
+        payload: Some(&payload),
+        ..OutgoingMessage::default()
+    };
+    connection.publish(&OutgoingMessage { added: "N: 1\r\n", headers: "A: 2\r\n", ..message });
+    connection.publish(&message);
+    connection.publish(&OutgoingMessage { payload: None, ..message });
+    assert!(!connection.is_idle());
+    connection.flush().await.unwrap();
+    assert!(connection.is_idle());
     let expected = "HPUB a.b _INBOX.x.7 24 29\r\nNATS/1.0\r\nN: 1\r\nA: 2\r\n\r\nhello\r\n\
                     PUB a.b _INBOX.x.7 5\r\nhello\r\nPUB a.b _INBOX.x.7 0\r\n\r\n";
     assert_eq!(written(&mut server).await, expected);
@@ -39,64 +43,64 @@ async fn a_message_is_sent_with_its_own_headers_and_the_added_ones() {
 
 #[tokio::test]
 async fn a_subscription_is_confirmed_and_replaces_the_last_one() {
-    let (mut link, mut server) = link();
+    let (mut connection, mut server) = connection();
     server.write_all(b"PONG\r\n").await.unwrap();
-    link.subscribe("a.>", INTERVAL).await.unwrap();
+    connection.subscribe("a.>", INTERVAL).await.unwrap();
     server.write_all(b"PONG\r\nMSG a.1 1 1\r\nx\r\nPING\r\nMSG b.1 2 1\r\ny\r\n").await.unwrap();
-    link.subscribe("b.>", INTERVAL).await.unwrap();
+    connection.subscribe("b.>", INTERVAL).await.unwrap();
     assert_eq!(written(&mut server).await, "SUB a.> 1\r\nPING\r\nUNSUB 1\r\nSUB b.> 2\r\nPING\r\n");
-    let ServerEvent::Message(message) = link.next().await.unwrap() else { unreachable!() };
+    let ServerEvent::Message(message) = connection.next_event().await.unwrap() else { unreachable!() };
     assert_eq!((&*message.subject, &*message.payload), ("b.1", &b"y"[..]));
-    link.flush().await.unwrap();
+    connection.flush().await.unwrap();
     assert_eq!(written(&mut server).await, "PONG\r\n");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_subscription_that_is_refused_or_not_answered_is_an_error() {
-    let (mut link, mut server) = link();
+    let (mut connection, mut server) = connection();
     let words = b"-ERR 'Permissions Violation for Subscription to \"_INBOX.x.>\"'\r\nPONG\r\n";
     server.write_all(words).await.unwrap();
-    let fault = link.subscribe("_INBOX.x.>", INTERVAL).await.unwrap_err();
+    let fault = connection.subscribe("_INBOX.x.>", INTERVAL).await.unwrap_err();
     assert_eq!(fault.code, error::PERMISSION);
-    let (mut link, _server) = self::link();
-    assert_eq!(link.subscribe("a", INTERVAL).await.unwrap_err().code, error::DISCONNECTED);
+    let (mut connection, _server) = self::connection();
+    assert_eq!(connection.subscribe("a", INTERVAL).await.unwrap_err().code, error::DISCONNECTED);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_without_answers_ends_at_the_third_ping() {
-    let (mut link, mut server) = link();
+    let (mut connection, mut server) = connection();
     let begin = Instant::now();
-    for answered in [true, false, false] {
-        tokio::time::sleep_until(link.ping_at()).await;
-        link.ping_if_due(Instant::now()).unwrap();
-        if answered {
+    for got_pong in [true, false, false] {
+        tokio::time::sleep_until(connection.ping_at()).await;
+        connection.ping_if_due(Instant::now()).unwrap();
+        if got_pong {
             server.write_all(b"PONG\r\n").await.unwrap();
-            assert!(matches!(link.next().await.unwrap(), ServerEvent::Pong));
+            assert!(matches!(connection.next_event().await.unwrap(), ServerEvent::Pong));
         }
     }
-    tokio::time::sleep_until(link.ping_at()).await;
-    assert!(link.ping_if_due(Instant::now()).is_err());
+    tokio::time::sleep_until(connection.ping_at()).await;
+    assert!(connection.ping_if_due(Instant::now()).is_err());
     assert_eq!(begin.elapsed(), INTERVAL * 4);
 }
 
 #[tokio::test]
 async fn a_lost_connection_is_reported_with_the_servers_last_error() {
-    let (mut link, mut server) = link();
+    let (mut connection, mut server) = connection();
     server.write_all(b"-ERR 'Slow Consumer'\r\n").await.unwrap();
     drop(server);
-    let fault = link.next().await.unwrap_err();
+    let fault = connection.next_event().await.unwrap_err();
     assert_eq!(fault.code, error::DISCONNECTED);
     assert!(fault.summary().contains("Slow Consumer"), "{}", fault.summary());
 }
 
 #[tokio::test]
 async fn the_servers_of_the_cluster_are_known_after_the_connection_was_lost() {
-    let (mut link, mut server) = link();
+    let (mut connection, mut server) = connection();
     server.write_all(b"INFO {\"max_payload\":7,\"connect_urls\":[\"a:1\"]}\r\n").await.unwrap();
     server.write_all(b"INFO {\"max_payload\":9,\"connect_urls\":[\"b:1\",\"c:1\"],\"ldm\":true}\r\n").await.unwrap();
     drop(server);
-    assert_eq!(link.next().await.unwrap_err().code, error::DISCONNECTED);
-    assert_eq!((link.max_payload, &*link.servers), (9, &["b:1".to_owned(), "c:1".to_owned()][..]));
+    assert_eq!(connection.next_event().await.unwrap_err().code, error::DISCONNECTED);
+    assert_eq!((connection.max_payload, &*connection.servers), (9, &["b:1".to_owned(), "c:1".to_owned()][..]));
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! A stream that exists for one test.
+//! A temporary stream for one run of `waljet test-consumer`.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use waljet_fault::Fault;
 use waljet_pipeline::OutboundMessage;
 
-use crate::connect::api::{Api, nanos};
+use crate::connect::api::{JetStreamApi, nanos};
 use crate::connect::api_error::ApiError;
 use crate::connect::client::{addresses, connect};
 use crate::connect::credentials::Credentials;
@@ -18,20 +18,23 @@ use crate::error;
 use crate::options::NatsOptions;
 use crate::read::durable::ConsumerInfo;
 
+#[doc(hidden)]
+pub use crate::compat::test_stream::*;
+
 /// How many messages may be unacknowledged at once while the events are published.
 const AT_ONCE: usize = 500;
 /// The first version with subject transforms.
 const TRANSFORMS_SINCE: Version = (2, 10, 0);
-/// The broker's error codes if another stream has the same name or subjects.
+/// The server's error codes if another stream has the same name or subjects.
 const TAKEN: [u64; 2] = [10058, 10065];
 /// The hint if the server cannot be used for a test.
 const FOR_TESTS: &str = "set nats.url to a test server";
 
 /// A stream that this process created, and removes again.
 #[derive(Debug)]
-pub struct TrialStream {
+pub struct TestStream {
     client: Client,
-    api: Api,
+    api: JetStreamApi,
     name: String,
     /// The prefix with which messages are published. The stream removes it. Empty if no other stream has the subjects.
     prefix: String,
@@ -43,20 +46,20 @@ pub struct TrialStream {
 
 /// The progress of all consumers of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ConsumerProgress {
     /// How many consumers there are.
     pub consumers: usize,
     /// Messages that are not delivered yet, or not acknowledged.
     pub open: u64,
     /// Whether any of them acknowledges messages.
     pub acknowledges: bool,
-    /// Whether each of them has one message at a time.
+    /// Whether every consumer has `max_ack_pending` set to 1.
     pub one_at_a_time: bool,
-    /// The time after which the broker delivers an unacknowledged message again; the longest of all consumers.
+    /// The time after which the server delivers an unacknowledged message again; the longest of all consumers.
     pub ack_wait: Duration,
 }
 
-impl TrialStream {
+impl TestStream {
     /// Creates a stream with this name and these subjects. If another stream already has the name or the subjects, the
     /// new stream gets a different name, and its messages still have the same subjects.
     pub async fn create(nats: &NatsOptions, name: &str, subjects: &[String]) -> Result<Self, Fault> {
@@ -64,22 +67,24 @@ impl TrialStream {
         let servers = addresses(nats, &[])?;
         let server = servers.first().ok_or_else(|| Fault::new(error::OPTIONS, "nats.url names no server"))?;
         if client.server_info().tls_required || nats.tls.required || nats.tls.first {
-            let what = format!("{} takes TLS only, and a test has to read what the consumer says", nats.describe());
+            let what = format!("{} requires TLS, but the test has to inspect the consumer's traffic", nats.describe());
             return Err(Fault::new(error::OPTIONS, what).hint(FOR_TESTS));
         }
-        let api = Api::on_client(&client, nats, nats.connect_timeout);
+        let api = JetStreamApi::on_client(&client, nats, nats.connect_timeout);
         let user = user(nats, &servers)?;
         let address = format!("{}:{}", server.host(), server.port());
         let stream = Self { client, api, name: name.to_owned(), prefix: String::new(), address, user };
         match stream.api.create_stream(name, &settings(name, subjects)).await {
             Ok(()) => Ok(stream),
-            Err(ApiError::Broker { err_code, .. }) if TAKEN.contains(&err_code) => stream.beside_another().await,
+            Err(ApiError::Broker { err_code, .. }) if TAKEN.contains(&err_code) => {
+                stream.create_with_unique_name().await
+            }
             Err(error) => Err(error.fault("create the stream of the test", name)),
         }
     }
 
-    /// Creates it with a different name.
-    async fn beside_another(mut self) -> Result<Self, Fault> {
+    /// Creates the stream under a unique name, with a subject transform that restores the original subjects.
+    async fn create_with_unique_name(mut self) -> Result<Self, Fault> {
         let found = &self.client.server_info().version;
         if version(found).is_none_or(|version| version < TRANSFORMS_SINCE) {
             let what = format!(
@@ -99,7 +104,7 @@ impl TrialStream {
         Ok(self)
     }
 
-    /// Returns its name.
+    /// Returns the stream's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -124,33 +129,33 @@ impl TrialStream {
         };
         let jetstream = jetstream::new(self.client.clone());
         for some in messages.chunks(AT_ONCE) {
-            let mut answers = Vec::with_capacity(some.len());
+            let mut acks = Vec::with_capacity(some.len());
             for message in some {
                 let mut headers = HeaderMap::new();
                 message.headers.iter().for_each(|(name, value)| headers.insert(name, value));
                 let subject = format!("{}{}", self.prefix, message.subject.as_str());
                 let sent = jetstream.publish_with_headers(subject, headers, message.payload.clone()).await;
-                answers.push(sent.map_err(|error| failed(error.into()))?);
+                acks.push(sent.map_err(|error| failed(error.into()))?);
             }
-            for answer in answers {
-                answer.await.map_err(|error| failed(error.into()))?;
+            for ack in acks {
+                ack.await.map_err(|error| failed(error.into()))?;
             }
         }
         Ok(())
     }
 
-    /// Asks the broker to deliver a message again at once. `subject` is that of its acknowledgement.
+    /// Asks the server to deliver a message again at once. `subject` is that of its acknowledgement.
     pub async fn deliver_again(&self, subject: &str) -> Result<(), Fault> {
         let sent = self.client.publish(subject.to_owned(), "-NAK".into()).await;
         sent.map_err(|error| Fault::new(error::DISCONNECTED, "could not ask for another delivery").cause(error))
     }
 
-    /// Reads the progress of its consumers.
-    pub async fn progress(&self) -> Result<Progress, Fault> {
+    /// Reads the progress of the stream's consumers.
+    pub async fn progress(&self) -> Result<ConsumerProgress, Fault> {
         let consumers = self.api.consumers(&self.name).await;
-        let consumers = consumers.map_err(|error| error.fault("look at the consumers", &self.name))?;
+        let consumers = consumers.map_err(|error| error.fault("list the consumers", &self.name))?;
         let acknowledges = |consumer: &ConsumerInfo| !matches!(consumer.config.ack_policy.as_str(), "" | "none");
-        Ok(Progress {
+        Ok(ConsumerProgress {
             consumers: consumers.len(),
             open: consumers.iter().map(ConsumerInfo::waiting).sum(),
             acknowledges: consumers.iter().any(acknowledges),
@@ -159,14 +164,14 @@ impl TrialStream {
         })
     }
 
-    /// Removes it, with its messages and consumers.
+    /// Deletes the stream, with its messages and consumers.
     pub async fn remove(self) -> Result<(), Fault> {
         self.api.delete_stream(&self.name).await.map_err(|error| error.fault("remove the stream", &self.name))
     }
 }
 
-/// The settings are different for each test: if they were the same, the broker would accept the existing stream of
-/// another test.
+/// Returns stream settings that are unique to this test. With identical settings, the server would report success for
+/// another test's existing stream.
 fn settings(name: &str, subjects: &[String]) -> serde_json::Value {
     let description = format!("made by waljet test-consumer, which removes it; test {}", random());
     json!({

@@ -1,4 +1,4 @@
-//! Finds out why the broker sends no acknowledgements, from the state of the stream.
+//! Diagnoses why an acknowledgement did not arrive, by inspecting the stream's state.
 
 use std::fmt;
 use std::future::Future;
@@ -8,38 +8,38 @@ use std::time::Duration;
 
 use waljet_event::SubjectSpace;
 use waljet_fault::{Action, Fault, Hint, shell_word};
-use waljet_stream::answer::NO_STREAM;
+use waljet_stream::response::NO_STREAM;
 
-use crate::connect::api::Api;
+use crate::connect::api::JetStreamApi;
 use crate::connect::api_error::ApiError;
 use crate::error;
 
-/// How the acknowledgements are missing.
+/// How the sink noticed that an acknowledgement is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Silence {
-    /// There was none within this time.
+pub(crate) enum MissingAck {
+    /// No acknowledgement arrived within this timeout.
     Timeout(Duration),
     /// The server reported that nobody receives the subject.
     NoResponders,
 }
 
 /// A message without an acknowledgement.
-pub(crate) struct Unanswered {
-    /// Its event, for people.
+pub(crate) struct UnackedMessage {
+    /// A description of the event, for error messages.
     pub(crate) event: String,
     pub(crate) stream: String,
     /// The subjects that the stream has to store.
     pub(crate) space: SubjectSpace,
-    pub(crate) silence: Silence,
+    pub(crate) silence: MissingAck,
 }
 
-/// A search for the reason, which continues even if the wait for it is cancelled.
-pub(crate) struct Explaining(Mutex<Pin<Box<dyn Future<Output = Fault> + Send>>>);
+/// A diagnosis in progress. It owns its future, so that waiting for the result is cancel safe.
+pub(crate) struct RunningDiagnosis(Mutex<Pin<Box<dyn Future<Output = Fault> + Send>>>);
 
-impl Explaining {
-    /// Starts the search.
-    pub(crate) fn begin(api: Api, unanswered: Unanswered) -> Self {
-        Self(Mutex::new(Box::pin(async move { explain(&api, &unanswered).await })))
+impl RunningDiagnosis {
+    /// Starts the diagnosis.
+    pub(crate) fn begin(api: JetStreamApi, unacked: UnackedMessage) -> Self {
+        Self(Mutex::new(Box::pin(async move { diagnose(&api, &unacked).await })))
     }
 
     /// Waits for the result. Must not be called again after it returned.
@@ -47,22 +47,22 @@ impl Explaining {
     /// # Cancel safety
     ///
     /// After a cancelled call, the next one continues to wait.
-    pub(crate) async fn done(&mut self) -> Fault {
+    pub(crate) async fn result(&mut self) -> Fault {
         self.0.get_mut().unwrap_or_else(PoisonError::into_inner).as_mut().await
     }
 }
 
-impl fmt::Debug for Explaining {
+impl fmt::Debug for RunningDiagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Explaining").finish_non_exhaustive()
+        f.debug_struct("RunningDiagnosis").finish_non_exhaustive()
     }
 }
 
 /// Reads the state of the stream, and returns the reason. All of these faults are retried.
-async fn explain(api: &Api, Unanswered { event, stream, space, silence }: &Unanswered) -> Fault {
+async fn diagnose(api: &JetStreamApi, UnackedMessage { event, stream, space, silence }: &UnackedMessage) -> Fault {
     let what = match silence {
-        Silence::Timeout(limit) => format!("publish {event} to {space:?}: no acknowledgement within {limit:?}"),
-        Silence::NoResponders => format!("publish {event} to {space:?}: no stream stores the subject"),
+        MissingAck::Timeout(limit) => format!("publish {event} to {space:?}: no acknowledgement within {limit:?}"),
+        MissingAck::NoResponders => format!("publish {event} to {space:?}: no stream stores the subject"),
     };
     let fault = |code, why: String| {
         let hint = error::remedy(code, stream);
@@ -75,7 +75,7 @@ async fn explain(api: &Api, Unanswered { event, stream, space, silence }: &Unans
                 .hint(error::missing_stream_hint());
         }
         Err(ApiError::Other(cause)) if cause.code == error::TIMEOUT => {
-            return fault(error::TIMEOUT, format!("the broker does not report the state of stream {stream:?} either"))
+            return fault(error::TIMEOUT, format!("a request for the state of stream {stream:?} also timed out"))
                 .hint("check that the servers are running, and that the stream has a leader: nats stream info");
         }
         Err(error) => return error.fault(&what, stream),
@@ -96,11 +96,11 @@ async fn explain(api: &Api, Unanswered { event, stream, space, silence }: &Unans
         return fault(error::STREAM_LEADERLESS, format!("stream {stream:?} has no leader"));
     }
     match silence {
-        Silence::Timeout(_) => fault(
+        MissingAck::Timeout(_) => fault(
             error::ACK_TIMEOUT,
             format!("stream {stream:?} exists; the relay will check whether the message is stored"),
         )
-        .hint("if this goes on, read the log of nats-server: with a full or broken disk, it answers no message"),
-        Silence::NoResponders => fault(error::JETSTREAM_UNAVAILABLE, format!("stream {stream:?} exists again")),
+        .hint("if this persists, check the nats-server log: a full or failed disk stops all acknowledgements"),
+        MissingAck::NoResponders => fault(error::JETSTREAM_UNAVAILABLE, format!("stream {stream:?} exists again")),
     }
 }

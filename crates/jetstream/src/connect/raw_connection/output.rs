@@ -1,28 +1,29 @@
-//! The data that waits to be written.
+//! The write buffer of a raw connection, which supports vectored writes.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Payloads of at least this size are written from their own buffers. Copying a smaller one costs less than passing one
-/// more buffer to the system.
-const APART: usize = 4096;
+/// Payloads of at least this size are written from their own buffers, without a copy. Copying a smaller payload is
+/// cheaper than adding a slice to the vectored write.
+const ZERO_COPY_THRESHOLD: usize = 4096;
 
 /// The space that is reserved for lines at once.
 const BLOCK: usize = 64 * 1024;
 
-/// The data in order: lines and small payloads in common blocks, and large payloads in their own buffers.
+/// Bytes that wait to be written, in order. Protocol lines and small payloads share blocks; large payloads keep their
+/// own buffers.
 #[derive(Debug, Default)]
-pub(crate) struct Output {
+pub(crate) struct WriteBuffer {
     parts: VecDeque<Bytes>,
-    /// The block after all finished parts.
+    /// The open block, which follows the sealed `parts`.
     last: BytesMut,
-    /// The number of bytes in the finished parts.
+    /// The number of bytes in `parts`.
     len: usize,
 }
 
-impl Output {
+impl WriteBuffer {
     /// Adds a text.
     pub(crate) fn text(&mut self, text: &str) {
         self.copy(text.as_bytes());
@@ -35,7 +36,7 @@ impl Output {
 
     /// Adds a payload.
     pub(crate) fn payload(&mut self, payload: &Bytes) {
-        if payload.len() < APART {
+        if payload.len() < ZERO_COPY_THRESHOLD {
             self.copy(payload);
         } else {
             self.seal();
@@ -44,7 +45,7 @@ impl Output {
         }
     }
 
-    /// Makes all data ready to be written, and returns its size.
+    /// Seals the open block, so that all data can be written. Returns the total size.
     pub(crate) fn seal(&mut self) -> usize {
         if !self.last.is_empty() {
             self.len += self.last.len();
@@ -68,8 +69,8 @@ impl Output {
     }
 }
 
-/// The finished parts.
-impl Buf for Output {
+/// Exposes only the sealed parts.
+impl Buf for WriteBuffer {
     fn remaining(&self) -> usize {
         self.len
     }
@@ -103,8 +104,8 @@ mod tests {
     #[test]
     fn bytes_are_written_unchanged_in_pieces_of_any_size() {
         for step in [1, 7, 5000, 100_000] {
-            let (mut output, mut expected) = (Output::default(), Vec::new());
-            for size in [0, 3, APART - 1, APART, 3 * APART, 1] {
+            let (mut output, mut expected) = (WriteBuffer::default(), Vec::new());
+            for size in [0, 3, ZERO_COPY_THRESHOLD - 1, ZERO_COPY_THRESHOLD, 3 * ZERO_COPY_THRESHOLD, 1] {
                 let payload = Bytes::from(vec![size as u8; size]);
                 output.text("PUB ");
                 output.number(size);

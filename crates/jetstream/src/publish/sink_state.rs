@@ -1,4 +1,4 @@
-//! The state of the sink: its connections, the current generation, and the state that survives it.
+//! The state of the sink: its connections, the current generation, and what carries over between generations.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -9,37 +9,37 @@ use waljet_event::Position;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::IdDigest;
 
-use crate::connect::api::Api;
-use crate::connect::client::Connection;
-use crate::connect::link::Link;
+use crate::connect::api::JetStreamApi;
+use crate::connect::client::ApiConnection;
+use crate::connect::raw_connection::RawConnection;
 use crate::error;
-use crate::options::{LaneOptions, MAX_WINDOW, NatsOptions, StreamOptions};
+use crate::options::{MAX_WINDOW, NatsOptions, PublisherOptions, StreamOptions};
 use crate::publish::atomic;
+use crate::publish::barrier::{self, StreamCheckBarrier};
 use crate::publish::generation::Generation;
-use crate::publish::guard::{self, Guard};
 use crate::publish::mode::ModeChooser;
 use crate::publish::path_limit::PathLimit;
 use crate::publish::snapshot::SinkWatch;
-use crate::publish::verifier::Recognized;
-use crate::read::removed::Memory;
+use crate::publish::verifier::RecognizedDuplicate;
+use crate::read::removed::DedupTracker;
 
-/// A lane to one JetStream stream.
+/// Publishes events to one JetStream stream, in order.
 ///
-/// In fast mode, messages are sent in the broker's fast-ingest batches, in which it refuses all messages after a lost
-/// one. In chain mode, each message names the expected last sequence of the stream, with the same effect. In serial
-/// mode, only one message is in flight. In atomic mode, the events of a transaction are in one batch, which is stored
-/// as a whole.
+/// In `fast` mode, messages are sent in fast-ingest batches, in which the server rejects every message after a lost
+/// one. `chain` mode has the same effect through fencing: each message carries the expected last sequence of the
+/// stream. In `lanes` mode, one message per ordering key is in flight, and in `serial` mode only one in total. In
+/// `atomic` mode, the events of a transaction form one batch, which is stored completely or not at all.
 #[derive(Debug)]
 pub struct JetStreamSink {
     pub(crate) nats: NatsOptions,
     pub(crate) stream: StreamOptions,
-    pub(crate) lane: LaneOptions,
+    pub(crate) publisher: PublisherOptions,
     /// The connection for requests.
-    pub(crate) connection: Option<Connection>,
-    /// The same connection, for the journal.
-    pub(crate) shared_api: watch::Sender<Option<Api>>,
-    /// The connection for events and their answers.
-    pub(crate) link: Option<Link>,
+    pub(crate) connection: Option<ApiConnection>,
+    /// Shares the connection for requests with the journal.
+    pub(crate) shared_api: watch::Sender<Option<JetStreamApi>>,
+    /// The connection for events and their responses.
+    pub(crate) raw_connection: Option<RawConnection>,
     /// The headers that are added to the current message.
     pub(crate) added: String,
     /// The addresses that the cluster has announced, beside the configured ones.
@@ -48,51 +48,52 @@ pub struct JetStreamSink {
     pub(crate) first_from: Option<Position>,
     /// The stream's last sequence when the first generation began.
     pub(crate) first_sequence: Option<u64>,
-    /// Where read-backs begin at the earliest, after a takeover has left out the stream's history.
+    /// The lowest sequence that a read-back reads. Older messages predate waljet's takeover of the stream.
     pub(crate) history_end: u64,
     /// The unconfirmed events that an earlier process may have stored under other subjects, once they were read.
     pub(crate) former_events: Option<Vec<(IdDigest, Position)>>,
-    /// The duplicates that have turned out to be their events, until they are confirmed.
-    pub(crate) recognized: Vec<Recognized>,
+    /// Events that were reported as duplicates and verified to be already stored. They are kept until they are
+    /// confirmed.
+    pub(crate) recognized: Vec<RecognizedDuplicate>,
     /// Whether a verification has shown that other publishers can hide a duplicate in a batch.
     pub(crate) reads_all_batches: Arc<AtomicBool>,
     /// The sequence in the last acknowledgement, if that reported a duplicate.
     pub(crate) last_duplicate: Option<u64>,
     pub(crate) generation: Option<Generation>,
     /// Checks that the stream is still the one that was opened.
-    pub(crate) guard: Guard,
+    pub(crate) barrier: StreamCheckBarrier,
     /// Whether the server writes markers to the stream for removed messages.
     pub(crate) markers: bool,
-    /// The largest message that reaches the stream.
+    /// The size limit of any server between the relay and the stream.
     pub(crate) path_limit: PathLimit,
-    /// How long the broker certainly remembers the ids of removed messages.
-    pub(crate) memory: Memory,
-    /// Whether earlier copies of messages may still arrive in the stream.
+    /// How long the server certainly remembers the ids of removed messages.
+    pub(crate) dedup: DedupTracker,
+    /// Whether the outcome of earlier attempts is in doubt: earlier copies of messages may still arrive in the stream.
     pub(crate) doubt: bool,
     /// The number of generations so far; it is a part of their reply subjects.
     pub(crate) generations: u64,
     pub(crate) modes: ModeChooser,
     /// The information that atomic mode keeps between generations.
-    pub(crate) atomic: atomic::Memory,
+    pub(crate) atomic: atomic::AtomicModeState,
     pub(crate) watch: watch::Sender<SinkWatch>,
 }
 
 impl JetStreamSink {
     /// Creates a sink; it connects when it is opened.
     #[must_use]
-    pub fn new(nats: NatsOptions, stream: StreamOptions, lane: LaneOptions) -> Self {
-        let lane = LaneOptions { window: lane.window.clamp(1, MAX_WINDOW), ..lane };
+    pub fn new(nats: NatsOptions, stream: StreamOptions, publisher: PublisherOptions) -> Self {
+        let publisher = PublisherOptions { window: publisher.window.clamp(1, MAX_WINDOW), ..publisher };
         let (watch, _) = watch::channel(SinkWatch { stream: stream.stream.clone(), ..SinkWatch::default() });
-        let mut modes = ModeChooser::new(lane.mode);
-        modes.shared_fallback = lane.shared_fallback();
+        let mut modes = ModeChooser::new(publisher.mode);
+        modes.shared_fallback = publisher.shared_fallback();
         Self {
             modes,
             nats,
             stream,
-            lane,
+            publisher,
             connection: None,
             shared_api: watch::Sender::new(None),
-            link: None,
+            raw_connection: None,
             added: String::new(),
             known_servers: Vec::new(),
             first_from: None,
@@ -103,26 +104,27 @@ impl JetStreamSink {
             reads_all_batches: Arc::default(),
             last_duplicate: None,
             generation: None,
-            guard: Guard::new(guard::Rules::default(), Instant::now()),
+            barrier: StreamCheckBarrier::new(barrier::BarrierOptions::default(), Instant::now()),
             markers: false,
             path_limit: PathLimit::default(),
-            memory: Memory::default(),
+            dedup: DedupTracker::default(),
             doubt: false,
             generations: 0,
-            atomic: atomic::Memory::default(),
+            atomic: atomic::AtomicModeState::default(),
             watch,
         }
     }
 
-    /// Lets the automatic mode avoid `chain` while `replays` says that a replay publishes to the stream.
+    /// Makes `auto` mode avoid `chain` while `replays` is `true`, which means that a replay is publishing to the
+    /// stream.
     #[must_use]
-    pub fn beside(mut self, replays: watch::Receiver<bool>) -> Self {
+    pub fn with_replay_status(mut self, replays: watch::Receiver<bool>) -> Self {
         self.modes.replays = replays;
         self
     }
 
-    /// Returns the snapshot for operators. Readers are notified only of a new generation, a lost connection and a new
-    /// connection, not of each new sequence.
+    /// Returns a receiver for the sink's status snapshot. Readers are notified only of a new generation, a lost
+    /// connection and a new connection, not of each new sequence.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<SinkWatch> {
         self.watch.subscribe()
@@ -131,5 +133,5 @@ impl JetStreamSink {
 
 /// Creates the fault for a call without a generation.
 pub(crate) fn no_generation() -> Fault {
-    Fault::acting(error::MISUSE, Action::Retry, "the lane is not open")
+    Fault::acting(error::MISUSE, Action::Retry, "the publisher was used before the stream was opened")
 }
