@@ -185,7 +185,7 @@ fn confirmed(stopped: Stopped, views: &StatusViews) -> Result<(), Failure> {
 }
 
 /// The hint after a stop with unconfirmed events.
-const NOTHING_LOST: &str = "nothing is lost: the next start looks them up in the stream and publishes what is missing; \
+const NOTHING_LOST: &str = "nothing is lost: the next start or repair publishes the events that the stream lacks; \
                             until then, do not change nats.stream or route.subject";
 
 /// The error for a relay that was stopped before it read the position of the previous run from the database.

@@ -53,7 +53,7 @@ pub(crate) fn run(global: &Global, args: &Verify) -> Result<Exit, Failure> {
     let Verify { since, until, wait, max_lag, limit, .. } = *args;
     let usage = |fault| Failure::usage([fault]);
     if since >= Some(until.unwrap_or_else(now)) {
-        let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until 1h");
+        let fault = halt(VERIFY, "the time span is empty: --since must be in the past, and before --until");
         return Err(usage(fault.hint(hint!("for example: {}", command("verify --since 24h --until 1h")))));
     }
     let against = against(args.against.as_deref()).map_err(usage)?;
