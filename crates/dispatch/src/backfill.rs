@@ -1,4 +1,4 @@
-//! Finds the events of a stream that a consumer has passed over.
+//! Backfills: finds the events in a stream that a consumer has filtered out because their type was not declared yet.
 
 mod scan;
 mod search;
@@ -16,17 +16,18 @@ use waljet_stream::reader::Stream;
 pub(crate) use self::scan::Scan;
 #[cfg(test)]
 pub(crate) use self::search::EarlierEvent;
-pub(crate) use self::search::{Batch, Search};
+pub(crate) use self::search::{BackfillBatch, BackfillSearch};
 pub(crate) use self::skipped::find_skipped;
 
-/// The events that a backfill would give.
+/// The number of events that a backfill would deliver.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Count {
-    /// Those that the consumer has passed over, or will pass over.
+    /// Events that the consumer has filtered out, or will filter out.
     pub passed_over: u64,
-    /// Those from before [`Subscription::recorded_since`] that no known type has covered.
+    /// Events from before [`Subscription::recorded_since`] that no known type covered. The consumer may have processed
+    /// them.
     pub in_doubt: u64,
-    /// Whether messages were gone when the count came to them.
+    /// Whether some messages had been removed from the stream before the count reached them.
     pub is_partial: bool,
 }
 
@@ -51,7 +52,7 @@ pub async fn count(
     Ok(Count { is_partial: scan.missed.is_some(), ..count })
 }
 
-/// Returns the command for a backfill. `flags` is empty, or begins with a blank.
+/// Returns the command for a backfill. `flags` is empty, or begins with a space.
 #[must_use]
 pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> Hint {
     let operands = format!("{} {}", shell_word(consumer), shell_word(pattern));
@@ -62,7 +63,8 @@ pub fn backfill_command(consumer: &str, pattern: &str, flags: &str) -> Hint {
     }
 }
 
-/// Returns the command that gives a consumer its skipped events. If they are in doubt, it is the dry run, which says so.
+/// Returns the command that delivers a consumer's skipped events. If the consumer may already have processed them, this
+/// is the dry run, which warns about that.
 #[must_use]
 pub fn repair_command(consumer: &str, pattern: &str, skipped: SkippedEvents) -> Hint {
     let since = commit_time(Timestamp(skipped.since)).unwrap_or_default();

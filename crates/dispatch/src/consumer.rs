@@ -1,4 +1,4 @@
-//! What this process knows about one declared consumer.
+//! The supervisor's state for one declared consumer: its declaration, its running engine, and its last problem.
 
 use std::time::Duration;
 
@@ -9,41 +9,42 @@ use waljet_engine::database::{OwnerStatus, Skip};
 use waljet_fault::{Fault, Hint};
 use waljet_jetstream::error::SILENCE_HINT;
 
-use crate::database::Listed;
+use crate::database::ListedConsumer;
 use crate::dispatcher::{DeclaredConsumer, Role};
 use crate::error::STALLED;
 use crate::status::{ConsumerState, ConsumerStatus, Problem};
-use crate::streams::{Service, Source, original_stream_hint};
+use crate::streams::{StreamDecision, StreamSelection, original_stream_hint};
 
-/// An engine reports each second. After this time without a report, it is stuck.
-const STALE: Duration = Duration::from_secs(10);
-/// A consumer counts as one with workers for so long after the last sign of them. That outlasts a takeover.
-const WORKERS_REMEMBERED: Duration = Duration::from_secs(30);
-/// The time that another dispatcher has to become the owner of a consumer whose stream this one does not serve.
-const TIME_FOR_OTHERS: Duration = Duration::from_secs(5);
-/// How many earlier subjects are still served. Workers that keep running learn of the new one there.
+/// An engine reports each second. Without a report for this long, it is considered stuck.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A consumer counts as having workers for this long after the last sign of one. That outlasts a takeover.
+const WORKER_PRESENCE_TTL: Duration = Duration::from_secs(30);
+/// How long another dispatcher has to become the owner of a consumer whose stream this dispatcher does not serve.
+const TAKEOVER_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// How many earlier work subjects are still served. Workers that keep running learn of the new subject there.
 const FORMER_SUBJECTS: usize = 3;
 
-pub(crate) struct Consumer {
+pub(crate) struct SupervisedConsumer {
     pub(crate) declared: watch::Sender<DeclaredConsumer>,
-    /// The subjects that it had before the last restarts of its database.
+    /// The work subjects that the consumer had before the last restarts of its database.
     pub(crate) former_subjects: Vec<String>,
-    /// What an engine has to read. `None` if this dispatcher does not serve the consumer.
-    pub(crate) source: Option<Source>,
-    /// Why it is not served, or why its last engine has ended. That is shown until another one works.
+    /// The stream and subjects to read. `None` if this dispatcher does not serve the consumer.
+    pub(crate) source: Option<StreamSelection>,
+    /// Why the consumer is not served, or why its last engine ended. Shown until another engine works.
     pub(crate) problem: Option<Problem>,
     pub(crate) engine: Option<Engine>,
     pub(crate) next_start: Instant,
-    /// Waits for the request of a worker, while there is no engine.
+    /// The task that waits for a worker's request while there is no engine.
     pub(crate) listener: Option<AbortHandle>,
-    /// When a worker last declared it, in seconds since 1970.
+    /// When a worker last declared the consumer, in seconds since 1970.
     pub(crate) last_declared_at: f64,
     workers_seen: Option<Instant>,
     owner_seen: Instant,
-    /// Whether the log says that it is in a copy, and reads a stream of the original.
+    /// Whether a warning was logged that the database is a copy, but the consumer reads a stream of the original.
     is_warned_of_original: bool,
 }
 
+/// A handle to the task that serves a consumer.
 pub(crate) struct Engine {
     pub(crate) task: AbortHandle,
     pub(crate) stop: watch::Sender<bool>,
@@ -52,7 +53,7 @@ pub(crate) struct Engine {
     pub(crate) reported: Instant,
 }
 
-impl Consumer {
+impl SupervisedConsumer {
     pub(crate) fn new(declared: DeclaredConsumer) -> Self {
         Self {
             declared: watch::Sender::new(declared),
@@ -73,22 +74,23 @@ impl Consumer {
         self.declared.borrow().name.clone()
     }
 
-    /// Takes what the database says now. An engine that was started with other settings is ended.
-    pub(crate) fn follow(&mut self, listed: Listed, service: Service) {
-        let Listed { mut declared, has_owner, workers, last_declared_at, reads_original, read_stream, .. } = listed;
+    /// Applies the consumer's current declaration. Aborts an engine that was started with other settings.
+    pub(crate) fn follow(&mut self, listed: ListedConsumer, decision: StreamDecision) {
+        let ListedConsumer { mut declared, has_owner, workers, last_declared_at, reads_original, read_stream, .. } =
+            listed;
         declared.is_new = read_stream.is_none();
         self.last_declared_at = last_declared_at;
         if has_owner {
             self.owner_seen = Instant::now();
         }
         if has_owner && workers > 0 {
-            self.heard_a_worker();
+            self.note_worker_seen();
         }
-        let is_neglected = self.has_workers() && self.owner_seen.elapsed() > TIME_FOR_OTHERS;
-        let (source, fault) = match service {
-            Service::Reads(source) => (Some(source), None),
-            Service::Leaves(fault) => (None, is_neglected.then_some(fault)),
-            Service::Refuses(fault) => (None, Some(fault)),
+        let is_neglected = self.has_workers() && self.owner_seen.elapsed() > TAKEOVER_GRACE_PERIOD;
+        let (source, fault) = match decision {
+            StreamDecision::Reads(source) => (Some(source), None),
+            StreamDecision::LeavesToOthers(fault) => (None, is_neglected.then_some(fault)),
+            StreamDecision::Rejects(fault) => (None, Some(fault)),
         };
         self.warn_of_original(source.as_ref().filter(|_| reads_original));
         let old = self.declared.borrow().clone();
@@ -100,7 +102,7 @@ impl Consumer {
             self.former_subjects.retain(|subject| *subject != declared.subject);
             self.former_subjects.truncate(FORMER_SUBJECTS);
         }
-        // The running engine follows a skip. A new engine would repeat the calls that are running.
+        // A skip needs no restart, since the running engine applies it. A new engine would repeat the running calls.
         let has_other_gaps = Skip::gaps_beside(&old.accepted_gaps).ne(Skip::gaps_beside(&declared.accepted_gaps))
             || old.replays != declared.replays;
         // Until an engine is the owner, it looks for its consumer by the name.
@@ -113,27 +115,27 @@ impl Consumer {
             self.next_start = Instant::now();
         }
         if self.source.is_none() {
-            self.stop_with(fault.as_ref().map(Problem::from));
+            self.set_problem(fault.as_ref().map(Problem::from));
         }
     }
 
-    /// Logs once that this dispatcher gives the events of production to the consumer of a copy.
-    fn warn_of_original(&mut self, original: Option<&Source>) {
+    /// Logs once that this dispatcher delivers production events to a consumer in a copy of the database.
+    fn warn_of_original(&mut self, original: Option<&StreamSelection>) {
         let is_warned = std::mem::replace(&mut self.is_warned_of_original, original.is_some());
-        if let Some(Source { stream, .. }) = original.filter(|_| !is_warned) {
+        if let Some(StreamSelection { stream, .. }) = original.filter(|_| !is_warned) {
             let consumer = self.name();
             let hint = original_stream_hint();
             tracing::warn!(
                 consumer,
                 stream,
                 hint = %hint.printed(),
-                "this database is a copy, and reads a stream of its original"
+                "this database is a copy, but the consumer still reads a stream of the original database"
             );
         }
     }
 
     /// Sets the problem, and logs it if it is new.
-    pub(crate) fn stop_with(&mut self, problem: Option<Problem>) {
+    pub(crate) fn set_problem(&mut self, problem: Option<Problem>) {
         if let Some(Problem { code, message, hint }) = problem.as_ref().filter(|_| problem != self.problem) {
             let consumer = self.name();
             tracing::error!(
@@ -141,34 +143,34 @@ impl Consumer {
                 code,
                 error = message,
                 hint = hint.as_ref().map(Hint::printed).map(display),
-                "the consumer has stopped; the others continue"
+                "the consumer has stopped; other consumers are not affected"
             );
         }
         self.problem = problem;
     }
 
-    /// Ends its tasks at once. An engine that is ended so leaves its open tasks to the next owner.
+    /// Aborts the engine and the listener. An aborted engine leaves its open tasks to the next owner.
     pub(crate) fn abort(&mut self) {
         self.engine.iter().for_each(|engine| engine.task.abort());
         self.listener.take().iter().for_each(AbortHandle::abort);
     }
 
-    pub(crate) fn heard_a_worker(&mut self) {
+    pub(crate) fn note_worker_seen(&mut self) {
         self.workers_seen = Some(Instant::now());
     }
 
-    /// Returns whether only a listener can find out in time if it has workers. An owner hears them itself, and a standby
-    /// reads their number in the database.
+    /// Returns whether a listener is needed to notice workers in time. An owner receives their requests itself, and a
+    /// standby reads their number from the database.
     pub(crate) fn needs_listener(&self) -> bool {
         let is_served = self.engine.as_ref().is_some_and(|engine| !matches!(*engine.role.borrow(), Role::Starting));
-        !is_served && self.workers_seen.is_none_or(|at| at.elapsed() > WORKERS_REMEMBERED / 2)
+        !is_served && self.workers_seen.is_none_or(|at| at.elapsed() > WORKER_PRESENCE_TTL / 2)
     }
 
     pub(crate) fn has_workers(&self) -> bool {
-        self.workers_seen.is_some_and(|at| at.elapsed() < WORKERS_REMEMBERED)
+        self.workers_seen.is_some_and(|at| at.elapsed() < WORKER_PRESENCE_TTL)
     }
 
-    /// Returns its state, unless it is another dispatcher's business.
+    /// Returns the consumer's status, or `None` if another dispatcher is responsible for it.
     pub(crate) fn status(&mut self, database: &str) -> Option<ConsumerStatus> {
         if self.source.is_none() && self.problem.is_none() {
             return None;
@@ -181,9 +183,9 @@ impl Consumer {
             if engine.role.has_changed().unwrap_or_default() {
                 engine.reported = Instant::now();
             }
-            let is_stale = engine.reported.elapsed() > STALE;
+            let is_stale = engine.reported.elapsed() > REPORT_TIMEOUT;
             match engine.role.borrow_and_update().clone() {
-                _ if is_stale => stall = Some("NATS or the database does not answer".to_owned()),
+                _ if is_stale => stall = Some("NATS or the database does not respond".to_owned()),
                 Role::Starting => {}
                 Role::StandBy => {
                     state = ConsumerState::Standby;
@@ -194,12 +196,12 @@ impl Consumer {
                     status = owned;
                     self.problem = None;
                 }
-                Role::Blocked(obstacle) => stall = Some(obstacle),
+                Role::Blocked(reason) => stall = Some(reason),
             }
         }
         // A worker with a long `max_silence` does not count while it is silent, but its tasks do.
         if status.workers + status.tasks > 0 {
-            self.heard_a_worker();
+            self.note_worker_seen();
         }
         let stall = stall.map(|why| {
             Fault::new(STALLED, format!("consumer {:?} gets no events: {why}", self.name())).hint(SILENCE_HINT)

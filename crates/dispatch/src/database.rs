@@ -1,4 +1,4 @@
-//! A database in which workers declare their consumers.
+//! Polls a database for the consumers that workers have declared in it.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,24 +15,26 @@ use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
 use crate::dispatcher::{DeclaredConsumer, Types};
 use crate::error::{POOLER, RESTORING, TABLES};
-use crate::memory::Memory;
+use crate::known_types::KnownTypes;
 
 /// The SQLSTATE of a table that does not exist.
 const UNDEFINED_TABLE: &str = "42P01";
-/// How often the database is told that a consumer is [contested](Listed::is_contested).
-const NOTE_CONTESTED: Duration = Duration::from_secs(10);
+/// How often the dispatcher records in the database that a consumer is [contested](ListedConsumer::is_contested).
+const CONTESTED_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the query for one row of JSON, for a [`Snapshot`]. Times are microseconds since 2000.
+/// Returns the query for one row of JSON, for a [`DeclarationSnapshot`]. Times are microseconds since 2000.
 ///
-/// It runs each second, and describing a thousand consumers is expensive. So it describes them only if the *version*
-/// is not the known one. That changes with each row that the description comes from. Idle owners rely on the version,
-/// too. For them, it also changes if the tables are upgraded, or if the clock is set back to before a declaration.
+/// The query runs each second, and describing a thousand consumers is expensive. So it describes them only if their
+/// *version*, which works like an ETag, differs from the known one. The version changes with each row that the
+/// description comes from. Idle owners rely on the version, too. For their sake, it also changes if the tables are
+/// upgraded, or if the clock is set back to before a declaration.
 ///
-/// The workers of a standby keep declaring the same. While the owner has workers of its own, only the content of such a
-/// declaration counts.
+/// The workers of a standby keep repeating the same declaration. While the owner has workers of its own, only the
+/// content of a repeated declaration affects the version.
 ///
-/// The incarnation changes with each restart, failover and restore. `to_jsonb` reads the columns that older versions of
-/// the tables lack. Those versions also lack `waljet.is_being_restored`, which does the same as the test here.
+/// The *incarnation* identifies one run of the database: it changes with each restart, failover and restore. `to_jsonb`
+/// reads the columns that older versions of the tables lack. Those versions also lack `waljet.is_being_restored`, so
+/// the query contains the same test itself.
 fn snapshot_query(known_version: &str) -> String {
     let rows = "count(*), sum(xmin::text::bigint)";
     let known_version = quote_literal(known_version);
@@ -90,30 +92,31 @@ fn snapshot_query(known_version: &str) -> String {
     )
 }
 
-/// What a database says at one moment.
+/// The declared consumers of a database at one moment.
 #[derive(Debug, Deserialize)]
-struct Snapshot {
+struct DeclarationSnapshot {
     incarnation: String,
     version: String,
     is_being_restored: bool,
     /// Whether the tables have the columns for streams, which came with their version 7.
     has_streams: bool,
-    /// The consumers that have had an owner in the last seconds, each with the workers that this has reported.
+    /// The consumers that have had an owner in the last seconds, each with the number of workers that the owner
+    /// reported.
     owned: HashMap<String, u32>,
-    /// `None` if they are those of the known version.
-    consumers: Option<Vec<Listed>>,
+    /// `None` if the version has not changed.
+    consumers: Option<Vec<ListedConsumer>>,
 }
 
-/// A declared consumer, with what decides whether this process serves it.
+/// A declared consumer, with the facts that decide whether this process serves it.
 #[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Listed {
+pub(crate) struct ListedConsumer {
     #[serde(flatten)]
     pub(crate) declared: DeclaredConsumer,
-    /// Tells it from an earlier consumer with the same name.
+    /// Distinguishes the consumer from an earlier one with the same name.
     pub(crate) identity: String,
-    /// In seconds since 1970.
+    /// When a worker last declared the consumer, in seconds since 1970.
     pub(crate) last_declared_at: f64,
-    /// The stream that its workers have named, and the one in which it has its position.
+    /// The stream that the consumer's workers specify, and the stream in which the consumer has its position.
     pub(crate) named_stream: Option<String>,
     pub(crate) read_stream: Option<String>,
     /// Whether `waljet copy` was run in its database, and whether it reads a stream that the original has used.
@@ -126,9 +129,9 @@ pub(crate) struct Listed {
     pub(crate) workers: u32,
 }
 
-impl Listed {
-    /// Returns whether a dispatcher with this `nats.stream` would have given the consumer another stream, had it seen the
-    /// consumer first.
+impl ListedConsumer {
+    /// Returns whether a dispatcher with this `nats.stream` would have given the consumer another stream, had it seen
+    /// the consumer first.
     fn is_contested(&self, own_stream: &str) -> bool {
         self.named_stream.is_none() && self.read_stream.as_ref().is_some_and(|stream| stream != own_stream)
     }
@@ -147,19 +150,19 @@ impl Pool for Connector {
     }
 }
 
-/// Reads the declared consumers, again and again, and puts back the types that the database has lost.
+/// Reads the declared consumers repeatedly, and restores declared types that the database has lost.
 #[derive(Debug)]
 pub(crate) struct Declarations<'a> {
     options: &'a ConnectOptions,
-    /// `None` after a fault: the database may be another one then, whose version has to be checked.
+    /// `None` after an error. The next connection may reach another database, whose version has to be checked.
     session: Option<SqlSession>,
-    memory: Memory,
+    known_types: KnownTypes,
     /// The consumers as they were last described, and the version of that description.
-    consumers: Vec<Listed>,
+    consumers: Vec<ListedConsumer>,
     version: String,
-    /// Is told whenever the consumers are described again, and before each new try after a fault.
+    /// Notified whenever the consumers have changed, and before each reconnect after an error.
     changes: watch::Sender<()>,
-    /// When the contested consumers were last noted.
+    /// When the contested consumers were last recorded.
     noted_at: Option<Instant>,
 }
 
@@ -168,7 +171,7 @@ impl<'a> Declarations<'a> {
         Self {
             options,
             session: None,
-            memory: Memory::default(),
+            known_types: KnownTypes::default(),
             consumers: Vec::new(),
             version: String::new(),
             changes,
@@ -176,14 +179,14 @@ impl<'a> Declarations<'a> {
         }
     }
 
-    /// `own_stream` is the stream of the consumers whose workers name none.
-    pub(crate) async fn read(&mut self, own_stream: &str) -> Result<Vec<Listed>, Fault> {
+    /// Returns the current consumers. `own_stream` is the stream for consumers whose workers specify none.
+    pub(crate) async fn read(&mut self, own_stream: &str) -> Result<Vec<ListedConsumer>, Fault> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
                 self.changes.send_replace(());
                 self.version.clear();
-                // The first connection is always a new one, since only its login tells a pooler from a server.
+                // Always start with a new connection, since only the login shows whether it goes through a pooler.
                 SqlSession::for_consumers(self.options).await.map_err(|fault| self.explain(fault))?
             }
         };
@@ -192,8 +195,8 @@ impl<'a> Declarations<'a> {
             let Some(consumers) = snapshot.consumers.take() else { break snapshot };
             self.changes.send_replace(());
             let declared: Vec<_> = consumers.iter().map(|listed| &listed.declared).collect();
-            match self.memory.compare(&snapshot.incarnation, &declared) {
-                Some((consumer, lost)) => self.put_back(&session, &consumer, &lost).await?,
+            match self.known_types.compare(&snapshot.incarnation, &declared) {
+                Some((consumer, lost)) => self.restore_types(&session, &consumer, &lost).await?,
                 None => {
                     self.consumers = consumers;
                     self.version.clone_from(&snapshot.version);
@@ -213,24 +216,32 @@ impl<'a> Declarations<'a> {
         Ok(consumers)
     }
 
-    async fn query(&self, session: &SqlSession) -> Result<Snapshot, Fault> {
+    async fn query(&self, session: &SqlSession) -> Result<DeclarationSnapshot, Fault> {
         let rows = session.cached("read the declared consumers", &snapshot_query(&self.version)).await;
-        let snapshot: Snapshot =
-            serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat()).map_err(|cause| {
+        let snapshot: DeclarationSnapshot = serde_json::from_str(&rows.map_err(|fault| self.explain(fault))?.concat())
+            .map_err(|cause| {
                 Fault::new(TABLES, "waljet.consumer_declaration has a row that cannot be read").cause(cause)
             })?;
         if snapshot.is_being_restored {
             let what = format!("the tables of consumers in database {} lack their primary keys", name(self.options));
-            return Err(Fault::new(RESTORING, what).hint("if a dump is being restored, wait for its end"));
+            return Err(Fault::new(RESTORING, what).hint(
+                "if a dump is being restored, wait for it to finish; if the \
+                restore has failed, restore it again into an empty database",
+            ));
         }
         Ok(snapshot)
     }
 
-    /// Leaves a note for `waljet status`, which does not ask this process.
-    async fn note_contested(&mut self, session: &SqlSession, all: &[Listed], own_stream: &str) -> Result<(), Fault> {
+    /// Records the contested consumers in the database for `waljet status`, which does not contact this process.
+    async fn note_contested(
+        &mut self,
+        session: &SqlSession,
+        all: &[ListedConsumer],
+        own_stream: &str,
+    ) -> Result<(), Fault> {
         let contested = all.iter().filter(|listed| listed.is_contested(own_stream));
         let names: Vec<_> = contested.map(|listed| quote_literal(&listed.declared.name)).collect();
-        if names.is_empty() || self.noted_at.is_some_and(|at| at.elapsed() < NOTE_CONTESTED) {
+        if names.is_empty() || self.noted_at.is_some_and(|at| at.elapsed() < CONTESTED_WRITE_INTERVAL) {
             return Ok(());
         }
         self.noted_at = Some(Instant::now());
@@ -242,11 +253,12 @@ impl<'a> Declarations<'a> {
             quote_literal(own_stream),
             names.join(", ")
         );
-        let noted = session.value_as_owner("note a consumer without a stream", "consumer_dispatch", &statement).await;
+        let noted =
+            session.value_as_owner("record a consumer that specifies no stream", "consumer_dispatch", &statement).await;
         noted.map(drop).map_err(|fault| self.explain(fault))
     }
 
-    async fn put_back(&self, session: &SqlSession, consumer: &str, Types(lost): &Types) -> Result<(), Fault> {
+    async fn restore_types(&self, session: &SqlSession, consumer: &str, Types(lost): &Types) -> Result<(), Fault> {
         let statement = format!(
             "INSERT INTO waljet.consumer_type (name, pattern, since)
             SELECT {}, key, timestamptz '2000-01-01 00:00+00' + value::bigint * interval '1 microsecond'
@@ -255,12 +267,14 @@ impl<'a> Declarations<'a> {
             quote_literal(consumer),
             quote_literal(&serde_json::json!(lost).to_string())
         );
-        let done = session.value_as_owner("declare the types again that were lost", "consumer_type", &statement).await;
+        let done = session
+            .value_as_owner("restore the declared event types that were lost", "consumer_type", &statement)
+            .await;
         done.map_err(|fault| self.explain(fault))?;
         let database = name(self.options);
         let types = lost.keys().collect::<Vec<_>>();
         let hint = hint!(
-            "if one was dropped on purpose: {}",
+            "if you dropped one of these types on purpose, drop it again: {}",
             command(format!("consumers drop-type {} TYPE", shell_operand(consumer)))
         );
         tracing::warn!(
@@ -268,7 +282,8 @@ impl<'a> Declarations<'a> {
             database,
             ?types,
             hint = %hint.printed(),
-            "the database had lost declared types; they count as before"
+            "the database had lost declared event types, probably in a restore or failover; the dispatcher has \
+             restored them"
         );
         Ok(())
     }
@@ -276,20 +291,27 @@ impl<'a> Declarations<'a> {
     fn explain(&self, fault: Fault) -> Fault {
         if fault.code == waljet_postgres::error::POOLER {
             let what = format!("database {} is behind a pooler, expected a direct connection", name(self.options));
-            Fault::new(POOLER, what).hint("set dispatch.databases to the URL of the server itself")
+            Fault::new(POOLER, what)
+                .hint("set dispatch.databases to the URL of the PostgreSQL server itself, not the pooler")
         } else if ServerError::is_behind(&fault, UNDEFINED_TABLE) {
-            let what = format!("database {} has no functions for workers", name(self.options));
+            let what = format!(
+                "database {} has no functions for workers: the consumer tables are not installed",
+                name(self.options)
+            );
             Fault::new(TABLES, what).hint(hint!("create them with: {}", command("init --consumer --database URL")))
         } else if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) {
             let role = waljet_fault::shell_option("--dispatcher", self.options.user());
-            fault.hint(hint!("as the owner of schema waljet: {}", command(format!("init --consumer {role}"))))
+            fault.hint(hint!(
+                "to grant the missing privileges, run this as the owner of schema waljet: {}",
+                command(format!("init --consumer {role}"))
+            ))
         } else {
             fault
         }
     }
 }
 
-/// Names a database without its login.
+/// Returns the address and name of a database, without credentials.
 pub(crate) fn name(options: &ConnectOptions) -> String {
     format!("{}/{}", options.addresses(), options.dbname())
 }

@@ -1,8 +1,9 @@
-//! The server for one consumer.
+//! Serves one consumer: acquires its ownership, and dispatches its events to workers.
 //!
-//! A [`Dispatcher`] runs the engine, and is its outlet: instead of calling handlers, it sends the events to workers in
-//! any language. [`post`] reads the workers' requests from NATS and sends them tasks. [`rules`] decides which worker gets
-//! an event, and what an answer means. [`remote`] connects the two with the clock and the database.
+//! A [`Dispatcher`] runs the engine and acts as its executor: instead of calling handlers, it sends the events to
+//! workers, which can be written in any language. [`transport`] receives the workers' requests from NATS and sends them
+//! tasks. [`rules`] decides which worker gets an event, and what a response means. [`remote`] connects the two with the
+//! clock and the database.
 
 #[cfg(test)]
 mod cost;
@@ -10,14 +11,14 @@ mod earlier_events;
 mod former_owner;
 mod hints;
 mod known_handlers;
-mod post;
+mod lookahead_scan;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod properties;
 mod remote;
 mod results;
 pub(crate) mod rules;
-mod scout;
 mod size_limit;
+mod transport;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,9 +45,9 @@ use waljet_stream::Broker;
 
 pub use self::hints::UNSURE_TYPE_GAP;
 use self::remote::RemoteWorkers;
-use self::rules::{Beginning, Dispatch, Stop};
+use self::rules::{Dispatch, InitialState, Stop};
 
-/// Event and stream have their times from different clocks, which may be so many microseconds apart.
+/// The tolerated skew, in microseconds, between the clocks that timestamp events and stream messages.
 const CLOCK_SKEW: i64 = 300_000_000;
 
 /// How long a new consumer waits for the database of the outbox.
@@ -55,21 +56,21 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A consumer that workers have declared.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct DeclaredConsumer {
-    /// Its name.
+    /// The consumer's name.
     pub(crate) name: String,
-    /// Where its workers ask.
+    /// The NATS subject to which the consumer's workers send their requests.
     pub(crate) subject: String,
-    /// What it gets.
+    /// The event types that the consumer gets.
     pub(crate) types: Types,
-    /// The times that some of those had before a backfill.
+    /// The start times that some of the types had before a backfill moved them back.
     pub(crate) original_times: Types,
-    /// When it was first declared, in microseconds since 2000.
+    /// When the consumer was first declared, in microseconds since 2000.
     pub(crate) declared_at: i64,
-    /// What the checkpoints of its database said then.
+    /// The stream sequences that the checkpoints in the consumer's database had at that time.
     pub(crate) stream_marks: Vec<StreamMark>,
     /// The gaps that an operator has accepted.
     pub(crate) accepted_gaps: Vec<String>,
-    /// The runs of `waljet replay` whose copies it gets.
+    /// The runs of `waljet replay` whose copies the consumer gets.
     pub(crate) replays: Vec<String>,
     /// Changes with each pause, resumption and rewind.
     revision: String,
@@ -84,8 +85,8 @@ impl DeclaredConsumer {
         since.map_or(Start::First, |since| Start::At(since.saturating_sub(CLOCK_SKEW)))
     }
 
-    /// Adds what the journal knows about the stream at the declaration, if the consumer's own database has no relay of
-    /// that stream. Without an answer, the stream alone has to show that nothing is lost.
+    /// Looks up in the relay's journal which sequence the stream had reached at the declaration, if the consumer's own
+    /// database has no relay for that stream. If the lookup fails, the stream alone has to show that nothing is lost.
     async fn learn_marks(&mut self, journal: ConnectOptions, stream: &str) {
         if !self.is_new || self.stream_marks.iter().any(|mark| mark.stream == stream) {
             return;
@@ -107,12 +108,13 @@ impl DeclaredConsumer {
     }
 }
 
-/// Types and patterns, each with the time from which it counts, in microseconds since 2000, or `None` for all events.
+/// Types and patterns, each with the time from which its events are delivered, in microseconds since 2000, or `None`
+/// for all events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct Types(pub BTreeMap<String, Option<i64>>);
 
 impl Types {
-    /// Returns those of `known` that are missing here, or count only from a later time.
+    /// Returns the types in `known` that are missing here, or that start later here.
     #[must_use]
     pub(crate) fn lacking(&self, known: &Self) -> Self {
         let lacking = known.0.iter().filter(|(pattern, since)| self.0.get(*pattern).is_none_or(|own| own > *since));
@@ -124,23 +126,23 @@ impl Types {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct StreamMark {
     stream: String,
-    /// As the broker writes it.
+    /// The stream's creation time, as NATS formats it.
     created: String,
     sequence: u64,
 }
 
-/// What this process does for a consumer. It is renewed each second while the servers answer.
+/// What this process does for a consumer. Updated each second while NATS and the database respond.
 #[derive(Clone, Debug, Default)]
 #[allow(clippy::large_enum_variant, reason = "a consumer has one")]
 pub(crate) enum Role {
-    /// It looks at the database or the stream.
+    /// This process is still querying the database or the stream.
     #[default]
     Starting,
     /// Another process is the owner.
     StandBy,
-    /// It is the owner, and for this reason cannot read the stream or reach the workers.
+    /// This process is the owner, but cannot read the stream or reach the workers, for the given reason.
     Blocked(String),
-    /// It is the owner.
+    /// This process is the owner, and is dispatching events.
     Owner(OwnerStatus),
 }
 
@@ -149,43 +151,43 @@ pub(crate) enum Role {
 pub(crate) struct Dispatcher {
     /// The consumer, as it was last read.
     pub(crate) consumer: watch::Receiver<DeclaredConsumer>,
-    /// Says that a declaration in its database may have changed.
+    /// Signals that a declaration in the consumer's database may have changed.
     pub(crate) changes: watch::Receiver<()>,
     /// The owners in that database whose leases are renewed together.
     pub(crate) owners: Owners,
-    /// The subjects that it had before restarts of its database. Workers that ask there are told to declare again.
+    /// The work subjects from before restarts of the database. Workers that use them are told to declare again.
     pub(crate) former_subjects: Vec<String>,
     /// The connection to the workers.
     pub(crate) client: Client,
-    /// The largest message that the server takes from this connection.
+    /// The largest message that the NATS server accepts on this connection.
     pub(crate) max_payload: watch::Receiver<usize>,
-    /// The stream.
+    /// Access to the stream.
     pub(crate) broker: Broker,
     /// The database with the journal of the stream, if there may be one.
     pub(crate) journal: Option<ConnectOptions>,
-    /// The most events that are moved into the database, so that other events can start.
+    /// The maximum number of events that are moved into the database so that later events can start.
     pub(crate) max_moved_events: usize,
     pub(crate) queued_bytes: Option<usize>,
-    /// Lets open tasks end, and then gives the consumer up.
+    /// Requests a graceful stop: open tasks finish, and then the consumer is released.
     pub(crate) stop: watch::Receiver<bool>,
-    /// Says why it stops. It is dropped when the consumer is released, for which a handover waits.
+    /// The reason for stopping. Dropped when the consumer is released, which is the signal that a handover waits for.
     pub(crate) stop_reason: watch::Receiver<Stop>,
-    /// Gets each change of the role.
+    /// Receives each change of the role.
     pub(crate) role: watch::Sender<Role>,
 }
 
 impl Dispatcher {
-    /// Stands by, and serves the consumer until this process stops or is not its owner any more.
+    /// Waits as a standby, and then serves the consumer until this process stops or loses the ownership.
     ///
     /// # Errors
     ///
     /// The consumer cannot continue. A gap is recorded in the database, so that an operator can accept it.
     pub(crate) fn run(self, database: impl Pool) -> BoxFuture<'static, Result<(), Fault>> {
-        let keeper = Keeper::new(database, &self.consumer.borrow().name);
-        Box::pin(self.serve(keeper))
+        let db_writer = Keeper::new(database, &self.consumer.borrow().name);
+        Box::pin(self.serve(db_writer))
     }
 
-    async fn serve(self, keeper: Keeper) -> Result<(), Fault> {
+    async fn serve(self, db_writer: Keeper) -> Result<(), Fault> {
         let Self {
             consumer: last_read,
             changes,
@@ -215,7 +217,7 @@ impl Dispatcher {
             replays: consumer.replays,
             accepted: consumer.accepted_gaps,
             hints: hints::for_operator,
-            keeper,
+            keeper: db_writer,
             broker,
             stop: stop.clone(),
         };
@@ -225,42 +227,48 @@ impl Dispatcher {
         };
         role.send_replace(Role::Starting);
         let owned = takeover.owned;
-        let keeper = service.keeper.clone();
+        let db_writer = service.keeper.clone();
         let mut drained = None;
         let ended = async {
-            let Some((takeover, mut flow)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
-            let Reply::Issuer(issuer) = keeper.clone().perform(Job::Issue(owned, takeover.position)).await? else {
+            let Some((takeover, mut lanes)) = service.open(takeover).await? else { return Ok(End::TakenOver) };
+            let Reply::Issuer(issuer) = db_writer.clone().perform(Job::Issue(owned, takeover.position)).await? else {
                 return Ok(End::TakenOver);
             };
-            let Reply::Declaration(declaration) = keeper.clone().perform(Job::Declaration(owned)).await? else {
+            let Reply::Declaration(declaration) = db_writer.clone().perform(Job::Declaration(owned)).await? else {
                 return Ok(End::TakenOver);
             };
-            // The database may have been restored while this process stood by. Its types have to be put back first.
+            // The database may have been restored while this process was a standby. Lost types have to be restored
+            // first.
             let declared = &declaration.subscription.types;
             let types = Types(declared.iter().map(|own| (own.range.pattern.clone(), own.range.since)).collect());
             if !types.lacking(&last_read.borrow().types).0.is_empty() {
                 return Ok(End::TakenOver);
             }
-            // Finding the event of an unsure type again would take seconds, in which the consumer would look healthy.
+            // Stop at once: finding the event of an unsure type again would take seconds, in which the consumer would
+            // look healthy.
             let unsure = declared.iter().filter(|own| own.is_unsure);
             let mut halts = unsure.map(|own| hints::unsure_type(&service.name, &own.range));
             if let Some(halt) = halts.find(|halt| halt.gap == declaration.gap) {
                 return Err(halt);
             }
-            let Reply::Handover(handover) = keeper.clone().perform(Job::ReadHandover(owned)).await? else {
+            let Reply::Handover(handover) = db_writer.clone().perform(Job::ReadHandover(owned)).await? else {
                 return Ok(End::TakenOver);
             };
-            // One that cannot be read costs only the pauses in it.
+            // An unreadable handover is ignored. That loses only the pauses in it.
             let handover = handover.and_then(|(json, age)| Some((serde_json::from_str(&json).ok()?, age)));
-            let Reply::Jobs(table) = keeper.clone().perform(Job::SyncJobs(owned, JobChanges::default())).await? else {
+            let Reply::Jobs(table) = db_writer.clone().perform(Job::SyncJobs(owned, JobChanges::default())).await?
+            else {
                 return Ok(End::TakenOver);
             };
             let (jobs, now) = (table.unwrap_or_default().jobs, ownership.since.elapsed());
-            let beginning = Beginning { declaration, handover, jobs, owner_lock: issuer.token, max_moved_events, now };
-            let post = post::Post::open(client, (consumer.subject, former_subjects), issuer, max_payload).await?;
+            let initial_state =
+                InitialState { declaration, handover, jobs, owner_lock: issuer.token, max_moved_events, now };
+            let transport =
+                transport::WorkerTransport::open(client, (consumer.subject, former_subjects), issuer, max_payload)
+                    .await?;
             let mut workers = RemoteWorkers::new(
-                post,
-                Dispatch::new(&mut flow, beginning),
+                transport,
+                Dispatch::new(&mut lanes, initial_state),
                 Arc::clone(&ownership),
                 (&service, takeover.created),
                 (last_read.clone(), changes, stop_reason.clone()),
@@ -268,10 +276,10 @@ impl Dispatcher {
                 results::ResultLog::new(service.name.clone()),
             );
             owners.add(&ownership);
-            match service.own(ownership, &takeover, flow, &mut workers).await? {
+            match service.own(ownership, &takeover, lanes, &mut workers).await? {
                 End::UnsureType(declared) => Err(hints::unsure_type(&service.name, &declared)),
                 End::Stopped => {
-                    drained = Some(workers.leave());
+                    drained = Some(workers.release());
                     Ok(End::Stopped)
                 }
                 end => Ok(end),
@@ -283,8 +291,8 @@ impl Dispatcher {
         let report = Job::Report { owned, status: OwnerStatus::default(), gap };
         service.release(handover.into_iter().chain([report, Job::Release(owned)])).await;
         drop(stop_reason);
-        if let Some((jobs, post)) = long_jobs {
-            Box::pin(former_owner::report_jobs(jobs, post, keeper)).await?;
+        if let Some((jobs, transport)) = long_jobs {
+            Box::pin(former_owner::report_jobs(jobs, transport, db_writer)).await?;
         }
         ended.map(drop).map_err(|halt| halt.fault)
     }

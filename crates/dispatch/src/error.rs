@@ -1,4 +1,4 @@
-//! The error codes of the dispatcher. Those of a single consumer are the ones of `waljet-engine`.
+//! The error codes of the dispatcher. Errors of a single consumer use the codes of `waljet-engine`.
 
 pub use waljet_engine::error::CODES as OF_CONSUMERS;
 use waljet_fault::Code;
@@ -14,37 +14,40 @@ pub const RESTORING: Code = Code::retry("dispatch-restoring");
 /// No dispatcher serves the stream that a consumer names.
 pub const STREAM_NOT_SERVED: Code = Code::halt("dispatch-stream");
 
-/// All codes of this crate, each with what it means and what to do.
+/// All codes of this crate, each with what happened, the usual cause, and what to do.
 pub const CODES: &[(Code, &str)] = &[
     (
         TABLES,
-        "A database that the dispatcher serves lacks the SQL functions for workers. Run `waljet init --consumer \
-         --database URL` with the URL of that database.",
+        "The dispatcher cannot use the tables and SQL functions for workers in one of its databases. Usually they have \
+         not been installed there. Run `waljet init --consumer --database URL` with the URL of that database.",
     ),
     (
         POOLER,
-        "The dispatcher reaches a database through a connection pooler. This cannot work, because the dispatcher holds \
-         a lock for as long as its session lasts. Put the address of PostgreSQL itself into `dispatch.databases`. \
-         Workers can use a pooler.",
+        "The dispatcher is connected to a database through a connection pooler, such as PgBouncer. It needs a direct \
+         connection, because it holds a lock for the whole session. Usually `dispatch.databases` has the same URL as \
+         your application. Set it to the address of PostgreSQL itself. Workers can keep using the pooler.",
     ),
     (
         STALLED,
-        "The dispatcher cannot give the events of a consumer to its workers. Either NATS or the database does not \
-         answer, or the dispatcher lacks a permission in NATS. `waljet config nats-permissions` prints the \
-         permissions. The log shows the cause. When the cause is gone, the dispatcher continues by itself.",
+        "The dispatcher cannot deliver a consumer's events to its workers. Usually NATS or the database is not \
+         responding, or the dispatcher's NATS user lacks a permission. Look for the cause in the dispatcher's log, and \
+         compare the user's permissions with the output of `waljet config nats-permissions`. The dispatcher resumes \
+         automatically when the cause is gone.",
     ),
     (
         RESTORING,
-        "The tables of the consumers lack their primary keys, which usually means that a dump is being restored. The \
-         dispatcher and the workers wait until the restore has ended. If the restore has failed, restore the dump \
-         again, into an empty database.",
+        "The consumer tables in schema `waljet` have no primary keys. This usually means that a dump is being restored \
+         into the database. Wait for the restore to finish: the dispatcher and the workers then resume automatically. \
+         If the restore has failed, restore the dump again, into an empty database.",
     ),
     (
         STREAM_NOT_SERVED,
-        "Workers name a stream that no running dispatcher of their database reads. If the name is right, add the \
-         stream to `dispatch.streams`. If the name is wrong, correct it in the workers, and move the consumer to the \
-         right stream with `waljet consumers move`. In a [copy](../advanced/staging.md), a consumer that reads the \
-         stream of another service still names that stream of production. If you have copied the other service too, \
+        "The workers of a consumer specify a stream that no running dispatcher of their database reads, so they get no \
+         events. Usually the stream is missing from `dispatch.streams`, or its name is wrong. If the name is right, \
+         add the stream to `dispatch.streams`. If the name is wrong, correct it in the workers, and move the consumer \
+         to the right stream with `waljet consumers move`. In a [copy](../advanced/staging.md) of a production \
+         database, a consumer that reads another service's stream still specifies the production stream. If you have \
+         copied the other service too, \
          [move the consumer](../advanced/staging.md#a-worker-reads-the-stream-of-another-service) to the stream of the \
          other service's copy. Otherwise, move the consumer to the stream of your own copy.",
     ),

@@ -1,4 +1,5 @@
-//! The relay's journal, for the readers of its stream.
+//! Gives stream readers access to the relay's journal, the record in PostgreSQL of which event has which stream
+//! sequence. Readers use it to tell lost messages from deliberately deleted ones, and to follow a refill of the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,43 +13,43 @@ use waljet_pipeline::journal::Head;
 use waljet_postgres::{ConnectOptions, JournalTable};
 use waljet_stream::{Absences, Journal, RefillNote};
 
-use crate::Options;
+use crate::DispatcherOptions;
 
-/// How long the database may take to answer, and how long it is then left alone. Otherwise each consumer would wait for it
-/// in turn.
+/// The timeout of a journal query. After a timeout, queries fail at once for the same duration, because otherwise each
+/// consumer would wait for the database in turn.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// For how long a note is used that may still change.
-const NOTE_LASTS: Duration = Duration::from_secs(60);
+/// How long a refill note is cached if it may still change.
+const NOTE_TTL: Duration = Duration::from_secs(60);
 
-/// The database of the outbox. Questions are rare, so it keeps no connection, and opens only one at a time.
+/// The database of the outbox. Queries are rare, so it keeps no connection, and opens only one at a time.
 #[derive(Debug)]
 struct OutboxDatabase {
     connect: ConnectOptions,
-    /// When it has last failed to answer. Locked during a question.
-    silent_at: Mutex<Option<Instant>>,
-    /// The relay's stream, if it gets no notes.
+    /// When a query last timed out. Locked during a query.
+    timed_out_at: Mutex<Option<Instant>>,
+    /// The relay's stream, if the relay writes no refill notes into that stream's settings.
     without_notes: Option<String>,
     known: Mutex<Option<KnownNote>>,
 }
 
-/// What the journal has said about a stream in one state.
+/// A cached refill note for one state of a stream.
 #[derive(Debug)]
 struct KnownNote {
     created: String,
-    /// Whether the stream had given out no sequence yet.
+    /// Whether the stream had not assigned any sequence yet.
     is_unused: bool,
     note: RefillNote,
     /// `None` if the note cannot change.
     expires_at: Option<Instant>,
 }
 
-impl Options {
-    /// Returns the journal that says why a sequence of the relay's stream is empty. It connects to nothing.
+impl DispatcherOptions {
+    /// Returns the journal that explains why a sequence of the relay's stream has no message. Does not connect yet.
     #[must_use]
     pub fn journal_for_readers(&self) -> Option<Arc<dyn Journal>> {
         Some(Arc::new(OutboxDatabase {
             connect: self.journal.clone()?,
-            silent_at: Mutex::default(),
+            timed_out_at: Mutex::default(),
             without_notes: (!self.has_notes).then(|| self.stream.clone()),
             known: Mutex::default(),
         }))
@@ -58,7 +59,7 @@ impl Options {
 impl Journal for OutboxDatabase {
     fn absences<'a>(&'a self, stream: &'a str, history: &'a str) -> BoxFuture<'a, Result<Option<Absences>, Fault>> {
         Box::pin(async move {
-            let head = self.ask(Box::pin(async move { self.table().absences(stream, history).await })).await?;
+            let head = self.query(Box::pin(async move { self.table().absences(stream, history).await })).await?;
             Ok(head.map(|Head { floor, deleted, holes, copies, .. }| Absences { floor, deleted, holes, copies }))
         })
     }
@@ -76,17 +77,18 @@ impl Journal for OutboxDatabase {
             {
                 return Some(earlier.note.clone());
             }
-            let answer = self.ask(Box::pin(async move { self.table().lineage(stream, created).await })).await;
-            let (note, may_change) = match answer {
+            let response = self.query(Box::pin(async move { self.table().lineage(stream, created).await })).await;
+            let (note, may_change) = match response {
                 Ok(Some(head)) if head.history != created => (note_of_later_stream(head, created, last), true),
                 Ok(_) => (RefillNote::default(), false),
-                // Consumers in other databases go on. They know the stream by their last message, while it has that.
+                // Consumers in other databases continue. They identify the stream by their last message, while it
+                // retains that.
                 Err(_) => {
-                    let proven = earlier.filter(|earlier| !earlier.is_unused);
-                    (proven.map(|earlier| earlier.note.clone()).unwrap_or_default(), true)
+                    let verified = earlier.filter(|earlier| !earlier.is_unused);
+                    (verified.map(|earlier| earlier.note.clone()).unwrap_or_default(), true)
                 }
             };
-            let expires_at = may_change.then(|| Instant::now() + NOTE_LASTS);
+            let expires_at = may_change.then(|| Instant::now() + NOTE_TTL);
             *known = Some(KnownNote { created: created.to_owned(), is_unused, note: note.clone(), expires_at });
             Some(note)
         })
@@ -98,19 +100,24 @@ impl OutboxDatabase {
         JournalTable::new(self.connect.clone(), "", None)
     }
 
-    async fn ask(&self, question: BoxFuture<'_, Result<Option<Head>, Fault>>) -> Result<Option<Head>, Fault> {
-        let silent = || Fault::new(JOURNAL, format!("the journal was not read within {TIMEOUT:?}"));
-        let mut silent_at = self.silent_at.lock().await;
-        if silent_at.is_some_and(|at| at.elapsed() < TIMEOUT) {
-            return Err(silent());
+    async fn query(&self, query_future: BoxFuture<'_, Result<Option<Head>, Fault>>) -> Result<Option<Head>, Fault> {
+        let timed_out = || {
+            Fault::new(
+                JOURNAL,
+                format!("could not read the journal of published events from the outbox database within {TIMEOUT:?}"),
+            )
+        };
+        let mut timed_out_at = self.timed_out_at.lock().await;
+        if timed_out_at.is_some_and(|at| at.elapsed() < TIMEOUT) {
+            return Err(timed_out());
         }
-        let answer = timeout(TIMEOUT, question).await;
-        *silent_at = answer.is_err().then(Instant::now);
-        answer.map_err(|_| silent())?
+        let response = timeout(TIMEOUT, query_future).await;
+        *timed_out_at = response.is_err().then(Instant::now);
+        response.map_err(|_| timed_out())?
     }
 }
 
-/// Returns the note for another stream than the one with which the journal began.
+/// Returns the refill note for a stream that was created later than the one with which the journal began.
 fn note_of_later_stream(head: Head, created: &str, last: u64) -> RefillNote {
     if head.created == created {
         RefillNote { until: head.refilled_to.min(head.end), history: Some(head.history) }

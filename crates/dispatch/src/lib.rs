@@ -1,29 +1,31 @@
-//! `waljet dispatch`: gives the events of streams to the workers of all declared consumers.
+//! `waljet dispatch`: delivers the events of streams to the workers of all declared consumers.
 //!
-//! Workers declare their consumers in their databases. The supervisor finds them there, and runs a dispatcher for each,
-//! so that one that has to stop holds back no other. A [`Monitor`] shows them all.
+//! Workers declare their consumers in their databases. The supervisor finds them there, and runs a separate dispatcher
+//! for each, so that a consumer that has to stop does not block the others. A [`DispatchStatusTracker`] collects the
+//! status of all of them.
 //!
 //! | module | what it contains |
 //! | --- | --- |
 //! | `supervisor` and the files beside it | which consumers this process serves |
 //! | `dispatcher` | serves one consumer: it runs `waljet-engine`, and gives the events to workers |
-//! | `dispatcher::rules` | which worker gets an event, and what its answer means. It has no I/O |
+//! | `dispatcher::rules` | which worker gets an event, and what its response means: scheduling, rate limits, circuit breakers, backpressure and fencing. It does no I/O |
 //! | `simulation` | runs those rules and the engine's with crashes at each step |
-//! | [`backfill`] | finds the events that a consumer has passed over |
+//! | [`backfill`] | finds the events that a consumer has filtered out |
 //! | [`store`] | what the commands of operators read and change in the tables of consumers |
 //!
-//! This crate must not see `waljet-consumer`, the library for services. `docs/contributing/dispatcher.md` follows an
-//! event through it.
+//! This crate must not depend on `waljet-consumer`, the library for services. `docs/contributing/dispatcher.md` follows
+//! an event through the dispatcher.
 
 #![forbid(unsafe_code)]
 
 pub mod backfill;
+mod compat;
 mod consumer;
 mod database;
 mod dispatcher;
 pub mod error;
 mod journal;
-mod memory;
+mod known_types;
 mod nats;
 #[cfg(test)]
 mod simulation;
@@ -52,23 +54,26 @@ use waljet_stream::Archive;
 pub use self::dispatcher::UNSURE_TYPE_GAP;
 #[cfg(feature = "fuzzing")]
 pub use self::dispatcher::properties::check as check_requests;
-use self::nats::Nats;
-pub use self::status::{ConsumerState, ConsumerStatus, Monitor, Problem, Status};
+use self::nats::NatsConnection;
+pub use self::status::{ConsumerState, ConsumerStatus, DispatchStatusTracker, DispatcherStatus, Problem};
 pub use self::streams::{not_served, not_served_hint, original_stream_hint};
 use self::supervisor::Supervisor;
+#[doc(hidden)]
+pub use crate::compat::root::*;
 
 /// The settings of a dispatcher.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct DispatcherOptions {
     /// The databases in which workers declare their consumers.
     pub databases: Vec<ConnectOptions>,
-    /// The database of the outbox, if its relay may have a journal. That knows the stream at any time of the past.
+    /// The database of the outbox, if its relay may have a journal. The journal records the stream's state at any past
+    /// time.
     pub journal: Option<ConnectOptions>,
-    /// Whether the relay writes notes into the settings of its stream. If not, its readers ask the journal.
+    /// Whether the relay writes refill notes into the settings of its stream. If not, readers query the journal.
     pub has_notes: bool,
-    /// Gives the events that the store of `stream` has evicted, if that is a cache.
+    /// Supplies the events that the store of `stream` has evicted, if that store is a cache.
     pub archive: Option<Arc<dyn Archive>>,
-    /// The server with the stream and the workers.
+    /// The NATS server with the stream and the workers.
     pub nats: NatsOptions,
     /// The stream of the consumers whose workers name none.
     pub stream: String,
@@ -76,9 +81,9 @@ pub struct Options {
     pub streams: Vec<String>,
     /// The subjects that are read in `stream`.
     pub subjects: Vec<String>,
-    /// How many events of a consumer are moved into its database, so that other events can start.
+    /// The maximum number of a consumer's events that are moved into its database so that later events can start.
     pub max_moved_events: usize,
-    /// How many bytes of events each consumer keeps in memory, if not the usual amount.
+    /// How many bytes of events each consumer keeps in memory. `None` for the default.
     pub queued_bytes: Option<usize>,
     /// How long open tasks may take after the request to stop.
     pub drain_timeout: Duration,
@@ -88,16 +93,20 @@ pub struct Options {
 ///
 /// # Errors
 ///
-/// A setting cannot be used. Faults of a database or a consumer are shown by the monitor, and tried again.
-pub fn run<'a>(options: &'a Options, monitor: &'a Monitor, mut shutdown: Shutdown) -> Job<'a, (), Fault> {
+/// A setting is invalid. Errors of a database or a consumer are reported through `tracker`, and retried.
+pub fn run<'a>(
+    options: &'a DispatcherOptions,
+    tracker: &'a DispatchStatusTracker,
+    mut shutdown: Shutdown,
+) -> Job<'a, (), Fault> {
     Box::pin(async move {
         let mut tasks = JoinSet::new();
-        tasks.spawn(monitor.clone().show_life());
+        tasks.spawn(tracker.clone().run_heartbeat());
         let nats = tokio::select! {
-            nats = Nats::connect(options, monitor, &mut tasks) => nats?,
+            nats = NatsConnection::connect(options, tracker, &mut tasks) => nats?,
             () = shutdown.draining() => return Ok(()),
         };
-        let supervise = |database| Supervisor::new(options, database, &nats, monitor).run(shutdown.clone());
+        let supervise = |database| Supervisor::new(options, database, &nats, tracker).run(shutdown.clone());
         join_all(options.databases.iter().map(supervise)).await;
         Ok(())
     })

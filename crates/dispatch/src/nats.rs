@@ -9,35 +9,39 @@ use waljet_fault::{Action, Fault};
 use waljet_jetstream::NatsOptions;
 use waljet_stream::Requests;
 
-use crate::Options;
-use crate::status::Monitor;
+use crate::DispatcherOptions;
+use crate::status::DispatchStatusTracker;
 
-/// The pause before the NATS server is tried again at the start.
-const CONNECT_AGAIN: Duration = Duration::from_secs(1);
-/// How often the limit for messages is read, if the connection lasts. A server does not announce a changed one.
-const LIMIT_VALID_FOR: Duration = Duration::from_secs(300);
+/// The delay between attempts to connect at startup, and between checks for a reconnect.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// How often `max_payload` is read again while the connection lasts. A server does not announce a change.
+const MAX_PAYLOAD_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
-pub(crate) struct Nats {
+pub(crate) struct NatsConnection {
     pub(crate) requests: Requests<async_nats::Client>,
-    /// The largest message that the server takes from this user. The limit of an account can be below the server's, and
-    /// the client of async-nats knows only the latter.
+    /// The largest message that the server accepts from this user. An account's limit can be below the server's, and
+    /// the async-nats client knows only the server's.
     pub(crate) max_payload: watch::Receiver<usize>,
 }
 
-impl Nats {
-    /// Waits until the server answers. One of the `tasks` then keeps `max_payload` up to date.
-    pub(crate) async fn connect(options: &Options, monitor: &Monitor, tasks: &mut JoinSet<()>) -> Result<Self, Fault> {
+impl NatsConnection {
+    /// Retries until the server responds. Spawns a task into `tasks` that keeps `max_payload` up to date.
+    pub(crate) async fn connect(
+        options: &DispatcherOptions,
+        tracker: &DispatchStatusTracker,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Self, Fault> {
         let (journal, archive, options) = (options.journal_for_readers(), options.archive.clone(), &options.nats);
         let client = loop {
             match Box::pin(waljet_jetstream::connect(options)).await {
                 Ok(client) => break client,
-                Err(fault) if fault.action == Action::Retry => monitor.not_connected(&fault),
+                Err(fault) if fault.action == Action::Retry => tracker.not_connected(&fault),
                 Err(fault) => return Err(fault),
             }
-            sleep(CONNECT_AGAIN).await;
+            sleep(RECONNECT_DELAY).await;
         };
-        monitor.connected(client.clone());
+        tracker.connected(client.clone());
         let (limit, max_payload) = watch::channel(read_limit(options, &client).await);
         tasks.spawn(follow_limit(options.clone(), client.clone(), limit));
         Ok(Self {
@@ -47,20 +51,21 @@ impl Nats {
     }
 }
 
-/// Never ends. A message that is too large ends the connection, so each new connection is a reason to ask again.
+/// Refreshes `max_payload` forever. An oversized message closes the connection, so it also refreshes after each
+/// reconnect.
 async fn follow_limit(options: NatsOptions, client: async_nats::Client, limit: watch::Sender<usize>) {
     let connects = || client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed);
     loop {
         let before = connects();
         let since = tokio::time::Instant::now();
-        while connects() == before && since.elapsed() < LIMIT_VALID_FOR {
-            sleep(CONNECT_AGAIN).await;
+        while connects() == before && since.elapsed() < MAX_PAYLOAD_TTL {
+            sleep(RECONNECT_DELAY).await;
         }
         limit.send_replace(read_limit(&options, &client).await);
     }
 }
 
-/// This needs a second connection for a moment. If the user may not have one, the server's limit has to do.
+/// Reads the account's `max_payload` over a temporary second connection. If that fails, returns the server's limit.
 async fn read_limit(options: &NatsOptions, client: &async_nats::Client) -> usize {
     waljet_jetstream::max_payload(options).await.unwrap_or(usize::MAX).min(client.max_payload())
 }

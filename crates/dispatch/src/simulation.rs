@@ -1,11 +1,11 @@
-//! Runs the rules with crashes, frozen processes, lost replies and a stream that loses messages, chosen by a seed.
+//! Deterministic simulation tests: they run the rules with crashes, frozen processes, lost replies and a stream that
+//! loses messages, all chosen by a seed.
 //!
 //! `WALJET_SIM_SEED=17` runs one seed, `WALJET_SIM_SEEDS=100000` runs more of them.
 
 #![allow(clippy::print_stdout, reason = "a test reports by printing")]
 
 mod counts;
-mod crew;
 mod database;
 mod digest;
 mod directed;
@@ -14,13 +14,14 @@ mod process;
 mod releases;
 mod stream;
 mod timed;
+mod worker_set;
 mod world;
 
 use std::collections::BTreeMap;
 
-use self::counts::Counts;
-use self::crew::Incident;
-use self::world::World;
+use self::counts::FaultTally;
+use self::worker_set::Incident;
+use self::world::SimWorld;
 
 /// How many seeds a test run has. Together they take about half a minute.
 const SEEDS: u64 = 2_000;
@@ -30,10 +31,10 @@ const SEEDS_WITH_DEPLOYMENTS: u64 = 25;
 const SEEDS_WITH_RELEASES: u64 = 12;
 const SEEDS_WITH_RESTORES: u64 = 40;
 
-/// Names the seed if the rules themselves panic.
-struct Named(u64);
+/// Prints the seed if the rules themselves panic.
+struct SeedReporter(u64);
 
-impl Drop for Named {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             println!("WALJET_SIM_SEED={}", self.0);
@@ -51,11 +52,11 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
     number("WALJET_SIM_SEED").map_or(first..first + count, |seed| seed..seed + 1)
 }
 
-/// Runs the seeds, and shows each finished world to `add`. Returns whether they were at least the usual number.
-fn run(usual: u64, new: impl Fn(u64) -> World, mut add: impl FnMut(&World)) -> bool {
+/// Runs the seeds, and passes each finished world to `add`. Returns whether at least the usual number of seeds ran.
+fn run(usual: u64, new: impl Fn(u64) -> SimWorld, mut add: impl FnMut(&SimWorld)) -> bool {
     let seeds = seeds(usual);
     for seed in seeds.clone() {
-        let _named = Named(seed);
+        let _named = SeedReporter(seed);
         let mut world = new(seed);
         if let Err(error) = world.run() {
             panic!("WALJET_SIM_SEED={seed}: {error}");
@@ -67,8 +68,8 @@ fn run(usual: u64, new: impl Fn(u64) -> World, mut add: impl FnMut(&World)) -> b
 
 #[test]
 fn each_event_has_its_effect_once_and_in_order() {
-    let mut total = Counts::default();
-    let is_whole = run(SEEDS, World::new, |world| total.add(&world.counts));
+    let mut total = FaultTally::default();
+    let is_whole = run(SEEDS, SimWorld::new, |world| total.add(&world.counts));
     println!("{total:?}");
     // A simulation in which nothing happens proves nothing.
     assert!(!is_whole || total.all().iter().all(|count| *count > 0), "{total:?}");
@@ -77,11 +78,11 @@ fn each_event_has_its_effect_once_and_in_order() {
 #[test]
 fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
     let mut total = BTreeMap::<Incident, u64>::new();
-    let add = |world: &World| {
-        let incidents = world.crew.iter().flat_map(|crew| &crew.incidents);
+    let add = |world: &SimWorld| {
+        let incidents = world.worker_set.iter().flat_map(|worker_set| &worker_set.incidents);
         incidents.for_each(|incident| *total.entry(*incident).or_default() += 1);
     };
-    let is_whole = run(SEEDS_WITH_WORKERS, |seed| World::new(seed).with_workers(), add);
+    let is_whole = run(SEEDS_WITH_WORKERS, |seed| SimWorld::new(seed).with_workers(), add);
     println!("{total:?}");
     assert!(!is_whole || total.len() == Incident::COUNT, "{total:?}");
 }
@@ -89,7 +90,7 @@ fn each_event_has_its_effect_once_and_in_order_whatever_workers_do() {
 #[test]
 fn each_event_has_its_effect_once_and_in_order_after_restores_of_the_database() {
     let new = |seed: u64| {
-        let world = World::new(seed).with_restores();
+        let world = SimWorld::new(seed).with_restores();
         if seed.is_multiple_of(10) { world.with_workers() } else { world }
     };
     run(SEEDS_WITH_RESTORES, new, |_| ());
@@ -98,11 +99,11 @@ fn each_event_has_its_effect_once_and_in_order_after_restores_of_the_database() 
 #[test]
 fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
     let mut survivors = 0;
-    let add = |world: &World| {
-        let incidents = world.crew.iter().flat_map(|crew| &crew.incidents);
+    let add = |world: &SimWorld| {
+        let incidents = world.worker_set.iter().flat_map(|worker_set| &worker_set.incidents);
         survivors += incidents.filter(|incident| **incident == Incident::CommittedAfterHandover).count();
     };
-    let is_whole = run(SEEDS_WITH_DEPLOYMENTS, |seed| World::new(seed).with_workers().with_deployments(), add);
+    let is_whole = run(SEEDS_WITH_DEPLOYMENTS, |seed| SimWorld::new(seed).with_workers().with_deployments(), add);
     println!("{survivors} jobs have committed under a later owner");
     assert!(!is_whole || survivors > 0);
 }
@@ -110,7 +111,7 @@ fn a_job_that_outlives_its_dispatcher_has_its_effect_once_and_in_order() {
 #[test]
 fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deployed_first() {
     let mut total = [0; 3];
-    let new = |seed| World::new(seed).with_workers().with_releases();
+    let new = |seed| SimWorld::new(seed).with_workers().with_releases();
     let is_whole = run(SEEDS_WITH_RELEASES, new, |world| {
         total.iter_mut().zip(world.backfilled()).for_each(|(sum, more)| *sum += more);
     });
@@ -122,7 +123,7 @@ fn each_event_has_its_effect_once_whether_its_publisher_or_its_handler_is_deploy
 fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {
     let mut passed = 0;
     let new = |seed: u64| {
-        let world = World::new(seed).with_workers().with_jobs();
+        let world = SimWorld::new(seed).with_workers().with_jobs();
         if seed.is_multiple_of(3) { world.with_deployments() } else { world }
     };
     let is_whole = run(SEEDS_WITH_JOBS, new, |world| passed += world.passed());
@@ -133,7 +134,7 @@ fn each_event_has_its_effect_once_and_only_a_stored_dead_letter_is_passed() {
 #[test]
 fn a_seed_repeats_its_run_exactly() {
     let digest = |seed| {
-        let mut world = World::new(seed).with_workers();
+        let mut world = SimWorld::new(seed).with_workers();
         world.run().unwrap();
         world.digest()
     };

@@ -1,4 +1,4 @@
-//! What a dispatcher shows: one snapshot for readiness, the status and the metrics.
+//! The status of a dispatcher: one snapshot for the readiness check, the status output and the metrics.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,13 +15,13 @@ use waljet_fault::{Fault, Hint};
 use crate::dispatcher::rules::Stop;
 use crate::error::STALLED;
 
-/// After this time without a sign of life, the process should be restarted.
-const DEAD_AFTER: Duration = Duration::from_secs(30);
+/// After this long without a heartbeat, the liveness check fails and the process should be restarted.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state of a dispatcher. Other programs rely on the keys of its JSON.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Status {
-    /// Whether nothing keeps it from giving events to the workers that ask.
+pub struct DispatcherStatus {
+    /// Whether the dispatcher can deliver events to all workers that ask for them.
     pub ready: bool,
     /// What is wrong with the servers.
     pub problems: Vec<Problem>,
@@ -32,10 +32,10 @@ pub struct Status {
     pub databases: BTreeMap<String, bool>,
 }
 
-/// A fault that lasts.
+/// An error that persists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// Its error code.
+    /// The error code.
     pub code: String,
     /// What is wrong, with the causes.
     pub message: String,
@@ -46,31 +46,31 @@ pub struct Problem {
 /// The state of one consumer in this process.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConsumerStatus {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// Its database.
+    /// The consumer's database.
     pub database: String,
-    /// What this process does for it. Only the owner knows the figures.
+    /// What this process does for the consumer. Only the owner knows the figures below.
     pub state: ConsumerState,
-    /// Why it is stopped.
+    /// Why the consumer is stopped.
     pub problem: Option<Problem>,
     /// The workers that ask for events.
     pub workers: usize,
-    /// Those of them that have no task.
+    /// The number of workers without a task.
     pub idle_workers: usize,
-    /// The tasks that are not answered.
+    /// The number of tasks that wait for a response.
     pub tasks: usize,
     /// The declared types for which no worker has a handler.
     pub unserved_types: Vec<String>,
-    /// The events that have had their effect since this process became the owner.
+    /// The number of events that have taken effect since this process became the owner.
     pub succeeded: u64,
-    /// The tasks that have failed since then.
+    /// The number of tasks that have failed since this process became the owner.
     pub failed: u64,
-    /// What has gone wrong since then, by the type of the event.
+    /// The failures since this process became the owner, by event type.
     pub failures: BTreeMap<String, Failures>,
-    /// What each running handler has done since then, under each of its types and patterns.
+    /// The results of each running handler since this process became the owner, under each of its types and patterns.
     pub results: BTreeMap<String, HandlerResults>,
-    /// How many attempts the events have needed that have had their effect since then.
+    /// How many attempts the successful events have needed, since this process became the owner.
     pub attempts: AttemptCounts,
     /// The limits of the handlers, and why events wait.
     pub report: Report,
@@ -80,24 +80,25 @@ pub struct ConsumerStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConsumerState {
-    /// It has not looked for an owner yet, or is becoming the owner.
+    /// The process has not checked for an owner yet, or is becoming the owner.
     #[default]
     Starting,
-    /// It has no workers, so the process only waits for their first request.
+    /// The consumer has no workers, so the process only waits for their first request.
     Idle,
     /// Another process is the owner.
     Standby,
-    /// It gives the events to workers.
+    /// The process is the owner, and delivers the events to workers.
     Owner,
-    /// It cannot continue now.
+    /// The consumer cannot continue at the moment.
     Stopped,
 }
 
-/// Has the current [`Status`], and tells the dispatcher about the worker beside it. Clones share it, also between threads.
+/// Tracks the current [`DispatcherStatus`], and tells the dispatcher when its co-located worker stops. Clones share the
+/// state, also across threads.
 #[derive(Clone, Debug, Default)]
-pub struct Monitor {
+pub struct DispatchStatusTracker {
     observations: Arc<Mutex<Observations>>,
-    /// Whatever owns a consumer, or may still take one, has a receiver.
+    /// Each task that owns a consumer, or may still acquire one, holds a receiver.
     stop_reason: watch::Sender<Stop>,
 }
 
@@ -109,16 +110,19 @@ struct Observations {
     databases: BTreeMap<String, (Vec<ConsumerStatus>, Option<Problem>)>,
 }
 
-impl Monitor {
+impl DispatchStatusTracker {
     /// Returns the state.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> DispatcherStatus {
         let observations = self.lock();
         let nats = match &observations.nats {
             Some(Ok(client)) if client.connection_state() == State::Connected => None,
             Some(Ok(_)) => {
                 let fault = Fault::new(STALLED, "the connection to the NATS server is lost");
-                Some(Problem::from(&fault.hint("stop this dispatcher if a standby reaches NATS")))
+                Some(Problem::from(&fault.hint(
+                    "check that NATS is reachable; this dispatcher keeps its consumers, so \
+                    a standby that can reach NATS takes over only if you stop this one",
+                )))
             }
             Some(Err(problem)) => Some(problem.clone()),
             None => None,
@@ -130,19 +134,19 @@ impl Monitor {
         let is_stopped = |consumer: &ConsumerStatus| consumer.state == ConsumerState::Stopped;
         let ready = !observations.databases.is_empty() && problems.is_empty() && !consumers.iter().any(is_stopped);
         let databases = observations.databases.iter().map(|(name, (_, problem))| (name.clone(), problem.is_none()));
-        Status { ready, problems, consumers, databases: databases.collect() }
+        DispatcherStatus { ready, problems, consumers, databases: databases.collect() }
     }
 
-    /// Returns whether the dispatcher's thread runs its tasks.
+    /// Returns whether the dispatcher's thread is still running its tasks. This is the liveness check.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        self.lock().alive_at.is_none_or(|at| at.elapsed() < DEAD_AFTER)
+        self.lock().alive_at.is_none_or(|at| at.elapsed() < LIVENESS_TIMEOUT)
     }
 
     /// Lets the dispatcher drain and release all consumers before its shutdown, and waits for that.
     ///
-    /// It is for a dispatcher whose workers stop with it. Their long jobs keep running, and the dispatcher reports
-    /// about them through the database until its shutdown.
+    /// Use this if the workers stop together with the dispatcher. Their long jobs keep running, and the dispatcher
+    /// reports on them through the database until its shutdown.
     ///
     /// # Cancel safety
     ///
@@ -152,12 +156,13 @@ impl Monitor {
         self.stop_reason.closed().await;
     }
 
-    /// Says before the shutdown that the worker has exited by itself, so that its running events become suspects.
+    /// Records before the shutdown that the worker exited unexpectedly, so that its running events count as possible
+    /// poison events.
     pub fn note_worker_exit(&self) {
         self.give_reason(Stop::AfterWorkerExit);
     }
 
-    /// Only the first reason counts.
+    /// Sets the reason for stopping, unless one is already set.
     fn give_reason(&self, reason: Stop) {
         self.stop_reason.send_modify(|known| *known = if *known == Stop::Alone { reason } else { *known });
     }
@@ -170,11 +175,11 @@ impl Monitor {
         self.stop_reason.is_closed()
     }
 
-    /// Never ends.
-    pub(crate) async fn show_life(self) {
+    /// Updates the liveness timestamp forever.
+    pub(crate) async fn run_heartbeat(self) {
         loop {
             self.lock().alive_at = Some(Instant::now());
-            tokio::time::sleep(DEAD_AFTER / 10).await;
+            tokio::time::sleep(LIVENESS_TIMEOUT / 10).await;
         }
     }
 
@@ -182,7 +187,7 @@ impl Monitor {
         self.lock().nats = Some(Ok(client));
     }
 
-    /// Shows why there is no connection to NATS yet.
+    /// Records why there is no connection to NATS yet, and logs it if it is new.
     pub fn not_connected(&self, fault: &Fault) {
         let problem = Problem::from(fault);
         if !matches!(self.lock().nats.replace(Err(problem.clone())), Some(Err(known)) if known == problem) {

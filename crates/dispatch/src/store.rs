@@ -1,4 +1,4 @@
-//! What an operator reads and changes in the tables of consumers, in a service's database.
+//! The queries behind operators' commands: they read and change the consumer tables in a service's database.
 
 mod backlog;
 mod declarations;
@@ -26,24 +26,26 @@ use waljet_schema::{CONSUMER_LEASE, LOCK};
 use waljet_stream::StreamPosition;
 
 pub use self::backlog::Backlog;
-pub use self::declarations::{Crew, DeclarationRow, LateType, Pauses, Settings};
+pub use self::declarations::{DeclarationRow, LateType, Pauses, Settings, WorkerSet};
 pub use self::settings::{NewPosition, TypesAtRewind};
 pub use self::unfinished::Unfinished;
+#[doc(hidden)]
+pub use crate::compat::store::*;
 use crate::error::TABLES;
 
 /// A consumer as its database knows it.
 #[derive(Clone, Debug)]
 pub struct ConsumerRow {
     id: i32,
-    /// What its tables offer.
+    /// Which columns and functions the consumer's tables have.
     layout: Arc<Layout>,
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// The stream that it reads.
+    /// The stream that the consumer reads.
     pub stream: String,
     /// When that stream was created.
     pub stream_created: Timestamp,
-    /// The subjects that it reads.
+    /// The subjects that the consumer reads.
     pub subjects: Vec<String>,
     /// All messages up to this sequence are processed, or wait in the database.
     pub position: u64,
@@ -51,14 +53,14 @@ pub struct ConsumerRow {
     pub stored_at: Option<Timestamp>,
     /// Identifies that message after a refill; 0 if it is not known.
     pub fingerprint: i64,
-    /// Host and process id of the process that works now.
+    /// The host and process id of the current owner.
     pub owner: Option<String>,
-    /// Its events in the database.
+    /// The consumer's events that are stored in the database.
     pub backlog: Backlog,
 }
 
 impl ConsumerRow {
-    /// Returns its position, with all that identifies the message there.
+    /// Returns the consumer's position, with everything that identifies the message at that position.
     pub fn stream_position(&self) -> StreamPosition {
         let stored_at = self.stored_at.unwrap_or_default().0;
         StreamPosition { sequence: self.position, stored_at, fingerprint: self.fingerprint }
@@ -70,22 +72,22 @@ impl ConsumerRow {
 pub struct ConsumerTables {
     session: PinnedSession,
     options: Box<ConnectOptions>,
-    /// How long the events stay that this session discards.
+    /// The retention period for events that this session discards.
     keep: Option<Duration>,
 }
 
 impl ConsumerTables {
-    /// Connects.
+    /// Opens a dedicated connection.
     pub async fn connect(options: &ConnectOptions) -> Result<Self, Fault> {
         Ok(Self { session: PinnedSession::connect(options).await?, options: Box::new(options.clone()), keep: None })
     }
 
-    /// Connects for reading, unless the process has a common connection.
+    /// Connects for reading. Uses the process's shared connection if there is one.
     pub async fn sharing(options: &ConnectOptions) -> Result<Self, Fault> {
         Ok(Self { session: PinnedSession::sharing(options).await?, options: Box::new(options.clone()), keep: None })
     }
 
-    /// Sets how long the events stay that this session discards.
+    /// Sets the retention period for events that this session discards.
     #[must_use]
     pub fn keeping(self, keep: Duration) -> Self {
         Self { keep: Some(keep), ..self }
@@ -124,21 +126,21 @@ impl ConsumerTables {
         Ok(rows.into_iter().map(i64::cast_unsigned).sum())
     }
 
-    /// Waits until no round of a stream's cleanup runs. Take this lock before choosing a position in that stream, and
-    /// hold it until the position is stored.
-    pub async fn hold_clean_up(&self, stream: &str, reporter: &dyn Reporter) -> Result<CleanUpLock, Fault> {
+    /// Locks out the cleanup of a stream, waiting for a running round to end. Take this lock before choosing a position
+    /// in that stream, and hold it until the position is stored.
+    pub async fn lock_cleanup(&self, stream: &str, reporter: &dyn Reporter) -> Result<CleanUpLock, Fault> {
         let on_wait = || reporter.remark(&format!("waiting for the running cleanup of stream {stream:?}"));
         CleanUpLock::for_consumer(&self.options, stream, &on_wait).await
     }
 
     /// Lets a consumer process all messages after a sequence again. Its position never moves forward.
     ///
-    /// The new epoch ends the ownership of a running process, as a takeover does. It then starts again at the new
+    /// Incrementing the epoch fences off a running owner, as a takeover does. That process then restarts at the new
     /// position. Waiting events after the sequence are removed, since they are read again.
     ///
     /// # Errors
     ///
-    /// Any fault of the connection or the statements. Nothing is changed then.
+    /// Any error of the connection or the statements. Nothing is changed then.
     pub async fn rewind(
         self,
         consumer: &ConsumerRow,
@@ -164,7 +166,7 @@ impl ConsumerTables {
     ///
     /// # Errors
     ///
-    /// Any fault of the connection or the statements. Nothing is changed then.
+    /// Any error of the connection or the statements. Nothing is changed then.
     pub async fn remove(self, consumer: &ConsumerRow, is_declared: bool) -> Result<(), Fault> {
         let id = consumer.id;
         let mut statements = format!("DELETE FROM waljet.consumer_done WHERE consumer = {id};");
@@ -176,8 +178,8 @@ impl ConsumerTables {
         self.exclusively("remove", consumer, &statements).await
     }
 
-    /// Runs statements while no transaction of the owner is open. Its heartbeat waits meanwhile, so the wait is shorter
-    /// than its lease.
+    /// Runs statements while no transaction of the owner is open. The owner's heartbeat blocks meanwhile, so the lock
+    /// timeout is shorter than its lease.
     async fn exclusively(self, verb: &str, consumer: &ConsumerRow, statements: &str) -> Result<(), Fault> {
         let id = consumer.id;
         let sql = format!(
@@ -214,7 +216,8 @@ impl ConsumerTables {
     }
 }
 
-/// Returns the condition that a process is the owner: its connection exists, and its lease has not ended.
+/// Returns the SQL condition that a consumer has an owner: the owner's connection exists, and its lease has not
+/// expired.
 fn is_owned() -> String {
     format!(
         "p.seen_at >= now() - interval '{} s' AND EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend)",
@@ -258,18 +261,21 @@ fn with_hint(fault: Fault, role: &str) -> Fault {
     }
 }
 
-/// Says how a role gets the privileges for all commands about consumers.
+/// Adds a hint on how a role gets the privileges for all commands about consumers.
 fn with_grant(fault: Fault, role: &str) -> Fault {
     fault.hint(hint!(
-        "connect with the role of the dispatcher, or with the one that owns table waljet.consumer; or let that \
-         owner give role {role:?} the dispatcher's privileges: {}",
+        "connect with the role of the dispatcher, or with the owner of table waljet.consumer; or, as that owner, grant \
+         role {role:?} the dispatcher's privileges: {}",
         command(format!("init --consumer {}", shell_option("--dispatcher", role)))
     ))
 }
 
-/// Says how the role of a database gets the privileges to watch its consumers.
+/// Returns a hint on how the role of a database gets the privileges to monitor its consumers.
 #[must_use]
 pub fn watch_hint(database: &ConnectOptions) -> Hint {
     let (name, flag) = (database.dbname(), shell_option("--watcher", database.user()));
-    hint!("in database {name:?}, as the owner of schema waljet: {}", command(format!("init --consumer {flag}")))
+    hint!(
+        "to grant read access, run this in database {name:?}, as the owner of schema waljet: {}",
+        command(format!("init --consumer {flag}"))
+    )
 }

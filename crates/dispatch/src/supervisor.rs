@@ -1,7 +1,8 @@
-//! Runs an engine for each consumer of one database that needs one, and starts it again when it ends.
+//! Supervises the consumers of one database: runs an *engine*, the task that serves one consumer, for each consumer
+//! that needs one, and restarts it when it ends.
 //!
-//! An engine has a connection to the database. So a consumer without workers gets an engine only if it is among the few
-//! that were declared last. For the others, the supervisor just listens for the first request of a worker.
+//! Each engine uses a database connection. So a consumer without workers gets an engine only if it is among the few
+//! most recently declared. For the others, the supervisor just listens for the first request of a worker.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,35 +21,36 @@ use waljet_job::Shutdown;
 use waljet_postgres::ConnectOptions;
 use waljet_stream::Broker;
 
-use crate::Options;
-use crate::consumer::{Consumer, Engine};
-use crate::database::{self, Connector, Declarations, Listed};
+use crate::DispatcherOptions;
+use crate::consumer::{Engine, SupervisedConsumer};
+use crate::database::{self, Connector, Declarations, ListedConsumer};
 use crate::dispatcher::rules::Stop;
 use crate::dispatcher::{Dispatcher, Role};
 use crate::error::RESTORING;
-use crate::nats::Nats;
-use crate::status::{Monitor, Problem};
-use crate::streams::Source;
+use crate::nats::NatsConnection;
+use crate::status::{DispatchStatusTracker, Problem};
+use crate::streams::StreamSelection;
 
-/// The pause between two looks for new consumers.
-const LOOK: Duration = Duration::from_secs(1);
-/// The pause after a consumer has stopped again with a fault that needs a person. Accepting its gap ends the pause.
-const RESTART: Duration = Duration::from_secs(10);
-/// So many consumers without workers have an engine. It records where a new consumer begins, and finds gaps.
+/// How often the database is polled for new consumers.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before a restart after a consumer has stopped again with an error that needs an operator. Accepting the
+/// consumer's gap ends the delay.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// How many consumers without workers get an engine. The engine records where a new consumer starts, and detects gaps.
 const OPEN_WITHOUT_WORKERS: usize = 4;
 
 /// The engines of one database.
 pub(crate) struct Supervisor<'a> {
-    options: &'a Options,
+    options: &'a DispatcherOptions,
     database: &'a ConnectOptions,
     name: String,
-    nats: &'a Nats,
-    monitor: &'a Monitor,
+    nats: &'a NatsConnection,
+    tracker: &'a DispatchStatusTracker,
     problem: Option<Problem>,
-    /// By their identities: a consumer that is removed and declared again is another one.
-    consumers: BTreeMap<String, Consumer>,
+    /// The consumers by identity. A consumer that is removed and declared again has a new identity.
+    consumers: BTreeMap<String, SupervisedConsumer>,
     engines: JoinSet<Result<(), Fault>>,
-    /// Each ends with the identity of its consumer when a worker asks.
+    /// Each listener returns the identity of its consumer when a worker sends a request.
     listeners: JoinSet<String>,
     /// The engines that own their consumers.
     owners: Owners,
@@ -58,10 +60,10 @@ pub(crate) struct Supervisor<'a> {
 
 impl<'a> Supervisor<'a> {
     pub(crate) fn new(
-        options: &'a Options,
+        options: &'a DispatcherOptions,
         database: &'a ConnectOptions,
-        nats: &'a Nats,
-        monitor: &'a Monitor,
+        nats: &'a NatsConnection,
+        tracker: &'a DispatchStatusTracker,
     ) -> Self {
         let name = database::name(database);
         let consumers = BTreeMap::new();
@@ -69,12 +71,12 @@ impl<'a> Supervisor<'a> {
         let listeners = JoinSet::new();
         let owners = Owners::default();
         let changes = watch::Sender::new(());
-        Self { options, database, name, nats, monitor, problem: None, consumers, engines, listeners, owners, changes }
+        Self { options, database, name, nats, tracker, problem: None, consumers, engines, listeners, owners, changes }
     }
 
     pub(crate) async fn run(mut self, mut shutdown: Shutdown) {
         let renewals = self.owners.clone().renew_leases(Connector(self.database.clone()));
-        let mut stop_reason = self.monitor.stop_reason();
+        let mut stop_reason = self.tracker.stop_reason();
         tokio::select! {
             biased;
             _ = stop_reason.wait_for(|reason| *reason != Stop::Alone) => {}
@@ -89,15 +91,15 @@ impl<'a> Supervisor<'a> {
         shutdown.draining().await;
         let drained = async { while self.engines.join_next().await.is_some() {} };
         tokio::select! {
-            drained = timeout(self.options.drain_timeout, drained) => if drained.is_err() && !self.monitor.has_released_all() {
-                let hint = "shutdown.drain_timeout allows more time";
-                warn!(database = self.name, hint, "tasks are still open; the next dispatcher gives them out again");
+            drained = timeout(self.options.drain_timeout, drained) => if drained.is_err() && !self.tracker.has_released_all() {
+                let hint = "raise shutdown.drain_timeout to give tasks more time";
+                warn!(database = self.name, hint, "tasks are still open; the next dispatcher will reassign them");
             },
             () = shutdown.aborting() => {}
         }
     }
 
-    /// Never ends.
+    /// Polls the declarations and manages the engines. Never returns.
     async fn supervise(&mut self) {
         let mut declarations = Declarations::new(self.database, self.changes.clone());
         loop {
@@ -105,12 +107,14 @@ impl<'a> Supervisor<'a> {
             self.note_problem(listed.as_ref().err());
             match listed {
                 Ok(listed) => self.follow(listed),
-                // An engine that stands by would become the owner, and write to tables that are not complete.
-                Err(fault) if fault.code == RESTORING => self.consumers.values_mut().for_each(Consumer::abort),
+                // Abort all engines: a standby would become the owner, and write to partly restored tables.
+                Err(fault) if fault.code == RESTORING => {
+                    self.consumers.values_mut().for_each(SupervisedConsumer::abort);
+                }
                 Err(_) => {}
             }
             let consumers = self.consumers.values_mut().filter_map(|consumer| consumer.status(&self.name)).collect();
-            self.monitor.observe(&self.name, consumers, self.problem.clone());
+            self.tracker.observe(&self.name, consumers, self.problem.clone());
             self.wait().await;
         }
     }
@@ -132,10 +136,10 @@ impl<'a> Supervisor<'a> {
         self.problem = problem;
     }
 
-    /// Waits until it is time for the next look, an engine has ended, or a worker has come.
+    /// Waits until the next poll is due, an engine has ended, or a worker has sent a request.
     async fn wait(&mut self) {
         tokio::select! {
-            () = sleep(LOOK) => {}
+            () = sleep(POLL_INTERVAL) => {}
             Some(ended) = self.engines.join_next_with_id() => match ended {
                 Ok((task, result)) => self.ended(task, result),
                 Err(error) => self.ended(error.id(), Ok(())),
@@ -145,23 +149,24 @@ impl<'a> Supervisor<'a> {
                 for identity in others.chain([heard]).flatten() {
                     if let Some(consumer) = self.consumers.get_mut(&identity) {
                         consumer.listener = None;
-                        consumer.heard_a_worker();
+                        consumer.note_worker_seen();
                     }
                 }
             }
         }
     }
 
-    /// Starts and stops engines. Only what has just been read may start: an engine adds a consumer that the database
-    /// lacks.
-    fn follow(&mut self, listed: Vec<Listed>) {
+    /// Starts and stops engines. Call it only with freshly read consumers: an engine recreates a consumer that the
+    /// database lacks.
+    fn follow(&mut self, listed: Vec<ListedConsumer>) {
         let mut known = std::mem::take(&mut self.consumers);
         let mut current = BTreeMap::new();
         for listed in listed {
             let identity = listed.identity.clone();
-            let service = listed.service(self.options);
-            let mut consumer = known.remove(&identity).unwrap_or_else(|| Consumer::new(listed.declared.clone()));
-            consumer.follow(listed, service);
+            let decision = listed.decision(self.options);
+            let mut consumer =
+                known.remove(&identity).unwrap_or_else(|| SupervisedConsumer::new(listed.declared.clone()));
+            consumer.follow(listed, decision);
             current.insert(identity, consumer);
         }
         for mut removed in known.into_values() {
@@ -173,19 +178,19 @@ impl<'a> Supervisor<'a> {
         let mut open_without_workers = 0;
         for (identity, consumer) in newest_first {
             open_without_workers += usize::from(consumer.source.is_some() && !consumer.has_workers());
-            self.tend(identity, consumer, consumer.has_workers() || open_without_workers <= OPEN_WITHOUT_WORKERS);
+            self.reconcile(identity, consumer, consumer.has_workers() || open_without_workers <= OPEN_WITHOUT_WORKERS);
         }
         self.consumers = current;
     }
 
-    /// Lets a consumer have an engine or a listener.
-    fn tend(&mut self, identity: &str, consumer: &mut Consumer, needs_engine: bool) {
+    /// Starts or stops the engine and the listener of a consumer, as needed.
+    fn reconcile(&mut self, identity: &str, consumer: &mut SupervisedConsumer, needs_engine: bool) {
         match (&consumer.engine, consumer.source.clone()) {
             (Some(engine), _) if !needs_engine => drop(engine.stop.send_replace(true)),
             (None, Some(source)) if needs_engine && consumer.next_start <= Instant::now() => {
                 consumer.engine = Some(self.start(consumer, source));
             }
-            // No engine will find out whether the problem of the last one is over.
+            // Clear the last engine's problem, since no engine will find out whether it is resolved.
             (None, Some(_)) if !needs_engine => consumer.problem = None,
             _ => {}
         }
@@ -205,10 +210,14 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    fn start(&mut self, consumer: &Consumer, Source { stream, subjects }: Source) -> Engine {
+    fn start(
+        &mut self,
+        consumer: &SupervisedConsumer,
+        StreamSelection { stream, subjects }: StreamSelection,
+    ) -> Engine {
         let (stopping, stop) = watch::channel(false);
         let (role, roles) = watch::channel(Role::default());
-        let Nats { requests, max_payload } = self.nats.clone();
+        let NatsConnection { requests, max_payload } = self.nats.clone();
         let database = Connector(self.database.clone());
         // With this level, a log that has only warnings or errors names the consumer, too.
         let span = error_span!("dispatch", consumer = consumer.name(), database = self.name);
@@ -217,7 +226,7 @@ impl<'a> Supervisor<'a> {
         let queued_bytes = self.options.queued_bytes;
         let consumer = consumer.declared.subscribe();
         let (owners, changes) = (self.owners.clone(), self.changes.subscribe());
-        let stop_reason = self.monitor.stop_reason();
+        let stop_reason = self.tracker.stop_reason();
         let engine = async move {
             let client = requests.client().clone();
             let broker = Box::pin(Broker::find(requests, Some(stream), subjects)).await?;
@@ -247,8 +256,9 @@ impl<'a> Supervisor<'a> {
     }
 
     fn ended(&mut self, task: tokio::task::Id, result: Result<(), Fault>) {
-        let has_task =
-            |consumer: &&mut Consumer| consumer.engine.as_ref().is_some_and(|engine| engine.task.id() == task);
+        let has_task = |consumer: &&mut SupervisedConsumer| {
+            consumer.engine.as_ref().is_some_and(|engine| engine.task.id() == task)
+        };
         let Some(consumer) = self.consumers.values_mut().find(has_task) else { return };
         let was_stopped = consumer.engine.take().is_some_and(|engine| *engine.stop.borrow());
         let name = &consumer.name();
@@ -256,17 +266,20 @@ impl<'a> Supervisor<'a> {
             if was_stopped {
                 return info!(consumer = name, "the consumer has no workers, so its connection is closed");
             }
-            return info!(consumer = name, "not the owner any more: disconnected, taken over, rewound or removed");
+            return info!(
+                consumer = name,
+                "not the owner any more: the connection was lost, or the consumer was taken over, rewound or removed"
+            );
         };
-        let pause = if [BROKER, STREAM].contains(&fault.code) { LOOK } else { RESTART };
+        let pause = if [BROKER, STREAM].contains(&fault.code) { POLL_INTERVAL } else { RESTART_DELAY };
         let problem = Some(Problem::from(&with_hint(fault, self.database)));
-        // A gap that is found while reading gets its id at the next start, so that one comes soon.
-        consumer.next_start = Instant::now() + if consumer.problem == problem { pause } else { LOOK / 2 };
-        consumer.stop_with(problem);
+        // A gap found while reading gets its id at the next start, so restart quickly the first time.
+        consumer.next_start = Instant::now() + if consumer.problem == problem { pause } else { POLL_INTERVAL / 2 };
+        consumer.set_problem(problem);
     }
 }
 
-/// Adds the hint for what a server has refused. The engine knows neither the dispatcher's role nor its commands.
+/// Adds a hint to an error from NATS or PostgreSQL. The engine knows neither the dispatcher's role nor its commands.
 fn with_hint(fault: Fault, database: &ConnectOptions) -> Fault {
     if fault.code == BROKER && fault.advice.is_none() {
         return fault.hint(SILENCE_HINT);
@@ -276,7 +289,7 @@ fn with_hint(fault: Fault, database: &ConnectOptions) -> Fault {
     }
     let role = shell_option("--dispatcher", database.user());
     fault.hint(hint!(
-        "if a privilege is missing, as the owner of schema waljet: {}",
+        "if a privilege is missing, run this as the owner of schema waljet: {}",
         command(format!("init --consumer {role}"))
     ))
 }

@@ -1,4 +1,4 @@
-//! Reads the kept events of some types from a part of the stream.
+//! Scans a range of the stream for the retained events of some types.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -16,26 +16,28 @@ use waljet_stream::reader::{Gap, Pages, Stream};
 
 use super::search::EarlierEvent;
 
-/// Event and stream have their times from different clocks, and a row may be older than its commit. In microseconds.
-const MARGIN: i64 = 3_600_000_000;
-/// The pause before a look at a stream that sends nothing.
-const IDLE: Duration = Duration::from_millis(200);
-/// How long the stream may be silent.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How much earlier a scan starts: event and stream times come from different clocks, and a row may be older than its
+/// commit.
+const CLOCK_MARGIN_MICROS: i64 = 3_600_000_000;
+/// How long to wait for a message before checking the state of the stream.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout for reading one page.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A scan in progress, which returns the matching events page by page.
 pub(crate) struct Scan {
     pages: Pages,
     patterns: Vec<String>,
     replays: Vec<String>,
-    /// It has read up to the first of these positions, and ends at the second.
+    /// The sequences still to scan: the start is the last one read, and the end is the last one wanted.
     positions: Range<u64>,
     messages: u64,
-    /// The last range of messages that were gone when it came to them.
+    /// The last range of messages that had been removed before the scan reached them.
     pub(crate) missed: Option<(u64, u64)>,
 }
 
 impl Scan {
-    /// Begins somewhat before the first position or time that is wanted, so that second copies can be recognized.
+    /// Starts somewhat before the first wanted position or time, so that duplicates can be recognized.
     pub(crate) async fn open(
         stream: &Stream,
         subscription: &Subscription,
@@ -44,13 +46,13 @@ impl Scan {
     ) -> Result<Self, Fault> {
         let since = wanted.iter().map(|range| range.since).min().flatten();
         let by_time = match since {
-            Some(since) => stream.position_at(since.saturating_sub(MARGIN)).await?.sequence,
+            Some(since) => stream.position_at(since.saturating_sub(CLOCK_MARGIN_MICROS)).await?.sequence,
             None => 0,
         };
         let first = stream.sequences().await?.start;
         let after = positions.start.max(by_time).saturating_sub(REMEMBERED).max(first.saturating_sub(1));
         Ok(Self {
-            pages: stream.pages(Position::new(after, 0), 2, IDLE).await,
+            pages: stream.pages(Position::new(after, 0), 2, IDLE_POLL_INTERVAL).await,
             patterns: wanted.iter().map(|range| range.pattern.clone()).collect(),
             replays: subscription.replays.clone(),
             positions: after..positions.end,
@@ -68,18 +70,21 @@ impl Scan {
         progress.show(self.messages - self.positions.end.saturating_sub(self.read_to()), self.messages);
     }
 
-    /// Returns the events of the next page, which may go beyond the end. After that, it returns `None`.
+    /// Returns the events of the next page, which may extend beyond the end of the range. After that, returns `None`.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<EarlierEvent<Event>>>, Fault> {
         if self.positions.is_empty() {
             return Ok(None);
         }
-        let (events, to, missed) = match timeout(PATIENCE, Box::pin(self.pages.next())).await {
+        let (events, to, missed) = match timeout(READ_TIMEOUT, Box::pin(self.pages.next())).await {
             Ok(Ok(page)) => (page.events, page.to.sequence, page.removed),
-            // Only the events that are still kept can be given.
+            // Only events that the stream still retains can be delivered.
             Ok(Err(Gap::Expired { from, to })) => (Vec::new(), to, Some((from, to))),
             Ok(Err(_)) | Err(_) => {
                 let what = format!("could not read the stream after sequence {}", self.read_to());
-                return Err(Fault::new(STREAM, what).hint(hint!("see whether it has a gap: {}", command("status"))));
+                return Err(Fault::new(STREAM, what).hint(hint!(
+                    "check whether NATS is reachable and whether the stream has lost messages: {}",
+                    command("status")
+                )));
             }
         };
         self.positions.start = to;

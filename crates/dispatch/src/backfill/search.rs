@@ -1,4 +1,4 @@
-//! Chooses the events of running backfills. It has no I/O, so the simulation runs it.
+//! Selects the events that running backfills have to deliver. It does no I/O, so the simulation can run it.
 
 use std::mem::take;
 use std::ops::Range;
@@ -6,53 +6,53 @@ use std::ops::Range;
 use waljet_engine::database::{Backfill, CommitTime, EventFacts, Place, Subscription, Verdict};
 use waljet_engine::rules::{Arrived, Recent};
 
-/// A batch is stored when it has so many events, or so many bytes.
+/// A batch is stored when it has this many events, or this many bytes.
 const BATCH_EVENTS: usize = 200;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// One pass through the stream for all backfills of a consumer.
 #[derive(Debug)]
-pub(crate) struct Search<M> {
+pub(crate) struct BackfillSearch<M> {
     subscription: Subscription,
-    /// Recognizes the second copies of events.
+    /// Recent event ids, to recognize duplicates.
     recent: Recent,
     found: Vec<Arrived<M>>,
     bytes: usize,
 }
 
-/// The events between two states of the backfills.
+/// The events that advance the backfills from the state `old` to the state `new`.
 #[derive(Debug)]
-pub(crate) struct Batch<M> {
+pub(crate) struct BackfillBatch<M> {
     pub(crate) old: Vec<Backfill>,
     pub(crate) new: Vec<Backfill>,
     pub(crate) events: Vec<Arrived<M>>,
 }
 
-/// An event that the consumer may have passed over.
+/// An event that the consumer may have filtered out.
 #[derive(Debug)]
 pub(crate) struct EarlierEvent<M> {
     pub(crate) arrived: Arrived<M>,
     pub(crate) time: CommitTime,
 }
 
-impl<M> Search<M> {
+impl<M> BackfillSearch<M> {
     pub(crate) fn new(subscription: Subscription) -> Self {
         Self { subscription, recent: Recent::default(), found: Vec::new(), bytes: 0 }
     }
 
-    /// Returns the backfills as the last batch leaves them.
+    /// Returns the state of the backfills after the last batch.
     pub(crate) fn backfills(&self) -> impl Iterator<Item = &Backfill> {
         self.subscription.backfills()
     }
 
-    /// Returns the positions between which their events are.
+    /// Returns the range of sequences that the backfills still have to search.
     pub(crate) fn positions(&self) -> Range<u64> {
         let searching = || self.backfills().filter(|backfill| backfill.is_searching());
         let after = searching().map(|backfill| backfill.after).min().unwrap_or_default();
         after..searching().filter_map(|backfill| backfill.to).max().unwrap_or_default()
     }
 
-    /// Takes the next event. Those from before its first position only serve to recognize copies.
+    /// Examines the next event. Events before the search's first position only serve to recognize duplicates.
     pub(crate) fn read(&mut self, event: EarlierEvent<M>) {
         let is_found = self.subscription.verdict(&event.facts()) == Verdict::AwaitsBackfill { has_started: true };
         if self.recent.insert(&event.arrived.id) && is_found {
@@ -65,15 +65,15 @@ impl<M> Search<M> {
         self.found.len() >= BATCH_EVENTS || self.bytes >= BATCH_BYTES
     }
 
-    /// Returns what it has found, after all events up to this sequence were read.
-    pub(crate) fn take_batch(&mut self, read_to: u64) -> Batch<M> {
+    /// Returns the events found so far. All events up to `read_to` must have been read.
+    pub(crate) fn take_batch(&mut self, read_to: u64) -> BackfillBatch<M> {
         let old = self.backfills().cloned().collect();
         let backfills = self.subscription.types.iter_mut().flat_map(|own| &mut own.backfill);
         for backfill in backfills.filter(|backfill| backfill.is_searching()) {
             backfill.after = backfill.after.max(read_to);
         }
         self.bytes = 0;
-        Batch { old, new: self.backfills().cloned().collect(), events: take(&mut self.found) }
+        BackfillBatch { old, new: self.backfills().cloned().collect(), events: take(&mut self.found) }
     }
 }
 
@@ -82,7 +82,7 @@ impl<M> EarlierEvent<M> {
         EventFacts::of(&self.arrived, self.time, Place::Behind)
     }
 
-    /// Returns whether only a further backfill would give it.
+    /// Returns whether only another backfill would deliver this event.
     pub(super) fn is_too_old_for(&self, subscription: &Subscription) -> bool {
         !self.arrived.ignored && matches!(subscription.verdict(&self.facts()), Verdict::TooOld(_))
     }

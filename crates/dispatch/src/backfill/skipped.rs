@@ -1,4 +1,4 @@
-//! Notices that a release has published a new type before a worker declared it.
+//! Detects skipped events: those that a release published with a new type before any worker declared that type.
 //!
 //! A handler for a type that has long existed also skips events, but its author expects that.
 
@@ -11,22 +11,22 @@ use waljet_stream::reader::Stream;
 
 use super::scan::Scan;
 
-/// An event is from shortly before a declaration if it is at most so many microseconds older.
-const SHORTLY: i64 = 3_600_000_000;
-/// The most types that are remembered. A type may contain an id.
-const MOST_TYPES: usize = 1_000;
+/// An event counts as shortly before a declaration if it is at most this much older.
+const RECENT_WINDOW_MICROS: i64 = 3_600_000_000;
+/// The maximum number of types that are tracked. There can be many, because a type may contain an id.
+const MAX_TYPES: usize = 1_000;
 
 /// When the first skipped event was committed, for each type of event and each index of a pattern that matches it.
 type FirstTimes = BTreeMap<(Arc<str>, usize), i64>;
 
-/// Returns the result for each type that needs a check.
+/// Returns the skipped events, if any, for each type that needs a check.
 pub(crate) async fn find_skipped(
     stream: &Stream,
     subscription: &Subscription,
 ) -> Result<Vec<(String, Option<SkippedEvents>)>, Fault> {
     let unchecked = || subscription.types.iter().filter(|state| state.needs_check).map(|state| &state.range);
     let shortly_before = |range: &TypeRange| {
-        let since = subscription.earliest(Some(range.since?.saturating_sub(SHORTLY)));
+        let since = subscription.earliest(Some(range.since?.saturating_sub(RECENT_WINDOW_MICROS)));
         (since < range.since).then(|| TypeRange::new(&range.pattern, since))
     };
     let recent: Vec<_> = unchecked().filter_map(shortly_before).collect();
@@ -34,7 +34,7 @@ pub(crate) async fn find_skipped(
     if !recent.is_empty() {
         found = first_times(stream, subscription, &recent).await?;
     }
-    // Only now is the whole stream read, which a release in the usual order never needs.
+    // Only now is the whole stream read. A release that deploys its workers first never needs that.
     if !found.is_empty() {
         remove_old_types(stream, subscription, &recent, &mut found).await?;
     }
@@ -49,7 +49,7 @@ pub(crate) async fn find_skipped(
 async fn first_times(stream: &Stream, subscription: &Subscription, recent: &[TypeRange]) -> Result<FirstTimes, Fault> {
     let mut scan = Scan::open(stream, subscription, recent, 0..stream.last().await?.sequence).await?;
     let mut found = FirstTimes::new();
-    while found.len() < MOST_TYPES
+    while found.len() < MAX_TYPES
         && let Some(events) = scan.next().await?
     {
         for event in events.iter().filter(|event| event.is_too_old_for(subscription)) {
@@ -62,7 +62,7 @@ async fn first_times(stream: &Stream, subscription: &Subscription, recent: &[Typ
     Ok(found)
 }
 
-/// Removes the types of which the consumer has also passed over earlier events.
+/// Removes the types of which the consumer has also filtered out earlier events.
 async fn remove_old_types(
     stream: &Stream,
     subscription: &Subscription,

@@ -1,7 +1,7 @@
-//! The dispatcher's work for an event does not grow with the size of a service.
+//! A benchmark test which checks that the dispatcher's CPU cost per event does not grow with the size of a service.
 //!
-//! Valgrind counts the instructions of the rules and of reading requests. So the test also sees a search that somebody
-//! adds later, and it does not depend on the speed of the machine.
+//! Valgrind counts the instructions spent in the rules and in parsing requests. So the test also catches a linear
+//! search that somebody adds later, and does not depend on the speed of the machine.
 
 #![allow(clippy::print_stdout, reason = "a test reports by printing")]
 
@@ -16,8 +16,8 @@ use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
 use waljet_engine::rules::{Arrived, Flow, Limits, Opened, Position, Retries, Time};
 
 use super::known_handlers::KnownHandlers;
-use super::post::read_request;
-use super::rules::{Beginning, Dispatch, WorkerAddress};
+use super::rules::{Dispatch, InitialState, WorkerAddress};
+use super::transport::read_request;
 
 const TEST: &str = "dispatcher::cost::long::the_work_for_an_event_does_not_grow_with_the_service";
 /// Names the shape that a process under valgrind runs.
@@ -25,19 +25,20 @@ const SHAPE_VARIABLE: &str = "WALJET_COST_SHAPE";
 /// The events before the count begins, and those that are counted.
 const WARM_UP: u64 = 2_000;
 const COUNTED: u64 = 2_000;
-/// The time between two requests, and how many tasks each one answers.
-const STEP: Duration = Duration::from_micros(800);
-const ANSWERS: usize = 4;
+/// The time between two requests, and how many tasks each one responses.
+const REQUEST_INTERVAL: Duration = Duration::from_micros(800);
+const RESPONSES: usize = 4;
 /// Sorted collections make a large service somewhat more expensive. A search of all types costs ten times as much.
-const MOST_GROWTH: f64 = 2.0;
+const MAX_GROWTH: f64 = 2.0;
 
+/// The size of a simulated service.
 #[derive(Clone, Copy)]
 struct Shape {
     name: &'static str,
     types: u64,
     /// Whether each type has a handler of its own. Otherwise, there is one for `*`.
     has_handlers: bool,
-    /// More than one take turns.
+    /// The number of tenants. With more than one, they are served round-robin.
     tenants: u64,
     workers: usize,
     /// The events that wait all the time, behind the rate of another handler.
@@ -57,26 +58,26 @@ const SHAPES: [Shape; 7] = [
     Shape { name: "1,200 waiting events", waiting: 1_200, ..PLAIN },
 ];
 
-struct Worker {
+struct FakeWorker {
     address: WorkerAddress,
     tasks: VecDeque<u64>,
 }
 
-/// A dispatcher with an endless backlog, whose servers answer at once.
-struct Service {
+/// A dispatcher with an endless backlog, whose servers respond at once.
+struct CostScenario {
     shape: Shape,
-    flow: Flow<()>,
+    lanes: Flow<()>,
     rules: Dispatch<()>,
     known_handlers: KnownHandlers,
     /// The list of handlers, as JSON.
     handlers: String,
-    workers: Vec<Worker>,
+    workers: Vec<FakeWorker>,
     steps: u32,
     read: u64,
     done: u64,
 }
 
-impl Service {
+impl CostScenario {
     fn new(shape: Shape) -> Self {
         let patterns: Vec<_> =
             if shape.has_handlers { (0..shape.types).map(kind).collect() } else { vec!["*".to_owned()] };
@@ -88,10 +89,10 @@ impl Service {
             attempts: 3,
             ..Declaration::default()
         };
-        let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+        let mut lanes = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
         // Busy workers get an eighth of the memory. There is no database here that could take the waiting events.
-        flow.limits.queued += 8 * shape.waiting as usize;
-        let beginning = Beginning {
+        lanes.limits.queued += 8 * shape.waiting as usize;
+        let initial_state = InitialState {
             declaration,
             handover: None,
             jobs: Vec::new(),
@@ -99,11 +100,11 @@ impl Service {
             max_moved_events: 0,
             now: Time::ZERO,
         };
-        let worker = |number: usize| Worker { address: number.to_string().into(), tasks: VecDeque::new() };
+        let worker = |number: usize| FakeWorker { address: number.to_string().into(), tasks: VecDeque::new() };
         Self {
             shape,
-            rules: Dispatch::new(&mut flow, beginning),
-            flow,
+            rules: Dispatch::new(&mut lanes, initial_state),
+            lanes,
             known_handlers: KnownHandlers::default(),
             handlers: json!(handlers).to_string(),
             workers: (0..shape.workers).map(worker).collect(),
@@ -126,16 +127,16 @@ impl Service {
         }
     }
 
-    /// The workers answer in turn.
+    /// Returns the next request. The workers send theirs round-robin.
     fn next_request(&mut self) -> (WorkerAddress, String) {
-        let Worker { address, tasks } = &mut self.workers[self.steps as usize % self.shape.workers];
-        let done = tasks.drain(..tasks.len().min(ANSWERS));
-        let answers: Vec<_> = done.map(|task| format!(r#"{{"task":"t-{task}","outcome":"done"}}"#)).collect();
+        let FakeWorker { address, tasks } = &mut self.workers[self.steps as usize % self.shape.workers];
+        let done = tasks.drain(..tasks.len().min(RESPONSES));
+        let responses: Vec<_> = done.map(|task| format!(r#"{{"task":"t-{task}","outcome":"done"}}"#)).collect();
         let working: Vec<_> = tasks.iter().map(|task| format!(r#""t-{task}""#)).collect();
-        let (answers, working, fair) = (answers.join(","), working.join(","), self.shape.tenants > 1);
+        let (responses, working, fair) = (responses.join(","), working.join(","), self.shape.tenants > 1);
         let handlers = &self.handlers;
         let request = format!(
-            r#"{{"concurrency":8,"fair":{fair},"handlers":{handlers},"working":[{working}],"answers":[{answers}]}}"#
+            r#"{{"concurrency":8,"fair":{fair},"handlers":{handlers},"working":[{working}],"answers":[{responses}]}}"#
         );
         (address.clone(), request)
     }
@@ -162,26 +163,30 @@ fn kind(number: u64) -> String {
 
 /// Does what a dispatcher does after a request. Returns the new tasks, with their workers.
 #[inline(never)]
-fn count_these_instructions(service: &mut Service, worker: &WorkerAddress, body: &[u8]) -> Vec<(WorkerAddress, u64)> {
-    let now = STEP * service.steps;
+fn count_these_instructions(
+    service: &mut CostScenario,
+    worker: &WorkerAddress,
+    body: &[u8],
+) -> Vec<(WorkerAddress, u64)> {
+    let now = REQUEST_INTERVAL * service.steps;
     let (_, request) = read_request(body, &mut service.known_handlers, "t-", REVISION_WITH_HANDLER_RULES).unwrap();
-    service.rules.hear(&mut service.flow, worker, request, now);
-    if let Some(events) = service.rules.begin_check(&service.flow) {
-        service.rules.finish_check(&mut service.flow, &events.into_iter().collect(), now);
-        service.done = service.read - (service.flow.waiting_from_stream() + service.flow.running()) as u64;
+    service.rules.handle_request(&mut service.lanes, worker, request, now);
+    if let Some(events) = service.rules.begin_check(&service.lanes) {
+        service.rules.finish_check(&mut service.lanes, &events.into_iter().collect(), now);
+        service.done = service.read - (service.lanes.waiting_from_stream() + service.lanes.running()) as u64;
     }
-    while service.flow.make_room(now) && service.rules.wants_message(&service.flow) {
+    while service.lanes.make_room(now) && service.rules.wants_message(&service.lanes) {
         service.read += 1;
         let arrived = service.arrived(service.read);
-        service.rules.read(&mut service.flow, arrived, 0);
+        service.rules.read(&mut service.lanes, arrived, 0);
     }
-    let tasks = service.rules.assign(&mut service.flow, now, usize::MAX);
+    let tasks = service.rules.assign(&mut service.lanes, now, usize::MAX);
     tasks.into_iter().map(|task| (task.address, task.task)).collect()
 }
 
 /// Valgrind sets its count to zero here.
 #[inline(never)]
-fn count_from_here(service: &mut Service) {
+fn count_from_here(service: &mut CostScenario) {
     let before = service.done;
     service.process(COUNTED);
     println!("events: {}", service.done - before);
@@ -212,16 +217,16 @@ mod long {
     #[ignore = "needs valgrind"]
     fn the_work_for_an_event_does_not_grow_with_the_service() {
         if let Ok(name) = std::env::var(SHAPE_VARIABLE) {
-            let mut service = Service::new(SHAPES.into_iter().find(|shape| shape.name == name).unwrap());
+            let mut service = CostScenario::new(SHAPES.into_iter().find(|shape| shape.name == name).unwrap());
             service.process(WARM_UP);
             return count_from_here(&mut service);
         }
         let counts = SHAPES.map(instructions);
-        let too_costly = SHAPES.iter().zip(counts).filter(|(_, count)| *count > MOST_GROWTH * counts[0]);
+        let too_costly = SHAPES.iter().zip(counts).filter(|(_, count)| *count > MAX_GROWTH * counts[0]);
         let names: Vec<_> = too_costly.map(|(shape, _)| shape.name).collect();
         assert!(
             names.is_empty(),
-            "an event costs more than {MOST_GROWTH} times as much as in the plain shape: {names:?}"
+            "an event costs more than {MAX_GROWTH} times as much as in the plain shape: {names:?}"
         );
     }
 }

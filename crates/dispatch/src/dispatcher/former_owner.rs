@@ -1,4 +1,5 @@
-//! A dispatcher that has released its consumer, and tells the next owner through the database how its long jobs go on.
+//! Keeps long jobs alive after a dispatcher has released its consumer: it forwards the heartbeats and results of those
+//! jobs to the next owner, through the database.
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -6,42 +7,47 @@ use waljet_engine::keeper::{Job, Keeper, Reply};
 use waljet_engine::{ready, ticks};
 use waljet_fault::Fault;
 
-use super::post::{Mail, Post};
-use super::remote::BEAT;
+use super::remote::TICK_INTERVAL;
 use super::rules::RunningJobs;
+use super::transport::{InboundMessage, WorkerTransport};
 
 /// Reports until all jobs have ended.
-pub(super) async fn report_jobs(mut jobs: RunningJobs, mut post: Post, keeper: Keeper) -> Result<(), Fault> {
+pub(super) async fn report_jobs(
+    mut jobs: RunningJobs,
+    mut transport: WorkerTransport,
+    db_writer: Keeper,
+) -> Result<(), Fault> {
     if !jobs.is_empty() {
         tracing::info!(jobs = jobs.len(), "released the consumer; its long jobs keep running");
     }
-    post.disown_tasks();
-    let (mut ticks, mut last_beat, mut is_due) = (ticks(BEAT), Instant::now(), false);
+    transport.disown_tasks();
+    let (mut ticks, mut last_tick, mut is_due) = (ticks(TICK_INTERVAL), Instant::now(), false);
     let mut writing: Option<BoxFuture<'static, Result<Reply, Fault>>> = None;
     while !jobs.is_empty() || writing.is_some() {
         if writing.is_none() && (std::mem::take(&mut is_due) || jobs.has_outcome()) {
-            writing = Some(Box::pin(keeper.clone().perform(Job::ReportJobs(post.issuer.owned, jobs.take_reports()))));
+            writing =
+                Some(Box::pin(db_writer.clone().perform(Job::ReportJobs(transport.issuer.owned, jobs.take_reports()))));
         }
         tokio::select! {
-            mail = post.next() => match mail {
-                Some(Mail::Request { address, request, .. }) => {
-                    // A worker without replies would warn that there is no dispatcher.
-                    if jobs.hear(&address, &request) {
-                        post.reply(&address, false, None);
+            inbound = transport.next() => match inbound {
+                Some(InboundMessage::Request { address, request, .. }) => {
+                    // Reply, or the worker would warn that there is no dispatcher.
+                    if jobs.handle_request(&address, &request) {
+                        transport.reply(&address, false, None);
                     }
                 }
-                // After an outage, the echoes of all its seconds arrive together.
-                Some(Mail::Echo) if last_beat.elapsed() >= BEAT / 2 => {
-                    if std::mem::replace(&mut last_beat, Instant::now()).elapsed() > BEAT * 3 / 2 {
-                        jobs.excuse_all();
+                // After a NATS outage, all buffered echoes arrive together. They count as one tick.
+                Some(InboundMessage::Echo) if last_tick.elapsed() >= TICK_INTERVAL / 2 => {
+                    if std::mem::replace(&mut last_tick, Instant::now()).elapsed() > TICK_INTERVAL * 3 / 2 {
+                        jobs.reset_silence_timers();
                     }
-                    jobs.beat();
+                    jobs.tick();
                 }
                 Some(_) => {}
                 None => break,
             },
             _ = ticks.tick() => {
-                post.echo();
+                transport.echo();
                 is_due = true;
             }
             written = ready(writing.as_mut()) => {

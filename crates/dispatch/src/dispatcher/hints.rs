@@ -1,4 +1,4 @@
-//! Advice for the operator of a dispatcher. Its workers may be in any language, so a hint names a command or a setting.
+//! Hints for the operator of a dispatcher. Workers may be in any language, so a hint names a command or a setting.
 
 use waljet_engine::database::TypeRange;
 use waljet_engine::error::TYPE_UNSURE;
@@ -8,42 +8,51 @@ use waljet_fault::Remedy::Init;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_operand};
 
-/// The beginning of the id of a gap that is about a type, and not about the stream.
+/// The prefix of the id of a gap that concerns a declared type, and not messages missing from the stream.
 pub const UNSURE_TYPE_GAP: &str = "unsure-type-";
 
-/// Returns what to run or to set. The dispatcher starts a stopped consumer again by itself.
+/// Returns what to run or to set. The dispatcher restarts a stopped consumer automatically.
 pub(super) fn for_operator(consumer: &str, situation: Situation<'_>) -> Hint {
     let name = shell_operand(consumer);
     match situation {
         // The command finds the gap's id in the database.
         Situation::Gap { .. } => {
             hint!(
-                "first see whether the stream can get the events back in their order: {}; if not, this shows how to \
-                 fill the gap, or to continue without its events: {}",
+                "first check whether the missing events can be restored to the stream in their original order: {}; if \
+                 not, this shows how to republish them, or how to continue without them: {}",
                 command("repair"),
                 command(format!("consumers accept-gap {name}"))
             )
         }
-        Situation::StreamIsMissing => hint!("create it with `{}`; the dispatcher then reports the gap", Init),
-        Situation::StreamIsAnother => "somebody has just moved the consumer; the dispatcher follows".into(),
-        Situation::Removed => "a worker that is still running declares it again, as a new consumer".into(),
-        // `accept-gap --replay` would be refused here, because the consumer has not stopped at a gap.
+        Situation::StreamIsMissing => {
+            hint!("create it with `{}`; the dispatcher then reports which events are missing", Init)
+        }
+        Situation::StreamIsAnother => {
+            "the consumer has just been moved to another stream; the dispatcher switches to it automatically".into()
+        }
+        Situation::Removed => {
+            "any worker that is still running will declare the consumer again as a new one; stop the workers to \
+             prevent that"
+                .into()
+        }
+        // `accept-gap --replay` would be rejected here, because the consumer has not stopped at a gap.
         Situation::CopiesAreIgnored => hint!(
-            "workers take copies only to fill a gap; to repeat events that the stream still has: {}",
+            "workers get replayed copies only to replace events that the stream has lost; to reprocess events that it \
+             still has: {}",
             command(format!("consumers rewind {name} --since 10m"))
         ),
     }
 }
 
-/// Returns why a consumer stops at a type that may be older than its declaration.
+/// Returns the error for a type that may have been declared earlier than the database says, as after a restore.
 pub(super) fn unsure_type(consumer: &str, declared: &TypeRange) -> Halt {
     let what = format!(
-        "events may be missing: consumer {consumer:?} has got the type {:?} right after a restart of its database, and \
-         the stream has earlier events of that type",
+        "events may be missing: consumer {consumer:?} declared the type {:?} right after a restart of its database, \
+         and the stream has earlier events of that type; a restore may have lost an older declaration",
         declared.pattern
     );
     let hint = hint!(
-        "to say whether the database was restored: {}",
+        "to continue, specify whether the database was restored from a backup: {}",
         command(format!("consumers accept-gap {}", shell_operand(consumer)))
     );
     let gap = Some(format!("{UNSURE_TYPE_GAP}{}", declared.since.unwrap_or_default()));

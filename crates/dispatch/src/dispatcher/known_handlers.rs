@@ -1,4 +1,4 @@
-//! Recognizes the list of handlers in a request, so that it is parsed only once.
+//! A parse cache for the list of handlers in workers' requests, so that each distinct list is parsed only once.
 //!
 //! Each request has the whole state of its worker. With a thousand handlers, their list is nearly all of it, and it is
 //! the same in each request.
@@ -10,18 +10,18 @@ use serde_json::value::RawValue;
 
 use super::rules::Handlers;
 
-/// How many lists are remembered. The workers of one program have the same one.
+/// How many lists are cached. The replicas of one service all send the same list.
 const REMEMBERED: usize = 64;
 const MEMBER: &[u8] = br#""handlers":"#;
 
-/// The last lists, each as JSON and with what that means.
+/// The most recently parsed lists, each as JSON and in parsed form.
 #[derive(Default)]
 pub(super) struct KnownHandlers(VecDeque<(Box<[u8]>, Handlers)>);
 
 impl KnownHandlers {
-    /// If a request has a known list, it returns the request with an empty one in its place, and the handlers.
+    /// If a request contains a cached list, returns the request with an empty list instead, and the cached handlers.
     ///
-    /// It does not parse the request. If the result has handlers, the list was inside another member.
+    /// This is only a text search. If the returned request still has handlers, the match was inside another member.
     pub(super) fn take_out(&self, request: &[u8]) -> Option<(Vec<u8>, Handlers)> {
         let member = request.windows(MEMBER.len()).position(|text| text == MEMBER)?;
         let (before, value) = request.split_at(member + MEMBER.len());
@@ -32,14 +32,14 @@ impl KnownHandlers {
         })
     }
 
-    /// Remembers what the list in a request means.
+    /// Caches the parsed handlers of a request.
     pub(super) fn add(&mut self, request: &[u8], handlers: &Handlers) {
         #[derive(Deserialize)]
-        struct Request<'a> {
+        struct RawHandlers<'a> {
             #[serde(borrow)]
             handlers: &'a RawValue,
         }
-        if let Ok(request) = serde_json::from_slice::<Request<'_>>(request) {
+        if let Ok(request) = serde_json::from_slice::<RawHandlers<'_>>(request) {
             self.0.push_front((request.handlers.get().as_bytes().into(), handlers.clone()));
             self.0.truncate(REMEMBERED);
         }
@@ -50,7 +50,7 @@ impl KnownHandlers {
 mod tests {
     use waljet_engine::protocol::REVISION_WITH_HANDLER_RULES;
 
-    use super::super::post::read_request;
+    use super::super::transport::read_request;
     use super::*;
 
     #[test]

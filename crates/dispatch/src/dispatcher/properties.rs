@@ -1,4 +1,4 @@
-//! What holds for any requests of workers. The fuzz target `requests` calls [`check`], too.
+//! Property checks that must hold for any sequence of worker requests. The fuzz target `requests` also calls [`check`].
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use waljet_engine::rules::{Arrived, EventLocation, Flow, Limits, Opened, Positio
 use waljet_event::matches_pattern;
 
 use super::known_handlers::KnownHandlers;
-use super::post::read_request;
-use super::rules::{Assignment, Beginning, Dispatch, Handler, Request, WorkerAddress};
+use super::rules::{Assignment, Dispatch, HandlerSpec, InitialState, WorkerAddress, WorkerRequest};
+use super::transport::read_request;
 
-/// The stream has this many events. Each one's message is its sequence, and the aggregates take turns.
+/// The number of events in the stream. Each event's message is its sequence, and the aggregates alternate.
 const EVENTS: u64 = 12;
 const AGGREGATES: u64 = 3;
 
-/// Gives requests to a dispatcher, one for each line. Returns the position up to which all events are done.
+/// Feeds requests to a dispatcher, one per line. Returns the position up to which all events are done.
 ///
-/// The first byte of a line says which of four workers sends the rest of it. From `4` to `7`, that worker commits its
-/// tasks before. An empty line lets a second pass. The ids of the tasks are `t-1`, `t-2`, and so on.
+/// The first byte of a line selects which of four workers sends the rest of it. With `4` to `7`, that worker first
+/// commits its tasks. An empty line advances the time by a second. The ids of the tasks are `t-1`, `t-2`, and so on.
 #[cfg_attr(not(feature = "fuzzing"), allow(unreachable_pub, reason = "only the fuzz target needs it from outside"))]
 pub fn check(lines: &[u8]) -> u64 {
-    let mut flow = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
+    let mut lanes = Flow::new(Opened::default(), Limits::new(usize::MAX, Retries::default()));
     let subscription = Subscription::of_types(["*"]).into();
     let declaration = Declaration { subscription, attempts: 3, ..Declaration::default() };
-    let beginning = Beginning {
+    let initial_state = InitialState {
         declaration,
         handover: None,
         jobs: Vec::new(),
@@ -34,8 +34,8 @@ pub fn check(lines: &[u8]) -> u64 {
         max_moved_events: usize::MAX,
         now: Time::ZERO,
     };
-    let mut rules = Dispatch::new(&mut flow, beginning);
-    (1..=EVENTS).for_each(|sequence| _ = rules.read(&mut flow, arrived(sequence), 0));
+    let mut rules = Dispatch::new(&mut lanes, initial_state);
+    (1..=EVENTS).for_each(|sequence| _ = rules.read(&mut lanes, arrived(sequence), 0));
     let mut now = Time::ZERO;
     let mut handlers = HashMap::new();
     let mut known_handlers = KnownHandlers::default();
@@ -59,24 +59,24 @@ pub fn check(lines: &[u8]) -> u64 {
                 address.clone(),
                 if request.concurrency > 0 { request.options.handlers.to_vec() } else { Vec::new() },
             );
-            rules.hear(&mut flow, &address, request, now);
+            rules.handle_request(&mut lanes, &address, request, now);
         } else {
             now += Duration::from_secs(1);
-            rules.beat(&mut flow, now);
+            rules.tick(&mut lanes, now);
         }
-        if let Some(asked) = rules.begin_check(&flow) {
-            rules.finish_check(&mut flow, &asked.into_iter().filter(|event| committed.contains(event)).collect(), now);
+        if let Some(asked) = rules.begin_check(&lanes) {
+            rules.finish_check(&mut lanes, &asked.into_iter().filter(|event| committed.contains(event)).collect(), now);
         }
         let is_committed = |sequence| committed.contains(&EventLocation::Stream(Position::new(sequence, 0)));
-        assert!((1..=flow.done_to().sequence).all(is_committed), "an answer alone has finished an event");
-        for task in rules.assign(&mut flow, now, usize::MAX) {
+        assert!((1..=lanes.done_to().sequence).all(is_committed), "a response alone has finished an event");
+        for task in rules.assign(&mut lanes, now, usize::MAX) {
             check_task(&task, &handlers[&task.address], is_committed);
             sent.push(task);
         }
-        rules.check_nothing_can_start(&mut flow);
-        rules.check_invariants(&flow);
+        rules.check_nothing_can_start(&mut lanes);
+        rules.check_invariants(&lanes);
     }
-    flow.done_to().sequence
+    lanes.done_to().sequence
 }
 
 fn arrived(sequence: u64) -> Arrived<u64> {
@@ -94,20 +94,20 @@ fn arrived(sequence: u64) -> Arrived<u64> {
 }
 
 /// Checks the limits that `docs/reference/worker-protocol.md` states.
-fn check_limits(request: &Request) {
+fn check_limits(request: &WorkerRequest) {
     assert!(request.concurrency <= 1000);
     assert!((6000..=3_600_000).contains(&request.options.max_silence.as_millis()));
-    for Handler { timeout, batch, .. } in request.options.handlers.iter() {
+    for HandlerSpec { timeout, batch, .. } in request.options.handlers.iter() {
         assert!(!timeout.is_zero() && *timeout <= Duration::from_secs(24 * 3600) && (1..=1000).contains(batch));
     }
 }
 
 /// Checks that a task is what its worker has asked for, and that none of its events overtakes another one.
-fn check_task(task: &Assignment<u64>, handlers: &[Handler], is_committed: impl Fn(u64) -> bool) {
-    let Handler { timeout, batch, .. } = handlers[task.handler];
+fn check_task(task: &Assignment<u64>, handlers: &[HandlerSpec], is_committed: impl Fn(u64) -> bool) {
+    let HandlerSpec { timeout, batch, .. } = handlers[task.handler];
     assert!(task.timeout == timeout && (1..=batch).contains(&task.events.len()), "{task:?}");
     for (index, work) in task.events.iter().enumerate() {
-        let takes_it = |handler: &Handler| handler.types.iter().any(|pattern| matches_pattern(pattern, &work.kind));
+        let takes_it = |handler: &HandlerSpec| handler.types.iter().any(|pattern| matches_pattern(pattern, &work.kind));
         assert_eq!(handlers.iter().position(takes_it), Some(task.handler), "{task:?}");
         let before = work.message.saturating_sub(AGGREGATES);
         let is_in_task = task.events[..index].iter().any(|earlier| *earlier.message == before);
@@ -118,7 +118,7 @@ fn check_task(task: &Assignment<u64>, handlers: &[Handler], is_committed: impl F
 #[test]
 fn the_answer_done_finishes_events_only_if_their_worker_has_committed() {
     let asks = r#""concurrency": 1, "handlers": [{"types": ["*"], "batch": 100}]"#;
-    let answers = r#""answers": [{"task": "t-1", "outcome": "done"}]"#;
-    let done_to = |choice: u8| check(format!("0{{{asks}}}\n{choice}{{{asks}, {answers}}}").as_bytes());
+    let responses = r#""answers": [{"task": "t-1", "outcome": "done"}]"#;
+    let done_to = |choice: u8| check(format!("0{{{asks}}}\n{choice}{{{asks}, {responses}}}").as_bytes());
     assert_eq!((done_to(0), done_to(4)), (0, EVENTS));
 }

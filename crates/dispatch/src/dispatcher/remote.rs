@@ -1,4 +1,5 @@
-//! Connects the rules for workers with messages, the clock and the database.
+//! The engine's executor for remote workers: the I/O layer that connects the dispatch rules with NATS, the clock and
+//! the database.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,61 +20,62 @@ use waljet_fault::{Repeats, hint};
 use waljet_stream::{Broker, Event};
 
 use super::earlier_events::EarlierEvents;
-use super::post::{Mail, Names, Post};
+use super::lookahead_scan::LookaheadScan;
 use super::results::ResultLog;
-use super::rules::{Answer, Answered, Assignment, Beat, CAUSES_OF_SILENCE, Dispatch, RunningJobs, Stop};
-use super::scout::Scout;
+use super::rules::{Assignment, CAUSES_OF_SILENCE, Dispatch, RunningJobs, Stop, TaskResponse, Tick, WorkerResponse};
+use super::transport::{InboundMessage, RequestNames, WorkerTransport};
 use super::{DeclaredConsumer, Role};
 
-/// The time between two beats.
-pub(super) const BEAT: Duration = Duration::from_secs(1);
-/// So many messages are taken at once, so that their answers share a query.
-const MAIL_AT_ONCE: usize = 256;
-/// A new series of tickets begins when so many rows were kept. Each can hold 8 kB of an index, for two series.
-const ROWS_OF_A_SERIES: usize = 32;
-/// After so many echoes that have not come back, the owner reports that it does not reach NATS.
-const LOST_ECHOES: u32 = 10;
+/// The interval between two ticks of the logical clock. Each tick is an echo that has come back through NATS.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of messages processed in one go, so that their responses share one commit check.
+const MAX_MESSAGES_PER_POLL: usize = 256;
+/// A new series of tickets begins when this many rows were kept. Each can pin 8 kB of an index, for two series.
+const ROWS_PER_SERIES: usize = 32;
+/// After this many lost echoes, the owner reports that it cannot reach NATS.
+const MAX_LOST_ECHOES: u32 = 10;
 
-/// The workers of a consumer, in any processes.
+/// Executes a consumer's events on its workers, which can run in any process.
 pub(super) struct RemoteWorkers {
     rules: Dispatch<Event>,
-    post: Post,
+    transport: WorkerTransport,
     ownership: Arc<Ownership>,
     broker: Broker,
-    scout: Scout,
+    lookahead_scan: LookaheadScan,
     earlier: Box<EarlierEvents>,
     role: watch::Sender<Role>,
     results: ResultLog,
     refusals: Repeats,
     ticks: Interval,
-    last_beat: Instant,
-    /// The echoes that were sent since then. A time would also pass while this process is frozen.
+    last_tick: Instant,
+    /// The echoes sent since the last tick. A count is used because a timer would also run while this process is
+    /// frozen.
     open_echoes: u32,
-    /// The declaration as it was last read, and the beats since then.
+    /// The declaration as it was last read, and its age in ticks.
     declaration: Option<Declaration>,
-    declaration_age: Beat,
-    /// Says whether it may have changed since then.
+    declaration_age: Tick,
+    /// Signals that the declaration may have changed since it was read.
     changes: watch::Receiver<()>,
-    /// Changes if it certainly has, as by an operator's command.
+    /// Signals that the declaration has certainly changed, for example through an operator's command.
     consumer: watch::Receiver<DeclaredConsumer>,
     is_outdated: bool,
-    /// What the database has, and what it is to have.
+    /// The last report, and the status that still has to be written to the database.
     reported: Option<(usize, Vec<String>, Report)>,
     to_report: Option<OwnerStatus>,
     is_sweep_due: bool,
-    /// The watched tasks that wait for the next handover, and those that wait for the one that is being written.
+    /// The watched tasks that wait for the next handover write, and those that wait for the write in progress.
     unwritten: Vec<Assignment<Event>>,
     being_written: Vec<Assignment<Event>>,
-    /// Whether its last job was a handover.
+    /// Whether the last database job was a handover write.
     has_handed_over: bool,
-    /// Whose turn it is among the other kinds of jobs.
+    /// The next kind of the other database jobs, which run round-robin.
     next_kind: usize,
     stop_reason: watch::Receiver<Stop>,
 }
 
 impl RemoteWorkers {
     pub(super) fn new(
-        post: Post,
+        transport: WorkerTransport,
         rules: Dispatch<Event>,
         ownership: Arc<Ownership>,
         (service, created): (&Service, i64),
@@ -88,20 +90,20 @@ impl RemoteWorkers {
         let broker = service.broker.clone();
         let mut earlier = Box::new(EarlierEvents::new(service, created));
         earlier.follow(rules.subscription(), Vec::new());
-        let scout = Scout::new(broker.clone(), created);
-        let last_beat = ownership.since - BEAT;
+        let lookahead_scan = LookaheadScan::new(broker.clone(), created);
+        let last_tick = ownership.since - TICK_INTERVAL;
         Self {
             rules,
-            post,
+            transport,
             ownership,
             broker,
-            scout,
+            lookahead_scan,
             earlier,
             role,
             results,
             refusals: Repeats::default(),
-            ticks: ticks(BEAT),
-            last_beat,
+            ticks: ticks(TICK_INTERVAL),
+            last_tick,
             open_echoes: 0,
             declaration: None,
             declaration_age: 0,
@@ -119,124 +121,144 @@ impl RemoteWorkers {
         }
     }
 
-    /// Ends an owner that is drained. Returns its last handover, and what it needs to report about its long jobs.
-    pub(super) fn leave(self) -> (Job, (RunningJobs, Post)) {
-        let (handover, jobs) = self.rules.leave(self.ownership.since.elapsed());
-        (Job::HandOver(self.post.issuer.owned, handover), (jobs, self.post))
+    /// Ends the ownership after draining. Returns the last handover, and what is needed to keep reporting on long jobs.
+    pub(super) fn release(self) -> (Job, (RunningJobs, WorkerTransport)) {
+        let (handover, jobs) = self.rules.release(self.ownership.since.elapsed());
+        (Job::HandOver(self.transport.issuer.owned, handover), (jobs, self.transport))
     }
 
-    fn take(&mut self, flow: &mut Flow<Event>, mail: Mail) {
+    fn handle_message(&mut self, lanes: &mut Flow<Event>, inbound: InboundMessage) {
         let now = self.ownership.since.elapsed();
-        match mail {
-            Mail::Request { address, names: Names { worker, tasks }, mut request, has_former_subject } => {
+        match inbound {
+            InboundMessage::Request {
+                address,
+                names: RequestNames { worker, tasks },
+                mut request,
+                has_former_subject,
+            } => {
                 if has_former_subject {
-                    // It may work for a copy of the database. So it gets no tasks, but its running calls count.
+                    // The worker may belong to a copy of the database. So it gets no tasks, but its running calls
+                    // count.
                     request.concurrency = 0;
                 }
                 request
                     .working
                     .iter()
                     .filter_map(|task| task.number)
-                    .for_each(|task| self.post.size_limit.confirmed(task));
-                for Answered { task, answer, .. } in &request.answers {
-                    self.post.size_limit.confirmed(*task);
-                    self.results.answered(*task, answer);
-                    if let Answer::Failed(_, reason) = answer {
+                    .for_each(|task| self.transport.size_limit.confirmed(task));
+                for WorkerResponse { task, response, .. } in &request.responses {
+                    self.transport.size_limit.confirmed(*task);
+                    self.results.log_response(*task, response);
+                    if let TaskResponse::Failed(_, reason) = response {
                         tracing::debug!(worker, reason, "a task has failed");
                     }
                 }
-                // A worker declares again if it hears nothing, though it may only be busy.
-                let needs_reply = self.rules.is_first_in_beat(&address);
-                let declare = needs_reply && (has_former_subject || !self.rules.knows(&request.options.handlers));
-                // The tickets of another database's owner, or of this one's successor, are valid.
+                // A worker that gets no reply declares its consumer again, so reply once per tick even without tasks.
+                let needs_reply = self.rules.is_first_in_tick(&address);
+                let declare =
+                    needs_reply && (has_former_subject || !self.rules.has_declared(&request.options.handlers));
+                // Revoke only as the current owner: the tickets of another database's owner, or of a successor, are
+                // valid.
                 if needs_reply && !has_former_subject && self.ownership.holds() {
                     let revoked = request.working.iter().zip(tasks).filter(|(task, _)| self.rules.is_revoked(task));
-                    self.post.revoke(&address, revoked.map(|(_, id)| id).collect());
+                    self.transport.revoke(&address, revoked.map(|(_, id)| id).collect());
                 }
-                // Commands rely on the report when they refuse to remove what a worker needs.
-                if self.rules.hear(flow, &address, request, now) {
-                    self.report(flow);
+                // Report at once: commands rely on the report to reject the removal of something that a worker needs.
+                if self.rules.handle_request(lanes, &address, request, now) {
+                    self.publish_status(lanes);
                 }
                 if needs_reply {
-                    self.post.reply(&address, declare, None);
+                    self.transport.reply(&address, declare, None);
                 }
             }
-            Mail::Refused(address, error) => {
+            InboundMessage::Refused(address, error) => {
                 if self.refusals.should_log(SETTINGS, Instant::now().into_std()) {
-                    tracing::warn!(error, "refused the request of a worker");
+                    tracing::warn!(error, "rejected an invalid request from a worker");
                 }
-                self.post.reply(&address, false, Some(error));
+                self.transport.reply(&address, false, Some(error));
             }
-            Mail::Undelivered(task) => {
-                self.post.size_limit.undelivered(task);
+            InboundMessage::Undelivered(task) => {
+                self.transport.size_limit.undelivered(task);
                 self.rules.undelivered(task);
             }
-            // After an outage, the echoes of all its seconds arrive together.
-            Mail::Echo if self.last_beat.elapsed() < BEAT / 2 => {}
-            Mail::Echo => self.beat(flow),
+            // After a NATS outage, all buffered echoes arrive together. They count as one tick.
+            InboundMessage::Echo if self.last_tick.elapsed() < TICK_INTERVAL / 2 => {}
+            InboundMessage::Echo => self.tick(lanes),
         }
     }
 
-    /// Asks NATS for the next beat. Without beats, nothing else would tell operators why the events wait.
-    fn tick(&mut self, flow: &Flow<Event>) {
-        self.post.echo();
+    /// Sends the echo for the next tick. If echoes stop coming back, reports that, since no tick would update the
+    /// status.
+    fn send_echo(&mut self, lanes: &Flow<Event>) {
+        self.transport.echo();
         self.open_echoes += 1;
-        if self.open_echoes > LOST_ECHOES {
-            self.report(flow);
+        if self.open_echoes > MAX_LOST_ECHOES {
+            self.publish_status(lanes);
         }
     }
 
-    fn beat(&mut self, flow: &mut Flow<Event>) {
+    fn tick(&mut self, lanes: &mut Flow<Event>) {
         self.open_echoes = 0;
-        if std::mem::replace(&mut self.last_beat, Instant::now()).elapsed() > BEAT * 3 / 2 {
-            self.rules.outage_is_over();
+        if std::mem::replace(&mut self.last_tick, Instant::now()).elapsed() > TICK_INTERVAL * 3 / 2 {
+            self.rules.note_nats_recovered();
         }
-        let workers = self.rules.beat(flow, self.ownership.since.elapsed());
+        let workers = self.rules.tick(lanes, self.ownership.since.elapsed());
         if workers > 0 {
-            tracing::warn!(workers, hint = CAUSES_OF_SILENCE, "workers have become silent; their events go to others");
+            tracing::warn!(
+                workers,
+                hint = CAUSES_OF_SILENCE,
+                "workers have stopped sending heartbeats; their events are reassigned to other workers"
+            );
         }
-        if let Some(bytes) = self.post.size_limit.beat() {
-            let hint = "if no worker has died, a server between dispatcher and workers has a lower max_payload";
-            tracing::warn!(bytes, hint, "a message with tasks has not arrived; the next ones are smaller");
+        if let Some(bytes) = self.transport.size_limit.tick() {
+            let hint = "unless a worker has crashed, a NATS server between the dispatcher and the workers has a lower \
+                max_payload; raise it there";
+            tracing::warn!(
+                bytes,
+                hint,
+                "a message with tasks has not arrived at its worker; sending smaller messages from now on"
+            );
         }
         self.declaration_age += 1;
         self.is_sweep_due = true;
-        self.report(flow);
+        self.publish_status(lanes);
     }
 
-    fn report(&mut self, flow: &Flow<Event>) {
-        let mut status = OwnerStatus { attempts: flow.attempts(), ..self.rules.status() };
+    fn publish_status(&mut self, lanes: &Flow<Event>) {
+        let mut status = OwnerStatus { attempts: lanes.attempts(), ..self.rules.status() };
         status.report.is_search_stalled = self.earlier.is_stalled();
-        status.report.obstacle = self.obstacle();
+        status.report.obstacle = self.block_reason();
         let report = Some((status.workers, status.unserved_types.clone(), status.report.clone()));
         // The date differs a little from one call to the next, so it is not compared.
         for handler in &mut status.report.handlers {
             handler.paused_until = handler.pause_end.map(|end| self.ownership.date_of(end).0);
         }
         if self.reported != report {
-            log_outages(self.reported.as_ref().map(|(.., before)| before), &status.report);
+            log_breaker_changes(self.reported.as_ref().map(|(.., before)| before), &status.report);
             self.reported = report;
             self.to_report = Some(status.clone());
         }
         if self.ownership.holds() {
-            self.role.send_replace(self.obstacle().map_or(Role::Owner(status), Role::Blocked));
+            self.role.send_replace(self.block_reason().map_or(Role::Owner(status), Role::Blocked));
         }
     }
 
-    fn send(&mut self, assignments: &[Assignment<Event>]) {
+    fn send_tasks(&mut self, assignments: &[Assignment<Event>]) {
         self.results.sent(assignments);
-        for (task, size) in self.post.send(assignments) {
-            let limit = self.post.max_payload();
-            let reason = format!("with its ticket it has {size} bytes, but the NATS server's max_payload is {limit}");
-            self.rules.end(task, Answer::Failed(Failure::Rejected, reason));
+        for (task, size) in self.transport.send(assignments) {
+            let limit = self.transport.max_payload();
+            let reason = format!(
+                "the message for the worker would have {size} bytes, but the NATS server's max_payload is {limit}"
+            );
+            self.rules.end(task, TaskResponse::Failed(Failure::Rejected, reason));
         }
     }
 
-    /// Ends some of the tasks that wait for a handover, as if their workers had returned them.
-    fn withdraw(&mut self, is_meant: impl Fn(&Assignment<Event>) -> bool) {
+    /// Ends the selected tasks among those that wait for a handover write, as if their workers had returned them.
+    fn withdraw_unsent(&mut self, is_selected: impl Fn(&Assignment<Event>) -> bool) {
         for waiting in [&mut self.being_written, &mut self.unwritten] {
-            for assignment in waiting.extract_if(.., |assignment| is_meant(assignment)) {
-                self.rules.end(assignment.task, Answer::Returned);
+            for assignment in waiting.extract_if(.., |assignment| is_selected(assignment)) {
+                self.rules.end(assignment.task, TaskResponse::Returned);
             }
         }
     }
@@ -245,42 +267,44 @@ impl RemoteWorkers {
         let handover = self.rules.take_handover(self.ownership.since.elapsed())?;
         self.being_written.append(&mut self.unwritten);
         self.has_handed_over = true;
-        Some(Job::HandOver(self.post.issuer.owned, handover))
+        Some(Job::HandOver(self.transport.issuer.owned, handover))
     }
 
-    fn other_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        // Before the check, so that a job is revoked when its failure is stored. A successor would count it again.
+    fn other_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+        // Sync before the commit check, so that a job is revoked before its failure is stored. Otherwise the next owner
+        // would count the failure again.
         if let Some(changes) = self.rules.begin_job_sync() {
-            return Some(Job::SyncJobs(self.post.issuer.owned, changes));
+            return Some(Job::SyncJobs(self.transport.issuer.owned, changes));
         }
-        // By turns: with a slow database, the jobs of each beat would keep the later ones waiting for ever.
+        // Round-robin: with a slow database, the jobs that are due at each tick would otherwise starve the later kinds.
         let kinds = [Self::report_job, Self::sweep_job, Self::series_job, Self::declaration_job, Self::check_job];
-        let mut turns = kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_kind)).take(kinds.len());
-        turns.find_map(|(index, job)| job(self, flow).inspect(|_| self.next_kind = index + 1))
+        let mut round_robin =
+            kinds.iter().enumerate().cycle().skip(std::mem::take(&mut self.next_kind)).take(kinds.len());
+        round_robin.find_map(|(index, job)| job(self, lanes).inspect(|_| self.next_kind = index + 1))
     }
 
     fn report_job(&mut self, _: &Flow<Event>) -> Option<Job> {
-        self.to_report.take().map(|status| Job::Report { owned: self.post.issuer.owned, status, gap: None })
+        self.to_report.take().map(|status| Job::Report { owned: self.transport.issuer.owned, status, gap: None })
     }
 
-    fn sweep_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(flow)).flatten()?;
-        Some(Job::EndOthers { issuer: self.post.issuer, open, last: self.rules.last_task() })
+    fn sweep_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+        let open = std::mem::take(&mut self.is_sweep_due).then(|| self.rules.open_tasks(lanes)).flatten()?;
+        Some(Job::EndOthers { issuer: self.transport.issuer, open, last: self.rules.last_task() })
     }
 
     fn series_job(&mut self, _: &Flow<Event>) -> Option<Job> {
-        self.rules.series_to_end(ROWS_OF_A_SERIES).map(|former| Job::NextSeries(self.post.issuer, former))
+        self.rules.series_to_end(ROWS_PER_SERIES).map(|former| Job::NextSeries(self.transport.issuer, former))
     }
 
-    fn declaration_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        let issuer = self.post.issuer;
-        if let Some(change) = self.earlier.next_change(self.rules.next_coverage_change(flow)) {
+    fn declaration_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+        let issuer = self.transport.issuer;
+        if let Some(change) = self.earlier.next_change(self.rules.next_coverage_change(lanes)) {
             return Some(Job::ChangeCoverage(issuer.owned, change));
         }
         let may_have_changed = self.changes.has_changed().unwrap_or(true);
         let is_outdated = std::mem::take(&mut self.is_outdated);
-        let age = if is_outdated { Beat::MAX } else { self.declaration_age };
-        if self.rules.needs_declaration(flow, age, may_have_changed || is_outdated) {
+        let age = if is_outdated { Tick::MAX } else { self.declaration_age };
+        if self.rules.needs_declaration(lanes, age, may_have_changed || is_outdated) {
             self.changes.mark_unchanged();
             self.declaration_age = 0;
             return Some(Job::Declaration(issuer.owned));
@@ -288,64 +312,69 @@ impl RemoteWorkers {
         None
     }
 
-    fn check_job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        self.rules.begin_check(flow).map(|events| Job::Check(self.post.issuer.owned, events))
+    fn check_job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+        self.rules.begin_check(lanes).map(|events| Job::Check(self.transport.issuer.owned, events))
     }
 
     /// Returns why events do not get from the stream to the workers.
-    fn obstacle(&self) -> Option<String> {
-        let too_large = self.post.size_limit.too_large().map(|bytes| {
-            format!("a task of {bytes} bytes does not reach the workers; raise max_payload on the servers in between")
+    fn block_reason(&self) -> Option<String> {
+        let too_large = self.transport.size_limit.too_large().map(|bytes| {
+            format!(
+                "a task of {bytes} bytes does not reach the workers; raise max_payload on the NATS servers between \
+                the dispatcher and the workers"
+            )
         });
-        let silence = (self.open_echoes > LOST_ECHOES).then(|| "NATS does not answer".to_owned());
+        let silence = (self.open_echoes > MAX_LOST_ECHOES).then(|| "NATS does not respond".to_owned());
         silence.or_else(|| self.broker.obstacle().map(|why| why.to_string())).or(too_large)
     }
 }
 
 impl Outlet for &mut RemoteWorkers {
-    async fn wait(&mut self, flow: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
-        if self.rules.is_worn_out() {
+    async fn wait(&mut self, lanes: &mut Flow<Event>, may_start: bool) -> Result<(), End> {
+        if self.rules.is_out_of_task_numbers() {
             return Err(End::TakenOver);
         }
         if let Some(declared) = self.rules.unsure_type() {
             return Err(End::UnsureType(Box::new(declared.clone())));
         }
-        let resumption = self.rules.next_assignment(flow).filter(|_| may_start);
-        self.scout.run_after(self.rules.scout_after(flow), flow.done_to());
+        let resumption = self.rules.next_assignment(lanes).filter(|_| may_start);
+        self.lookahead_scan.run_after(self.rules.lookahead_start(lanes), lanes.done_to());
         self.earlier.run(self.rules.backfills());
         tokio::select! {
-            mail = self.post.next() => {
-                self.take(flow, mail.ok_or(End::TakenOver)?);
-                for _ in 1..MAIL_AT_ONCE {
-                    let Some(Some(mail)) = self.post.next().now_or_never() else { break };
-                    self.take(flow, mail);
+            inbound = self.transport.next() => {
+                self.handle_message(lanes, inbound.ok_or(End::TakenOver)?);
+                for _ in 1..MAX_MESSAGES_PER_POLL {
+                    let Some(Some(inbound)) = self.transport.next().now_or_never() else { break };
+                    self.handle_message(lanes, inbound);
                 }
             }
-            sightings = self.scout.next() => sightings.for_each(|sighting| self.rules.sight(flow, sighting)),
+            entries = self.lookahead_scan.next() => {
+                entries.for_each(|entry| self.rules.add_lookahead_entry(lanes, entry));
+            }
             Ok(()) = self.consumer.changed() => self.is_outdated = true,
             batch = self.earlier.next() => batch.into_iter().for_each(|batch| self.rules.backfills().offer(batch)),
-            _ = self.ticks.tick() => self.tick(flow),
+            _ = self.ticks.tick() => self.send_echo(lanes),
             () = sleep_until(self.ownership.since + resumption.unwrap_or_default()), if resumption.is_some() => {}
         }
         Ok(())
     }
 
-    fn start(&mut self, flow: &mut Flow<Event>, may_start: bool) {
+    fn start(&mut self, lanes: &mut Flow<Event>, may_start: bool) {
         for address in self.rules.take_recalls() {
-            self.post.recall(&address);
-            self.withdraw(|assignment| assignment.address == address);
+            self.transport.recall(&address);
+            self.withdraw_unsent(|assignment| assignment.address == address);
         }
         if !may_start {
             return self.rules.stop_assigning();
         }
-        let batch_bytes = self.post.size_limit.for_packing(self.post.max_payload());
-        let mut assignments = self.rules.assign(flow, self.ownership.since.elapsed(), batch_bytes);
+        let batch_bytes = self.transport.size_limit.for_packing(self.transport.max_payload());
+        let mut assignments = self.rules.assign(lanes, self.ownership.since.elapsed(), batch_bytes);
         self.unwritten.extend(assignments.extract_if(.., |assignment| assignment.is_watched));
-        self.send(&assignments);
+        self.send_tasks(&assignments);
     }
 
     fn stop(&mut self) {
-        self.withdraw(|_| true);
+        self.withdraw_unsent(|_| true);
         self.rules.stop(*self.stop_reason.borrow(), self.ownership.since.elapsed());
     }
 
@@ -354,57 +383,61 @@ impl Outlet for &mut RemoteWorkers {
     }
 
     fn may_stop_with_relay(&self) -> bool {
-        // After the loss of its lease, a process must not wait: the journal then grows with the events of another store.
+        // After losing its lease, a process must not wait: the journal then grows with the events of another store.
         *self.stop_reason.borrow() != Stop::Alone
     }
 
-    fn wants_message(&self, flow: &Flow<Event>) -> bool {
-        self.rules.wants_message(flow)
+    fn wants_message(&self, lanes: &Flow<Event>) -> bool {
+        self.rules.wants_message(lanes)
     }
 
-    fn read(&mut self, flow: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
+    fn read(&mut self, lanes: &mut Flow<Event>, arrived: Arrived<Event>) -> Read {
         let committed = CommitTime::of(&arrived.message, arrived.position.stored_at);
-        self.rules.read(flow, arrived.with_original_id(), committed)
+        self.rules.read(lanes, arrived.with_original_id(), committed)
     }
 
-    fn job(&mut self, flow: &Flow<Event>) -> Option<Job> {
-        // By turns, since the handover changes all the time while tasks are watched.
+    fn job(&mut self, lanes: &Flow<Event>) -> Option<Job> {
+        // Alternate with the other jobs, since the handover changes constantly while tasks are watched.
         if std::mem::take(&mut self.has_handed_over) {
-            self.other_job(flow).or_else(|| self.handover_job())
+            self.other_job(lanes).or_else(|| self.handover_job())
         } else {
-            self.handover_job().or_else(|| self.other_job(flow))
+            self.handover_job().or_else(|| self.other_job(lanes))
         }
     }
 
-    fn answered(&mut self, flow: &mut Flow<Event>, reply: Reply) {
+    fn answered(&mut self, lanes: &mut Flow<Event>, reply: Reply) {
         match reply {
             Reply::Declaration(declaration) => {
                 let has_changed = self.declaration.as_ref() != Some(&declaration);
                 if has_changed {
                     self.declaration = Some(declaration.clone());
                 }
-                let late_types = self.rules.declared(flow, declaration);
+                let late_types = self.rules.apply_declaration(lanes, declaration);
                 self.earlier.follow(self.rules.subscription(), late_types);
                 // The commands `pause` and `resume` wait for this.
                 if has_changed {
-                    self.report(flow);
+                    self.publish_status(lanes);
                 }
             }
-            Reply::Committed(events) => self.rules.finish_check(flow, &events, self.ownership.since.elapsed()),
+            Reply::Committed(events) => self.rules.finish_check(lanes, &events, self.ownership.since.elapsed()),
             Reply::NextSeries { issuer, has_deleted } => {
-                self.post.issuer = issuer;
+                self.transport.issuer = issuer;
                 self.rules.begin_series(has_deleted);
             }
             Reply::Jobs(table) => {
                 if table.is_none() {
                     let init = command("init --consumer --dispatcher ROLE");
-                    let hint = hint!("as the owner of schema waljet: {}", init);
+                    let hint = hint!(
+                        "to create the table and grant access to it, run this as the owner of schema waljet: {}",
+                        init
+                    );
                     tracing::warn!(
                         hint = %hint.printed(),
-                        "long jobs cannot be handed over without the table waljet.consumer_job"
+                        "running long jobs cannot be handed over to the next dispatcher without the table \
+                         waljet.consumer_job"
                     );
                 }
-                self.rules.finish_job_sync(flow, table);
+                self.rules.finish_job_sync(lanes, table);
             }
             Reply::HandedOver(has_log) => {
                 if let Some(has_log) = has_log {
@@ -412,7 +445,7 @@ impl Outlet for &mut RemoteWorkers {
                 }
                 let mut written = std::mem::take(&mut self.being_written);
                 written.retain(|assignment| self.rules.is_open(assignment.task));
-                self.send(&written);
+                self.send_tasks(&written);
             }
             _ => {}
         }
@@ -423,8 +456,8 @@ impl Outlet for &mut RemoteWorkers {
     }
 }
 
-/// Logs the handlers that have gone down or come back between two reports.
-fn log_outages(before: Option<&Report>, now: &Report) {
+/// Logs the handlers whose circuit breaker has opened or closed between two reports.
+fn log_breaker_changes(before: Option<&Report>, now: &Report) {
     let is_down = |handler: &HandlerReport| handler.hindrance == Some(Hindrance::Down);
     let down_before: Vec<_> = before.iter().flat_map(|report| &report.handlers).filter(|one| is_down(one)).collect();
     for handler in &now.handlers {
@@ -432,7 +465,8 @@ fn log_outages(before: Option<&Report>, now: &Report) {
         let types = handler.types.join(", ");
         if is_down(handler) && !was_down {
             let tenants = (handler.down_tenants > 0).then_some(handler.down_tenants);
-            let hint = "its workers' log has the error; its circuit breaker is open until a call has no error";
+            let hint =
+                "see the workers' log for the error; the handler's circuit breaker is open until a call succeeds";
             tracing::warn!(types, tenants, hint, "a handler is down: it has failed for ten aggregates in a row");
         } else if was_down && !is_down(handler) {
             tracing::info!(types, "a handler that was down works again");

@@ -1,4 +1,4 @@
-//! A debug line for each event that a worker has answered. `waljet dev` prints them.
+//! Logs one debug line with the result of each event that a worker has processed. `waljet dev` prints these lines.
 
 use std::collections::BTreeMap;
 
@@ -6,13 +6,13 @@ use tracing::{Level, debug, enabled};
 use waljet_engine::rules::Failure;
 use waljet_stream::Event;
 
-use super::rules::{Answer, Assignment};
+use super::rules::{Assignment, TaskResponse};
 
 const TARGET: &str = "waljet_results";
-/// Some tasks are never answered, so only the newest ones are kept.
+/// The maximum number of tasks remembered. Some tasks never get a response, so the oldest ones are dropped.
 const KEPT_TASKS: usize = 10_000;
 
-/// The events of the tasks that were sent. It stays empty unless somebody reads the lines.
+/// The events of the tasks that were sent. Stays empty unless the debug lines are enabled.
 pub(super) struct ResultLog {
     consumer: String,
     /// For each event its type and id, and the number of the attempt.
@@ -38,25 +38,29 @@ impl ResultLog {
         }
     }
 
-    pub(super) fn answered(&mut self, task: u64, answer: &Answer) {
-        for line in lines(&self.tasks.remove(&task).unwrap_or_default(), answer) {
+    pub(super) fn log_response(&mut self, task: u64, response: &TaskResponse) {
+        for line in lines(&self.tasks.remove(&task).unwrap_or_default(), response) {
             debug!(target: TARGET, "worker   {}  {line}", self.consumer);
         }
     }
 }
 
-fn lines(events: &[(String, u32)], answer: &Answer) -> Vec<String> {
-    match (events, answer) {
-        ([], _) | (_, Answer::Returned | Answer::Lost | Answer::Silence) => Vec::new(),
-        (_, Answer::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
-        ([(event, _)], Answer::Failed(Failure::Rejected, reason)) => vec![format!("{event}  rejected: {reason}")],
-        (_, Answer::Failed(Failure::RetryLater { after, .. }, _)) => {
+fn lines(events: &[(String, u32)], response: &TaskResponse) -> Vec<String> {
+    match (events, response) {
+        ([], _) | (_, TaskResponse::Returned | TaskResponse::Lost | TaskResponse::Silence) => Vec::new(),
+        (_, TaskResponse::Done) => events.iter().map(|(event, _)| format!("{event}  done")).collect(),
+        ([(event, _)], TaskResponse::Failed(Failure::Rejected, reason)) => vec![format!("{event}  rejected: {reason}")],
+        (_, TaskResponse::Failed(Failure::RetryLater { after, .. }, _)) => {
             events.iter().map(|(event, _)| format!("{event}  comes again in {after:?}")).collect()
         }
-        ([(event, _)], Answer::Failed(Failure::Conflict, reason)) => vec![format!("{event}  comes again: {reason}")],
-        ([(event, attempt)], Answer::Failed(_, reason)) => vec![format!("{event}  attempt {attempt} failed: {reason}")],
-        // Only a try in a transaction of its own shows that an event is to blame.
-        (_, Answer::Failed(_, reason)) => {
+        ([(event, _)], TaskResponse::Failed(Failure::Conflict, reason)) => {
+            vec![format!("{event}  comes again: {reason}")]
+        }
+        ([(event, attempt)], TaskResponse::Failed(_, reason)) => {
+            vec![format!("{event}  attempt {attempt} failed: {reason}")]
+        }
+        // Only a failure in a transaction of its own can be attributed to one event.
+        (_, TaskResponse::Failed(_, reason)) => {
             vec![format!(
                 "{} events in one transaction failed, which counts against none of them: {reason}",
                 events.len()
@@ -72,12 +76,12 @@ mod tests {
     #[test]
     fn the_failure_of_a_batch_blames_none_of_its_events() {
         let events = [("a".to_owned(), 1), ("b".to_owned(), 1)];
-        let rejected = Answer::Failed(Failure::Rejected, "no".into());
+        let rejected = TaskResponse::Failed(Failure::Rejected, "no".into());
         assert_eq!(
             lines(&events, &rejected),
             ["2 events in one transaction failed, which counts against none of them: no"]
         );
         assert_eq!(lines(&events[..1], &rejected), ["a  rejected: no"]);
-        assert_eq!(lines(&events, &Answer::Done), ["a  done", "b  done"]);
+        assert_eq!(lines(&events, &TaskResponse::Done), ["a  done", "b  done"]);
     }
 }

@@ -1,57 +1,62 @@
-//! Which worker gets an event, and what its answer means. These rules have no I/O and read no clock.
+//! The dispatcher's state machine: decides which worker gets an event, and what the worker's response means. These
+//! rules do no I/O and read no clock, so the simulations can run them deterministically.
 //!
 //! ```text
-//! stream ──► Declared ──► Flow ── Scheduler ──► Tasks ──► worker ── answer, or silence ──► database ── Verdict ──► Flow
+//! stream ─► DeclarationState ─► KeyedScheduler ─► Scheduler ─► Tasks ─► worker ─► database check ─► TaskOutcome
 //! ```
 //!
-//! [`Dispatch`] calls its parts in order, and tells each one what another has decided. Every part owns its state:
+//! [`Dispatch`] calls its components in order, and passes the decisions of each one to the others. The parameter
+//! `lanes` is the engine's keyed scheduler, which holds the events in memory in one *lane* (a FIFO queue) per
+//! aggregate. Every component owns its state:
 //!
-//! | part | decides |
+//! | component | decides |
 //! | --- | --- |
-//! | [`Tasks`] | whether an event is done. **This part keeps each event to one effect** |
-//! | [`Declared`] | which events count for the consumer, and on what terms they are tried |
-//! | [`Gates`] | whether a handler may start an event now: all limits, pauses and outages |
-//! | [`Workers`] | which workers are alive, what they handle, and whether they have room |
+//! | [`Tasks`] | whether an event is done. **This component ensures that each event takes effect only once** |
+//! | [`DeclarationState`] | which events the consumer subscribes to, and which retry and fairness options apply |
+//! | [`AdmissionController`] | whether a handler may start an event now: rate limits, concurrency limits, pauses and circuit breakers |
+//! | [`Workers`] | which workers are alive, what they handle, and whether they have free capacity |
 //! | [`Scheduler`] | which of the events that may start goes first, to which worker, and with which others |
-//! | [`Prefetch`] | which events belong in memory |
-//! | [`Blame`] | whether a failure is the fault of the event or of its worker |
-//! | [`Crashes`] | which events were running when a worker died together with the last owner |
-//! | [`RollCall`] | whether the workers of the last owner have said what they still run |
+//! | [`Prefetch`] | which events belong in memory, and when backpressure stops the reading of the stream |
+//! | [`FailureHistory`] | whether a failure is the fault of the event or of its worker |
+//! | [`Crashes`] | which events were running when a worker died together with the previous owner |
+//! | [`RollCall`] | whether the workers of the previous owner have reported which tasks they still run |
 //! | [`RunningJobs`] | whether the [long jobs](long_jobs) of former owners still run |
 //!
-//! Only [`Tasks`] and [`Declared`] get the [`Flow`] to change, because only they may take an event out of it. The other
-//! parts get at most its [`Schedule`](waljet_engine::rules::Schedule), with which they cannot lose or repeat an event.
+//! Only [`Tasks`] and [`DeclarationState`] get mutable access to the [`Flow`], because only they may remove an event
+//! from it. The other components get at most its [`Schedule`](waljet_engine::rules::Schedule), a restricted view with
+//! which they cannot lose or repeat an event.
 //!
 //! # Why an event waits
 //!
-//! This is the whole list, in the order in which an event meets the reasons. The first one that holds is the answer.
+//! This list is complete, and is in the order in which an event meets the conditions. The first one that applies is the
+//! reason.
 //!
 //! | the event waits because | that is decided in |
 //! | --- | --- |
 //! | this process may not be the owner any more, or is stopping | the engine's session, which then starts nothing |
-//! | it has just become the owner, and a worker of the last one has not said yet what it runs | [`RollCall`] |
-//! | it is not read yet: memory is full, all workers are busy, or the database holds the most moved events | [`Flow::is_full`] and [`Prefetch::wants_message`] |
-//! | it is not certain that its type is unwanted, or it follows such an event of its aggregate | the intake of [`Declared`] |
-//! | a backfill looks for the earlier events of its type, or it follows such an event | [`Backfills`] |
+//! | this process has just become the owner, and a worker of the previous owner has not yet reported its tasks | [`RollCall`] |
+//! | backpressure keeps it unread: memory is full, all workers are busy, or the database holds `max_moved_events` | [`Flow::is_full`] and [`Prefetch::wants_message`] |
+//! | it is not yet certain that its type is unwanted, or an earlier event of its aggregate is in that state | the type filter of [`DeclarationState`] |
+//! | a backfill is searching for earlier events of its type, or an earlier event of its aggregate waits for that | [`Backfills`] |
 //! | an earlier event of its aggregate is not done | its lane in the [`Flow`] |
-//! | a handler is back, and the events of its backfill do not have their places again yet | the shelf of [`Declared`] |
-//! | it is a retried dead letter that was passed, and takes turns with its aggregate | [`Flow::is_aggregate_busy`] |
-//! | it belongs to a long job of a former owner | [`RunningJobs::hold_events`] |
+//! | a handler has returned, and the shelved events of its backfill are not yet back in their lanes | the shelf of [`DeclarationState`] |
+//! | it is a retried dead letter that later events have passed, and another event of its aggregate is running | [`Flow::is_aggregate_busy`] |
+//! | it belongs to a long job of a former owner | [`RunningJobs::reserve_events`] |
 //! | it has failed, or its handler has asked for a later try | the engine's retry rules, behind [`Flow::failed`] |
 //! | it is in the database and not loaded yet, or has to be stored before a slow handler gets it | [`Prefetch::review`] |
-//! | no running worker has its type, or an operator has paused it | [`Scheduler::place`] |
-//! | its handler has a limit, a pause, an outage or conflicts | [`gates`], which has a table of these |
+//! | no running worker has its type, or an operator has paused it | [`Scheduler::requeue`] |
+//! | its handler has a limit, a pause, an open circuit breaker or transaction conflicts | [`admission`], which has a table of these |
 //! | a worker still runs an event of its aggregate that a former owner has sent | [`Workers::still_run`] |
-//! | it is another event's turn, or no suitable worker has room | [`Scheduler::start_next`] |
+//! | another event has priority, or no suitable worker has capacity | [`Scheduler::start_next`] |
 //! | its last task has ended, and the database has not said yet whether it is done | [`Tasks::begin_check`] |
 
+mod admission;
 mod assigning;
-mod blame;
 mod clock;
 mod counts;
 mod crashes;
 mod declared;
-mod gates;
+mod failure_history;
 mod handler;
 mod handover;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -76,145 +81,148 @@ use waljet_engine::database::{
 };
 use waljet_engine::rules::{Arrived, EventLocation, Failure, Flow, Read, Time};
 
-use self::blame::Blame;
-pub(crate) use self::blame::CAUSES_OF_SILENCE;
-pub(crate) use self::clock::Beat;
+use self::admission::{AdmissionController, AdmissionPermit};
 use self::clock::Clock;
-use self::counts::Counts;
+pub(crate) use self::clock::Tick;
+use self::counts::OutcomeCounts;
 use self::crashes::Crashes;
 pub(crate) use self::declared::Backfills;
-use self::declared::Declared;
-use self::gates::{Gates, Pass};
-use self::handler::GateId;
+use self::declared::DeclarationState;
+pub(crate) use self::failure_history::CAUSES_OF_SILENCE;
+use self::failure_history::FailureHistory;
+use self::handler::HandlerId;
 #[cfg(test)]
 pub(crate) use self::handler::Label;
-pub(crate) use self::handler::{Handler, Handlers, Quota, RetryPolicy, stable_hash};
+pub(crate) use self::handler::{HandlerSpec, Handlers, Quota, RetryPolicy, stable_hash};
 pub(crate) use self::handover::Handover;
 use self::handover::HandoverWriter;
 use self::long_jobs::JobWriter;
 pub(crate) use self::long_jobs::RunningJobs;
-pub(crate) use self::prefetch::Sighting;
-use self::prefetch::{Prefetch, Progress};
-pub(crate) use self::request::{Answer, Answered, JobOutcome, Listed, Request, TaskId, WorkerAddress, WorkerOptions};
+pub(crate) use self::prefetch::LookaheadEntry;
+use self::prefetch::{Prefetch, ThroughputSample};
+pub(crate) use self::request::{
+    JobOutcome, ListedTask, TaskId, TaskResponse, WorkerAddress, WorkerOptions, WorkerRequest, WorkerResponse,
+};
 use self::roll_call::RollCall;
 use self::scheduler::Scheduler;
 pub(crate) use self::succession::Stop;
 pub(crate) use self::tasks::Assignment;
-use self::tasks::{Circumstances, Tasks, Verdict};
+use self::tasks::{FailureContext, TaskOutcome, Tasks};
 use self::workers::Workers;
 
-/// What a new owner begins with.
+/// The state that a new owner reads from the database before it starts to dispatch.
 #[derive(Debug)]
-pub(crate) struct Beginning {
+pub(crate) struct InitialState {
     pub(crate) declaration: Declaration,
-    /// What the last owner has left, and how old that is.
+    /// The handover that the previous owner saved, and its age.
     pub(crate) handover: Option<(Handover, Duration)>,
     /// The long jobs that former owners have left running.
     pub(crate) jobs: Vec<StoredJob>,
-    /// The random number in the tickets of this owner.
+    /// The random number that identifies this owner in its tickets (fencing tokens).
     pub(crate) owner_lock: i64,
-    /// The most events that are moved into the database, so that others can start.
+    /// The maximum number of events that are moved into the database so that later events can start.
     pub(crate) max_moved_events: usize,
     pub(crate) now: Time,
 }
 
-/// The workers of one owner, and their tasks.
+/// The dispatch state of one consumer while this process owns it: the workers, their tasks, and all limits.
 #[derive(Debug)]
 pub(crate) struct Dispatch<M> {
     clock: Clock,
     tasks: Tasks,
-    declared: Declared<M>,
-    gates: Gates,
+    declared: DeclarationState<M>,
+    admissions: AdmissionController,
     workers: Workers,
     scheduler: Scheduler,
     prefetch: Prefetch,
-    blame: Blame,
+    failure_history: FailureHistory,
     handover: HandoverWriter,
     roll_call: RollCall,
     crashes: Crashes,
     jobs: RunningJobs,
     job_writer: JobWriter,
-    counts: Counts,
+    counts: OutcomeCounts,
     stop: Option<Stop>,
 }
 
 /// The beginning and the end of an ownership.
 impl<M> Dispatch<M> {
-    pub(crate) fn new(flow: &mut Flow<M>, beginning: Beginning) -> Self {
-        let Beginning { declaration, handover, jobs, owner_lock, max_moved_events, now } = beginning;
+    pub(crate) fn new(lanes: &mut Flow<M>, initial_state: InitialState) -> Self {
+        let InitialState { declaration, handover, jobs, owner_lock, max_moved_events, now } = initial_state;
         let (handover, age) = handover.unwrap_or_default();
         let mut rules = Self {
-            clock: Clock { now, beat: 0 },
+            clock: Clock { now, tick: 0 },
             tasks: Tasks::default(),
-            declared: Declared::new(flow, &declaration),
-            gates: Gates::inherit(handover.gates, handover.resumes, age, now),
+            declared: DeclarationState::new(lanes, &declaration),
+            admissions: AdmissionController::inherit(handover.admissions, handover.resumes, age, now),
             workers: Workers::default(),
             scheduler: Scheduler::default(),
             prefetch: Prefetch::new(max_moved_events),
-            blame: Blame::inherit(handover.suspects),
+            failure_history: FailureHistory::inherit(handover.suspects),
             roll_call: RollCall::new(if handover.is_drained { BTreeSet::new() } else { handover.workers.clone() }, now),
             handover: HandoverWriter::new(handover.workers),
             crashes: Crashes::inherit(handover.in_flight, handover.is_active),
             jobs: RunningJobs::inherit(jobs),
             job_writer: JobWriter::new(owner_lock),
-            counts: Counts::default(),
+            counts: OutcomeCounts::default(),
             stop: None,
         };
         rules.count_inherited_calls();
-        rules.gates.named_quotas = handover.named_quotas;
-        rules.gates.named_quotas.keep_declared(rules.declared.patterns());
+        rules.admissions.named_quotas = handover.named_quotas;
+        rules.admissions.named_quotas.keep_declared(rules.declared.patterns());
         if handover.is_by_tenant {
-            rules.declared.inherit_turns_by_tenant();
-            flow.schedule().tell_tenants_apart();
+            rules.declared.inherit_tenant_fairness();
+            lanes.schedule().tell_tenants_apart();
         }
-        rules.follow_operator(flow, declaration.pauses);
+        rules.apply_operator_pauses(lanes, declaration.pauses);
         rules
     }
 
-    /// Returns whether a new owner has to take over, which may be this process.
-    pub(crate) fn is_worn_out(&self) -> bool {
-        self.tasks.is_worn_out()
+    /// Returns whether the task numbers are exhausted. A new ownership has to begin then, possibly in this process.
+    pub(crate) fn is_out_of_task_numbers(&self) -> bool {
+        self.tasks.is_out_of_task_numbers()
     }
 }
 
 /// Events arrive from the stream.
 impl<M> Dispatch<M> {
-    /// Returns whether [`Dispatch::read`] should get another message.
-    pub(crate) fn wants_message(&self, flow: &Flow<M>) -> bool {
-        !self.declared.intake.is_full() && self.prefetch.wants_message(flow, &self.workers)
+    /// Returns whether [`Dispatch::read`] should get another message. `false` applies backpressure to the stream
+    /// reader.
+    pub(crate) fn wants_message(&self, lanes: &Flow<M>) -> bool {
+        !self.declared.type_filter.is_full() && self.prefetch.wants_message(lanes, &self.workers)
     }
 
-    /// Takes a message from the stream, with the time of its event's commit.
-    pub(crate) fn read(&mut self, flow: &mut Flow<M>, arrived: Arrived<M>, committed: impl Into<CommitTime>) -> Read {
-        self.declared.intake.read(flow, arrived, committed.into())
+    /// Accepts a message from the stream, with the commit time of its event.
+    pub(crate) fn read(&mut self, lanes: &mut Flow<M>, arrived: Arrived<M>, committed: impl Into<CommitTime>) -> Read {
+        self.declared.type_filter.read(lanes, arrived, committed.into())
     }
 
-    /// Returns the sequence after which a scout should begin, if one should run.
-    pub(crate) fn scout_after(&self, flow: &Flow<M>) -> Option<u64> {
-        self.prefetch.scout_after(flow, self.clock.beat)
+    /// Returns the sequence after which the lookahead scan should start, or `None` if no scan is needed.
+    pub(crate) fn lookahead_start(&self, lanes: &Flow<M>) -> Option<u64> {
+        self.prefetch.lookahead_start(lanes, self.clock.tick)
     }
 
-    /// Takes what the scout has seen.
-    pub(crate) fn sight(&mut self, flow: &Flow<M>, sighting: Sighting) {
-        self.prefetch.sight(flow, sighting, &self.declared);
+    /// Records an event that the lookahead scan has found.
+    pub(crate) fn add_lookahead_entry(&mut self, lanes: &Flow<M>, lookahead_entry: LookaheadEntry) {
+        self.prefetch.add_lookahead_entry(lanes, lookahead_entry, &self.declared);
     }
 
-    /// Returns whether the declaration has to be read now. If so, answer with [`Dispatch::declared`].
-    pub(crate) fn needs_declaration(&mut self, flow: &Flow<M>, beats_since: Beat, may_have_changed: bool) -> bool {
-        self.declared.begin_reading(flow, beats_since, may_have_changed)
+    /// Returns whether the declaration has to be read now. If so, pass it to [`Dispatch::apply_declaration`].
+    pub(crate) fn needs_declaration(&mut self, lanes: &Flow<M>, ticks_since: Tick, may_have_changed: bool) -> bool {
+        self.declared.begin_refresh(lanes, ticks_since, may_have_changed)
     }
 
-    /// Takes the declaration. Returns the types whose older events are skipped, each only once.
-    pub(crate) fn declared(&mut self, flow: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
-        self.follow_operator(flow, declaration.pauses.clone());
+    /// Applies a freshly read declaration. Returns the types whose older events are skipped, each type only once.
+    pub(crate) fn apply_declaration(&mut self, lanes: &mut Flow<M>, declaration: Declaration) -> Vec<String> {
+        self.apply_operator_pauses(lanes, declaration.pauses.clone());
         if self.declared.patterns().ne(declaration.subscription.patterns()) {
-            self.scheduler.begin_again();
-            if self.gates.named_quotas.keep_declared(declaration.subscription.patterns()) {
-                self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
+            self.scheduler.reset();
+            if self.admissions.named_quotas.keep_declared(declaration.subscription.patterns()) {
+                self.admissions.update_handlers(self.workers.handlers(), self.clock.now);
                 self.handover.mark_all_outdated();
             }
         }
-        self.declared.finish_reading(flow, declaration, self.clock)
+        self.declared.finish_refresh(lanes, declaration, self.clock)
     }
 
     /// Returns the backfills, for which the caller searches the stream.
@@ -222,14 +230,15 @@ impl<M> Dispatch<M> {
         &mut self.declared.backfills
     }
 
-    /// Returns what the database has to do for them. If there is anything, answer with [`Dispatch::declared`].
-    pub(crate) fn next_coverage_change(&mut self, flow: &Flow<M>) -> Option<CoverageChange<M>> {
-        if self.stop.is_some() { None } else { self.declared.next_change(flow, self.clock.beat) }
+    /// Returns the next database change that the backfills need. After making it, call [`Dispatch::apply_declaration`].
+    pub(crate) fn next_coverage_change(&mut self, lanes: &Flow<M>) -> Option<CoverageChange<M>> {
+        if self.stop.is_some() { None } else { self.declared.next_change(lanes, self.clock.tick) }
     }
 
-    /// Returns a type that may or may not count for an event that was read. The consumer has to stop then.
+    /// Returns a declared type for which it is unknown whether it covers an event that was read. The consumer has to
+    /// stop in that case, until an operator decides.
     pub(crate) fn unsure_type(&self) -> Option<&TypeRange> {
-        self.declared.intake.unsure_type()
+        self.declared.type_filter.unsure_type()
     }
 
     /// Returns which events the consumer gets, as the database last reported it.
@@ -237,210 +246,217 @@ impl<M> Dispatch<M> {
         self.declared.subscription()
     }
 
-    fn follow_operator(&mut self, flow: &mut Flow<M>, pauses: OperatorPauses) {
-        if self.gates.paused_types() != pauses.paused_types {
-            self.scheduler.begin_again();
+    fn apply_operator_pauses(&mut self, lanes: &mut Flow<M>, pauses: OperatorPauses) {
+        if self.admissions.paused_types() != pauses.paused_types {
+            self.scheduler.reset();
         }
-        if let Some(resumed) = self.gates.follow_operator(pauses) {
-            self.scheduler.begin_again();
-            flow.schedule().retry_early(resumed);
+        if let Some(resumed) = self.admissions.apply_operator_pauses(pauses) {
+            self.scheduler.reset();
+            lanes.schedule().retry_early(resumed);
             self.handover.mark_all_outdated();
             self.prefetch.request_review();
         }
     }
 }
 
-/// Workers send requests, or become silent.
+/// Workers send requests, or miss their heartbeats.
 impl<M> Dispatch<M> {
     /// Returns whether all types of these handlers are declared.
-    pub(crate) fn knows(&self, handlers: &[Handler]) -> bool {
-        self.declared.knows(handlers)
+    pub(crate) fn has_declared(&self, handlers: &[HandlerSpec]) -> bool {
+        self.declared.has_declared(handlers)
     }
 
-    /// Returns whether this worker has sent no request since the last beat.
-    pub(crate) fn is_first_in_beat(&self, address: &str) -> bool {
-        self.workers.get(address).is_none_or(|worker| worker.last_request() < self.clock.beat)
+    /// Returns whether this worker has sent no request since the last tick.
+    pub(crate) fn is_first_in_tick(&self, address: &str) -> bool {
+        self.workers.get(address).is_none_or(|worker| worker.last_request() < self.clock.tick)
     }
 
-    /// Takes a worker's request. Returns whether the worker is new, is back, or stops.
-    pub(crate) fn hear(&mut self, flow: &mut Flow<M>, address: &WorkerAddress, request: Request, now: Time) -> bool {
+    /// Processes a worker's request. Returns whether the worker is new, has returned, or is stopping.
+    pub(crate) fn handle_request(
+        &mut self,
+        lanes: &mut Flow<M>,
+        address: &WorkerAddress,
+        request: WorkerRequest,
+        now: Time,
+    ) -> bool {
         self.clock.now = now;
-        self.roll_call.hear(address, now);
-        self.declared.meet_worker(&request.options.handlers);
-        let news = self.workers.hear(address, &request, self.clock);
+        self.roll_call.handle_request(address, now);
+        self.declared.note_worker(&request.options.handlers);
+        let news = self.workers.handle_request(address, &request, self.clock);
         if news.was_blocked {
-            // What was sent to it meanwhile lies in its socket, so this request cannot list it.
-            self.tasks.excuse_worker(address, self.clock.beat);
+            // Tasks sent to the blocked worker are still in its socket buffer, so this request cannot list them.
+            self.tasks.reset_worker_timers(address, self.clock.tick);
         }
         if news.adds_a_type {
-            flow.schedule().wake();
+            lanes.schedule().wake();
         }
-        self.follow_workers(flow);
+        self.apply_worker_changes(lanes);
         if news.is_new && request.concurrency > 0 {
-            self.welcome(flow, address, &request.options.handlers);
+            self.on_new_worker(lanes, address, &request.options.handlers);
         }
 
-        if self.jobs.hear(address, &request) {
-            self.follow_jobs(flow);
+        if self.jobs.handle_request(address, &request) {
+            self.update_inherited_jobs(lanes);
         }
-        let mut other_tasks = self.tasks.note_listed(&request.working, self.clock.beat);
-        // A long job takes room at its worker, but its label and its events are counted already.
-        other_tasks.iter_mut().filter(|task| self.jobs.includes(task)).for_each(|task| *task = Listed::default());
+        let mut other_tasks = self.tasks.note_listed(&request.working, self.clock.tick);
+        // A long job uses capacity at its worker, but its label and its events are already counted.
+        other_tasks.iter_mut().filter(|task| self.jobs.includes(task)).for_each(|task| *task = ListedTask::default());
         if self.workers.note_listed(address, request.working.len(), &other_tasks, self.clock) {
             self.count_inherited_calls();
         }
-        for answered in request.answers {
-            if self.tasks.accept_answer(address, &answered) {
-                if answered.answer == Answer::Done {
+        for worker_response in request.responses {
+            if self.tasks.accept_response(address, &worker_response) {
+                if worker_response.response == TaskResponse::Done {
                     self.workers.note_finished(address, self.clock);
                 }
-                self.end(answered.task, answered.answer);
+                self.end(worker_response.task, worker_response.response);
             }
         }
         news.starts_or_stops
     }
 
-    /// Gives up on silent workers and lost tasks, and notices that events are held back.
+    /// Advances the logical clock by one tick: times out silent workers and lost tasks, and detects stalled reading.
     ///
-    /// Returns how many workers have become silent with tasks.
-    pub(crate) fn beat(&mut self, flow: &mut Flow<M>, now: Time) -> usize {
-        self.clock = Clock { now, beat: self.clock.beat + 1 };
-        let given_up = self.workers.given_up_with_tasks(self.clock.beat);
-        for (number, answer) in self.tasks.overdue(&self.workers, self.clock.beat) {
-            let is_excused =
-                answer == Answer::Silence && self.tasks.get(number).is_some_and(|task| self.is_told_to_stop(task));
-            self.end(number, if is_excused { Answer::Lost } else { answer });
+    /// Returns how many workers timed out while they had tasks.
+    pub(crate) fn tick(&mut self, lanes: &mut Flow<M>, now: Time) -> usize {
+        self.clock = Clock { now, tick: self.clock.tick + 1 };
+        let given_up = self.workers.given_up_with_tasks(self.clock.tick);
+        for (number, response) in self.tasks.overdue(&self.workers, self.clock.tick) {
+            let is_excused = response == TaskResponse::Silence
+                && self.tasks.get(number).is_some_and(|task| self.is_told_to_stop(task));
+            self.end(number, if is_excused { TaskResponse::Lost } else { response });
         }
         self.workers.notice_silence(self.clock);
-        self.follow_workers(flow);
+        self.apply_worker_changes(lanes);
 
-        self.declared.review_shelf(flow, &self.workers, self.clock.beat);
-        self.declared.backfills.update_flow(flow, self.clock);
-        self.gates.tidy(flow, now);
+        self.declared.review_shelf(lanes, &self.workers, self.clock.tick);
+        self.declared.backfills.update_lanes(lanes, self.clock);
+        self.admissions.prune(lanes, now);
         self.count_inherited_calls();
-        self.follow_deployments(flow);
-        self.scheduler.begin_again();
+        self.retry_after_deployments(lanes);
+        self.scheduler.reset();
 
-        let progress = Progress {
+        let progress = ThroughputSample {
             succeeded: self.counts.succeeded(),
             unavailable_in_a_row: self.counts.unavailable_in_a_row(),
-            is_held_back_by_gates: self.gates.hold_events_back(now),
+            is_throttled: self.admissions.is_throttling(now),
             is_fair: self.declared.is_fair(),
         };
-        self.prefetch.watch_progress(flow, progress, &self.workers, self.clock);
+        self.prefetch.watch_progress(lanes, progress, &self.workers, self.clock);
         given_up
     }
 
-    /// Messages get through again. Workers need time to connect, too.
-    pub(crate) fn outage_is_over(&mut self) {
-        self.workers.excuse_all(self.clock);
-        self.tasks.excuse_all(self.clock.beat);
-        self.jobs.excuse_all();
+    /// Records that NATS delivers messages again. Restarts the silence timers, because workers need time to reconnect.
+    pub(crate) fn note_nats_recovered(&mut self) {
+        self.workers.reset_silence_timers(self.clock);
+        self.tasks.reset_silence_timers(self.clock.tick);
+        self.jobs.reset_silence_timers();
     }
 
     /// Applies what the running workers ask for, if they have changed.
-    fn follow_workers(&mut self, flow: &mut Flow<M>) {
+    fn apply_worker_changes(&mut self, lanes: &mut Flow<M>) {
         if self.workers.take_change() {
             self.handover.mark_outdated();
         }
         if !self.workers.take_change_of_pools() {
             return;
         }
-        self.gates.follow_handlers(self.workers.handlers(), self.clock.now);
-        self.gates.follow_retries(self.workers.options(), flow.limits.retries.attempts);
+        self.admissions.update_handlers(self.workers.handlers(), self.clock.now);
+        self.admissions.update_retry_options(self.workers.options(), lanes.limits.retries.attempts);
         self.handover.mark_all_outdated();
-        self.declared.follow_workers(&self.workers, self.gates.have_limit_per_tenant());
-        self.declared.review_shelf(flow, &self.workers, self.clock.beat);
+        self.declared.apply_worker_changes(&self.workers, self.admissions.have_limit_per_tenant());
+        self.declared.review_shelf(lanes, &self.workers, self.clock.tick);
         if self.declared.is_by_tenant() {
-            self.tell_tenants_apart(flow);
+            self.tell_tenants_apart(lanes);
         }
-        self.scheduler.begin_again();
+        self.scheduler.reset();
     }
 
-    fn tell_tenants_apart(&mut self, flow: &mut Flow<M>) {
-        if !flow.is_by_tenant() {
-            flow.schedule().tell_tenants_apart();
-            self.prefetch.forget_sightings();
-        }
-    }
-
-    /// A worker has sent its first request. If it has just started, it may have corrected handlers.
-    fn welcome(&mut self, flow: &mut Flow<M>, address: &str, handlers: &[Handler]) {
-        if flow.may_have_failed() && !self.handover.is_former_worker(address) {
-            self.gates.note_deployment(handlers);
-            self.follow_deployments(flow);
+    fn tell_tenants_apart(&mut self, lanes: &mut Flow<M>) {
+        if !lanes.is_by_tenant() {
+            lanes.schedule().tell_tenants_apart();
+            self.prefetch.clear_lookahead();
         }
     }
 
-    /// Makes the failed events of the handlers due that have got a new worker.
-    fn follow_deployments(&mut self, flow: &mut Flow<M>) {
-        if let Some(deployed) = self.gates.take_deployments(self.clock.now) {
-            flow.schedule().retry_early(deployed);
-            self.scheduler.begin_again();
+    /// Handles a worker's first request. A worker that has just been deployed may contain fixed handlers.
+    fn on_new_worker(&mut self, lanes: &mut Flow<M>, address: &str, handlers: &[HandlerSpec]) {
+        if lanes.may_have_failed() && !self.handover.is_former_worker(address) {
+            self.admissions.note_deployment(handlers);
+            self.retry_after_deployments(lanes);
+        }
+    }
+
+    /// Retries the failed events of newly deployed handlers at once.
+    fn retry_after_deployments(&mut self, lanes: &mut Flow<M>) {
+        if let Some(deployed) = self.admissions.take_deployments(self.clock.now) {
+            lanes.schedule().retry_early(deployed);
+            self.scheduler.reset();
         }
     }
 }
 
-/// Tasks end, and the database says what they have done.
+/// Tasks end, and the database is checked for their commits.
 impl<M> Dispatch<M> {
-    /// Takes an answer. What it means is decided when the database was asked.
-    pub(crate) fn end(&mut self, number: u64, answer: Answer) {
-        let pause = answer.pause();
-        let Some(task) = self.tasks.end(number, answer, self.clock.now) else { return };
-        let pass = task.pass;
-        self.workers.note_end(&task.address, task.suspicion, self.clock);
+    /// Ends a task with this response. The outcome is decided later, by [`Dispatch::finish_check`].
+    pub(crate) fn end(&mut self, number: u64, response: TaskResponse) {
+        let pause = response.pause();
+        let Some(task) = self.tasks.end(number, response, self.clock.now) else { return };
+        let permit = task.permit;
+        self.workers.note_end(&task.address, task.crash_count, self.clock);
         self.crashes.note_end(task);
         self.job_writer.note_end(number);
-        self.gates.end(pass);
-        self.scheduler.note_end(pass);
-        // The provider has asked for the pause, so it does not wait for the database.
+        self.admissions.end(permit);
+        self.scheduler.note_end(permit);
+        // The external service that the handler calls has asked for the pause, so apply it before the database check.
         if let Some(pause) = pause {
-            self.pause(pass, pause);
+            self.pause(permit, pause);
         }
     }
 
-    /// Returns whether a task has no answer yet.
+    /// Returns whether a task has no response yet.
     pub(crate) fn is_open(&self, number: u64) -> bool {
         self.tasks.get(number).is_some()
     }
 
-    fn pause(&mut self, pass: Pass, pause: Duration) {
-        let Some(counter) = self.gates.pause(pass, self.clock.now + pause) else { return };
+    fn pause(&mut self, permit: AdmissionPermit, pause: Duration) {
+        let Some(counter) = self.admissions.pause(permit, self.clock.now + pause) else { return };
         self.handover.note_wait(counter);
-        for gate in self.gates.sharing_with(pass.gate).collect::<Vec<_>>() {
-            self.gate_has_closed(gate);
+        for handler_id in self.admissions.sharing_with(permit.handler_id).collect::<Vec<_>>() {
+            self.on_handler_blocked(handler_id);
         }
     }
 
-    /// Nobody has received this task, nor the later ones of its worker.
+    /// Marks a task and all later tasks of its worker as lost, after NATS has reported "no responders".
     pub(crate) fn undelivered(&mut self, first: u64) {
         let Some((address, lost)) = self.tasks.sent_since(first) else { return };
         self.workers.note_unreachable(&address, self.clock);
-        lost.into_iter().for_each(|number| self.end(number, Answer::Lost));
+        lost.into_iter().for_each(|number| self.end(number, TaskResponse::Lost));
     }
 
-    /// Returns the events of ended tasks that the database has to be asked about.
+    /// Returns the events of ended tasks whose commits have to be checked in the database.
     ///
-    /// Answer with [`Dispatch::finish_check`]. Tasks that end before that wait for the next check.
-    pub(crate) fn begin_check(&mut self, flow: &Flow<M>) -> Option<Vec<EventLocation>> {
-        self.tasks.begin_check(self.clock.beat, |ended| self.scheduler.can_check_later(ended, flow, &self.workers))
+    /// Pass the result to [`Dispatch::finish_check`]. Tasks that end in the meantime wait for the next check.
+    pub(crate) fn begin_check(&mut self, lanes: &Flow<M>) -> Option<Vec<EventLocation>> {
+        self.tasks.begin_check(self.clock.tick, |ended| self.scheduler.can_check_later(ended, lanes, &self.workers))
     }
 
-    /// Takes those events of [`Dispatch::begin_check`] that the database has as done, and decides about each task.
-    pub(crate) fn finish_check(&mut self, flow: &mut Flow<M>, committed: &HashSet<EventLocation>, now: Time) {
+    /// Decides the outcome of each checked task. `committed` has the events that the database has recorded as done.
+    pub(crate) fn finish_check(&mut self, lanes: &mut Flow<M>, committed: &HashSet<EventLocation>, now: Time) {
         self.clock.now = now;
-        for verdict in self.tasks.finish_check(committed) {
-            self.counts.add_verdict(&verdict, self.clock.beat);
-            self.workers.note_result(&verdict.task().address, verdict.is_done(), verdict.is_failure(), self.clock);
-            self.tell_gate(flow, &verdict);
+        for outcome in self.tasks.finish_check(committed) {
+            self.counts.add_outcome(&outcome, self.clock.tick);
+            self.workers.note_result(&outcome.task().address, outcome.is_done(), outcome.is_failure(), self.clock);
+            self.update_admission(lanes, &outcome);
 
-            let pass = verdict.task().pass;
-            self.scheduler.note_end(pass);
-            let circumstances = Circumstances { now, is_outage: self.gates.is_down(pass), workers: &self.workers };
-            for failed in verdict.apply(flow, &mut self.blame, circumstances) {
-                self.counts.add_failed_event(pass.gate, &failed);
-                if failed.is_first_failure_of_handler && self.gates.first_attempt_failed(pass, &failed.key, now) {
-                    self.gate_has_closed(pass.gate);
+            let permit = outcome.task().permit;
+            self.scheduler.note_end(permit);
+            let context = FailureContext { now, is_outage: self.admissions.is_down(permit), workers: &self.workers };
+            for failed in outcome.apply(lanes, &mut self.failure_history, context) {
+                self.counts.add_failed_event(permit.handler_id, &failed);
+                if failed.is_first_failure_of_handler && self.admissions.first_attempt_failed(permit, &failed.key, now)
+                {
+                    self.on_handler_blocked(permit.handler_id);
                 }
             }
         }
@@ -451,19 +467,20 @@ impl<M> Dispatch<M> {
         self.tasks.rows_to_keep(to)
     }
 
-    /// Returns a series of tickets to end, once so many more rows are kept. Answer with [`Dispatch::begin_series`].
+    /// Returns a series of tickets that can be invalidated, once at least `least_rows` more rows are kept. After
+    /// invalidating it, call [`Dispatch::begin_series`].
     pub(crate) fn series_to_end(&self, least_rows: usize) -> Option<FormerSeries> {
         self.tasks.series_to_end(least_rows)
     }
 
-    /// That series has ended, and all further tickets are of a new one.
+    /// Records that the series from [`Dispatch::series_to_end`] has ended. Further tickets belong to a new series.
     pub(crate) fn begin_series(&mut self, has_deleted: bool) {
         self.tasks.begin_series(has_deleted);
     }
 
-    /// Returns the tasks whose transactions may stay open, if any other task can have one.
-    pub(crate) fn open_tasks(&self, flow: &Flow<M>) -> Option<Vec<u64>> {
-        self.tasks.spared_from_ending(flow)
+    /// Returns the tasks whose transactions may stay open, or `None` if no other transaction needs to be terminated.
+    pub(crate) fn open_tasks(&self, lanes: &Flow<M>) -> Option<Vec<u64>> {
+        self.tasks.tasks_to_spare(lanes)
     }
 
     /// Returns the number of the newest task.
@@ -471,31 +488,33 @@ impl<M> Dispatch<M> {
         self.tasks.last_number()
     }
 
-    /// Lets a task's end open or narrow the gate of its handler.
-    fn tell_gate(&mut self, flow: &mut Flow<M>, verdict: &Verdict) {
-        let pass = verdict.task().pass;
-        if pass.is_trial {
-            self.gates.end_trial(pass);
+    /// Reports a task's outcome to the circuit breaker and the adaptive concurrency limit of its handler.
+    fn update_admission(&mut self, lanes: &mut Flow<M>, outcome: &TaskOutcome) {
+        let permit = outcome.task().permit;
+        if permit.is_probe {
+            self.admissions.end_probe(permit);
             self.prefetch.request_review();
         }
-        let is_no_error = matches!(verdict.answer(), Answer::Failed(Failure::RetryLater { .. } | Failure::Rejected, _));
-        if (verdict.is_done() || is_no_error)
-            && let Some(recovered) = self.gates.has_worked(pass)
+        let is_no_error =
+            matches!(outcome.response(), TaskResponse::Failed(Failure::RetryLater { .. } | Failure::Rejected, _));
+        if (outcome.is_done() || is_no_error)
+            && let Some(recovered) = self.admissions.note_success(permit)
         {
-            flow.schedule().retry_early(recovered);
+            lanes.schedule().retry_early(recovered);
             self.handover.mark_outdated();
             self.prefetch.request_review();
         }
-        if verdict.is_done() {
-            self.gates.committed(pass, verdict.task().time_for_event());
-        } else if matches!(verdict.answer(), Answer::Failed(Failure::Conflict, _)) {
-            self.gates.conflict(pass, verdict.task().number, self.tasks.last_number());
+        if outcome.is_done() {
+            self.admissions.note_commit(permit, outcome.task().time_for_event());
+        } else if matches!(outcome.response(), TaskResponse::Failed(Failure::Conflict, _)) {
+            self.admissions.note_conflict(permit, outcome.task().number, self.tasks.last_number());
         }
     }
 
-    /// A gate has closed unexpectedly. Its tasks that have not started have to come back, and a successor has to know.
-    fn gate_has_closed(&mut self, gate: GateId) {
-        self.workers.recall(self.tasks.workers_of(gate));
+    /// Reacts to a pause or an opened circuit breaker: recalls the handler's tasks that have not started, and schedules
+    /// a handover write so that the next owner learns of it.
+    fn on_handler_blocked(&mut self, handler_id: HandlerId) {
+        self.workers.recall(self.tasks.workers_of(handler_id));
         self.handover.mark_outdated();
         self.prefetch.request_review();
     }

@@ -1,45 +1,46 @@
-//! How large a message to a worker may be.
+//! Discovers how large a message to a worker may be, much like black hole detection in path MTU discovery.
 //!
-//! The dispatcher's own server states its limit. But a server between dispatcher and worker, such as the hub of a leaf
-//! node, can have a lower one. It then closes the connection between the two servers, and nobody gets an error. So the
-//! dispatcher watches whether its large messages arrive, and packs fewer tasks into one message if they do not.
+//! The dispatcher's own NATS server announces its limit. But a server between dispatcher and worker, such as the hub of
+//! a leaf node, can have a lower one. It then closes the connection between the two servers, and nobody gets an error.
+//! So the dispatcher tracks whether its large messages arrive, and packs fewer tasks into one message if they do not.
 
 use std::collections::BTreeMap;
 
-use super::rules::Beat;
+use super::rules::Tick;
 
 /// No server has a lower limit than this.
 const SMALL: usize = 4096;
-/// A message is lost if no worker has named its first task after this time. A worker lists its tasks every two beats.
-const LOST_AFTER: Beat = 4;
+/// A message is lost if no worker has mentioned its first task after this many ticks. Workers list tasks every two
+/// ticks.
+const LOST_AFTER: Tick = 4;
 /// After this time without a loss, the dispatcher tries larger messages again: an operator may have raised the limit.
-const FORGOTTEN_AFTER: Beat = 600;
-/// A task that does not fit into the lowered limit is reported when it was lost so often, and for so long afterwards.
+const FORGOTTEN_AFTER: Tick = 600;
+/// A single task that exceeds the lowered limit is reported after this many losses, for `REPORTED_FOR` ticks.
 const REPORTED_AFTER_LOSSES: u32 = 3;
-const REPORTED_FOR: Beat = 30;
+const REPORTED_FOR: Tick = 30;
 
 /// What is known about the sizes that reach the workers.
 #[derive(Debug, Default)]
 pub(super) struct SizeLimit {
-    beat: Beat,
-    /// The largest message that has arrived.
+    tick: Tick,
+    /// The size of the largest message that is known to have arrived.
     arrived: usize,
-    /// The larger ones that are on their way, by their first task: their size, and when they were sent.
-    unconfirmed: BTreeMap<u64, (usize, Beat)>,
-    loss: Option<Loss>,
+    /// The larger messages still in flight, by their first task: their size, and when they were sent.
+    unconfirmed: BTreeMap<u64, (usize, Tick)>,
+    loss: Option<MessageLoss>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Loss {
+struct MessageLoss {
     /// The smallest message that was lost.
     size: usize,
-    /// How many messages were lost although they were not packed to be so large.
+    /// How many lost messages were too large because of a single task, and not because of packing.
     unavoidable: u32,
-    last: Beat,
+    last: Tick,
 }
 
 impl SizeLimit {
-    /// Returns up to which size tasks are packed into one message.
+    /// Returns the size up to which tasks are packed into one message.
     pub(super) fn for_packing(&self, max_payload: usize) -> usize {
         self.loss.map_or(max_payload, |loss| (loss.size / 4).max(self.arrived).max(SMALL).min(max_payload))
     }
@@ -47,44 +48,44 @@ impl SizeLimit {
     /// Returns the size of a single task that is lost again and again.
     pub(super) fn too_large(&self) -> Option<usize> {
         let is_reported =
-            |loss: &Loss| loss.unavoidable >= REPORTED_AFTER_LOSSES && self.beat - loss.last < REPORTED_FOR;
+            |loss: &MessageLoss| loss.unavoidable >= REPORTED_AFTER_LOSSES && self.tick - loss.last < REPORTED_FOR;
         self.loss.filter(is_reported).map(|loss| loss.size)
     }
 
     pub(super) fn sent(&mut self, first_task: u64, size: usize) {
         if size > self.arrived.max(SMALL) {
-            self.unconfirmed.insert(first_task, (size, self.beat));
+            self.unconfirmed.insert(first_task, (size, self.tick));
         }
     }
 
-    /// A worker has listed or answered a task.
+    /// Records that a worker has listed or responded to a task, which proves that its message arrived.
     pub(super) fn confirmed(&mut self, task: u64) {
         let Some((size, _)) = self.unconfirmed.remove(&task) else { return };
         self.arrived = self.arrived.max(size);
-        // The loss had another reason then, such as a worker that died.
+        // If a message of the lost size has arrived, the loss had another cause, such as a crashed worker.
         self.loss = self.loss.filter(|loss| loss.size > self.arrived);
     }
 
-    /// The server has said that nobody listens where a task was sent, so its size was not the reason.
+    /// Records that NATS found no subscriber for a task's message, so its size was not the reason for the loss.
     pub(super) fn undelivered(&mut self, task: u64) {
         self.unconfirmed.remove(&task);
     }
 
-    /// Returns the size of a message that has just been found to be lost.
-    pub(super) fn beat(&mut self) -> Option<usize> {
-        self.beat += 1;
-        let beat = self.beat;
+    /// Advances by one tick. Returns the size of a message that has just turned out to be lost.
+    pub(super) fn tick(&mut self) -> Option<usize> {
+        self.tick += 1;
+        let tick = self.tick;
         let arrived = self.arrived;
-        self.loss = self.loss.filter(|loss| beat - loss.last < FORGOTTEN_AFTER);
-        // The first message that is too large takes the later ones with it, so only the largest one shows something.
-        let is_overdue = |(_, sent): &(usize, Beat)| beat - sent > LOST_AFTER;
+        self.loss = self.loss.filter(|loss| tick - loss.last < FORGOTTEN_AFTER);
+        // When an oversized message closes the connection, later ones are lost too. So only the largest is informative.
+        let is_overdue = |(_, sent): &(usize, Tick)| tick - sent > LOST_AFTER;
         let largest = self.unconfirmed.values().copied().filter(is_overdue).map(|(size, _)| size).max();
         self.unconfirmed.retain(|_, message| !is_overdue(message));
         let size = largest.filter(|size| *size > arrived)?;
         let was_unavoidable = size > self.for_packing(usize::MAX);
-        let before = self.loss.unwrap_or(Loss { size, unavoidable: 0, last: beat });
+        let before = self.loss.unwrap_or(MessageLoss { size, unavoidable: 0, last: tick });
         let unavoidable = before.unavoidable + u32::from(was_unavoidable);
-        self.loss = Some(Loss { size: size.min(before.size), unavoidable, last: beat });
+        self.loss = Some(MessageLoss { size: size.min(before.size), unavoidable, last: tick });
         Some(size)
     }
 }
@@ -97,7 +98,7 @@ mod tests {
 
     fn lose(limit: &mut SizeLimit, size: usize) {
         limit.sent(1, size);
-        assert_eq!((0..=LOST_AFTER).filter_map(|_| limit.beat()).collect::<Vec<_>>(), [size]);
+        assert_eq!((0..=LOST_AFTER).filter_map(|_| limit.tick()).collect::<Vec<_>>(), [size]);
     }
 
     #[test]
@@ -109,7 +110,7 @@ mod tests {
         limit.sent(2, 100_000);
         limit.confirmed(2);
         assert_eq!((limit.for_packing(MAX_PAYLOAD), limit.too_large()), (100_000, None));
-        (0..FORGOTTEN_AFTER).for_each(|_| assert_eq!(limit.beat(), None));
+        (0..FORGOTTEN_AFTER).for_each(|_| assert_eq!(limit.tick(), None));
         assert_eq!(limit.for_packing(MAX_PAYLOAD), MAX_PAYLOAD);
     }
 
@@ -131,6 +132,6 @@ mod tests {
         let mut limit = SizeLimit::default();
         limit.sent(1, 300_000);
         limit.undelivered(1);
-        assert!((0..=LOST_AFTER).all(|_| limit.beat().is_none()));
+        assert!((0..=LOST_AFTER).all(|_| limit.tick().is_none()));
     }
 }

@@ -1,8 +1,8 @@
-//! How often something happened, so that it is seen if a kind of fault never does.
+//! Counts the faults and effects of a simulation, so that a test notices if some kind of fault never occurs.
 
-/// How often something happened.
+/// How often each kind of fault or effect occurred.
 #[derive(Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct FaultTally {
     pub(super) effects: u64,
     pub(super) crashes: u64,
     pub(super) frozen: u64,
@@ -14,7 +14,7 @@ pub(super) struct Counts {
     pub(super) stored: u64,
 }
 
-impl Counts {
+impl FaultTally {
     pub(super) fn all(&self) -> [u64; 9] {
         let Self { effects, crashes, frozen, taken_over, gaps, dead_letters, lost_replies, known, stored } = *self;
         [effects, crashes, frozen, taken_over, gaps, dead_letters, lost_replies, known, stored]

@@ -1,4 +1,4 @@
-//! The database, with the rules that the SQL of the crate has.
+//! An in-memory model of the consumer's database, which behaves like the real SQL, including the fencing of old owners.
 
 mod coverage;
 mod handover;
@@ -21,28 +21,28 @@ use self::handover::StoredHandover;
 use self::jobs::JobRow;
 pub(super) use self::jobs::ticket;
 use super::digest::Digest;
-use super::stream::{Message, id_of};
-use crate::dispatcher::rules::Beginning;
+use super::stream::{SimMessage, id_of};
+use crate::dispatcher::rules::InitialState;
 
-/// After so many events, a load answers for no further key, as it does after so many bytes.
+/// After this many events, a load returns no further keys, as the real one does after a number of bytes.
 const LOADED_AT_ONCE: usize = 150;
-/// As in a real session.
+/// The interval between full scans for due events, as in a real session.
 const BETWEEN_INVENTORIES: Time = Time::from_secs(10);
 
 /// A stored event.
 #[derive(Debug)]
-struct Row {
+struct EventRow {
     key: Arc<str>,
-    message: Arc<Message>,
+    message: Arc<SimMessage>,
     record: Record,
     due: Option<Time>,
     dead: bool,
     reason: Option<String>,
-    /// The epoch of the owner that was told that it is due. A search does not find a row twice.
+    /// The epoch of the owner that was told that the row is due. A search does not find a row twice.
     told: u64,
 }
 
-impl Row {
+impl EventRow {
     fn tried(&mut self, tried: &Tried, now: Time) {
         self.record = tried.record;
         self.reason = tried.reason.clone();
@@ -63,16 +63,16 @@ impl Row {
 
 /// A transaction that has claimed an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Transaction {
+pub(super) struct SimTransaction {
     pub(super) epoch: u64,
     /// The task of a worker; 0 for a handler of the owner.
     pub(super) task: u64,
     pub(super) location: EventLocation,
 }
 
-/// The answer of `waljet.begin_event`.
+/// The result of `waljet.begin_event`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum ClaimResult {
     New,
     Done,
     TakenOver,
@@ -81,7 +81,7 @@ pub(super) enum Claim {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Database {
+pub(super) struct SimDatabase {
     pub(super) epoch: u64,
     pub(super) created: i64,
     pub(super) position: Position,
@@ -106,22 +106,22 @@ pub(super) struct Database {
     done: BTreeSet<Position>,
     /// The column `id_hash` of these marks.
     id_hashes: BTreeMap<Position, IdHash>,
-    rows: BTreeMap<i64, Row>,
+    rows: BTreeMap<i64, EventRow>,
     /// The keys with the numbers of their rows.
     index: BTreeSet<(Arc<str>, i64)>,
     last_row: i64,
     next_inventory: Time,
-    open: Vec<Transaction>,
+    open: Vec<SimTransaction>,
     jobs: BTreeMap<TicketId, JobRow>,
     /// The transactions that have claimed as long jobs, so that a takeover does not end them.
-    exempt: Vec<Transaction>,
+    exempt: Vec<SimTransaction>,
     /// The effects, in the order of their commits.
     pub(super) effects: Vec<(usize, u32)>,
-    /// What the owners have decided. It is kept here, because the database outlives them.
+    /// A hash of all the owners' decisions. It is kept here, because the database outlives them.
     pub(super) digest: Digest,
 }
 
-impl Database {
+impl SimDatabase {
     /// A consumer that reads a stream from its beginning.
     pub(super) fn new(created: i64) -> Self {
         Self { created, attempts: 5, max_moved_events: usize::MAX, ..Self::default() }
@@ -132,10 +132,10 @@ impl Database {
         Declaration { subscription, attempts: self.attempts, pauses, ..Declaration::default() }
     }
 
-    pub(super) fn beginning(&self, now: Time) -> Beginning {
+    pub(super) fn initial_state(&self, now: Time) -> InitialState {
         let handover = self.handover.read(now);
         let (jobs, owner_lock) = (self.valid_jobs(), self.epoch.cast_signed());
-        Beginning {
+        InitialState {
             declaration: self.declaration(),
             handover,
             jobs,
@@ -161,7 +161,7 @@ impl Database {
     pub(super) fn finish_skip(&mut self) {
         let skip = self.skips.last_mut().unwrap();
         skip.is_finished = true;
-        let is_meant = |Row { message, .. }: &Row| {
+        let is_meant = |EventRow { message, .. }: &EventRow| {
             skip.includes(message.position.sequence, message.kind, message.tenant().as_deref())
         };
         let rows: Vec<_> = self.rows.iter().filter(|(_, row)| is_meant(row)).map(|(number, _)| *number).collect();
@@ -171,30 +171,30 @@ impl Database {
         }
     }
 
-    pub(super) fn begin(&mut self, transaction: Transaction) -> Claim {
-        let Transaction { epoch, location, task } = transaction;
+    pub(super) fn begin(&mut self, transaction: SimTransaction) -> ClaimResult {
+        let SimTransaction { epoch, location, task } = transaction;
         let is_void = matches!(location, EventLocation::Stream(_)) && (1..=self.last_void_task).contains(&task);
         let is_job = self.is_job(transaction);
         if is_void || epoch != self.epoch && !is_job {
-            Claim::TakenOver
+            ClaimResult::TakenOver
         } else if self.is_claimed(location) {
-            Claim::Waits
+            ClaimResult::Waits
         } else if self.is_done(location) {
-            Claim::Done
+            ClaimResult::Done
         } else {
             self.open.push(transaction);
             self.exempt.extend(is_job.then_some(transaction));
-            Claim::New
+            ClaimResult::New
         }
     }
 
     /// Claims all events of a task or none, as `waljet.claim` does.
-    pub(super) fn claim(&mut self, all: &[Transaction]) -> Claim {
-        let refusal = all.iter().map(|one| self.begin(*one)).find(|claim| *claim != Claim::New);
+    pub(super) fn claim(&mut self, all: &[SimTransaction]) -> ClaimResult {
+        let refusal = all.iter().map(|one| self.begin(*one)).find(|claim| *claim != ClaimResult::New);
         if refusal.is_some() {
             self.open.retain(|open| !all.contains(open));
         }
-        refusal.unwrap_or(Claim::New)
+        refusal.unwrap_or(ClaimResult::New)
     }
 
     pub(super) fn is_done(&self, location: EventLocation) -> bool {
@@ -221,7 +221,7 @@ impl Database {
     }
 
     /// Returns whether a command would have to wait for an open transaction.
-    pub(super) fn is_locked(&self, command: &Command<Message>) -> bool {
+    pub(super) fn is_locked(&self, command: &Command<SimMessage>) -> bool {
         match command {
             Command::Store(events) => events.iter().any(|event| self.is_claimed(EventLocation::Stream(event.position))),
             Command::Postpone(row, ..) | Command::Delete(row) => self.is_claimed(EventLocation::Stored(*row)),
@@ -229,10 +229,10 @@ impl Database {
         }
     }
 
-    /// Does a command, unless there is another owner. Returns what it has loaded.
-    pub(super) fn perform(&mut self, epoch: u64, command: &Command<Message>, now: Time) -> Vec<Loaded<Message>> {
+    /// Executes a command, unless the caller has lost the ownership. Returns the loaded events.
+    pub(super) fn perform(&mut self, epoch: u64, command: &Command<SimMessage>, now: Time) -> Vec<Loaded<SimMessage>> {
         self.digest.add_command(command);
-        let is_waiting = |row: &&mut Row| row.due.is_some_and(|due| due > now);
+        let is_waiting = |row: &&mut EventRow| row.due.is_some_and(|due| due > now);
         match command {
             Command::Load { keys, depth } => {
                 return keys
@@ -246,7 +246,7 @@ impl Database {
             Command::Postpone(row, _, tried) => self.postpone(*row, tried, now),
             Command::Delete(row) => self.delete(*row),
             Command::Wake => {
-                let has_no_handler = |row: &&mut Row| row.reason.as_deref().is_some_and(is_no_handler_reason);
+                let has_no_handler = |row: &&mut EventRow| row.reason.as_deref().is_some_and(is_no_handler_reason);
                 self.rows.values_mut().filter(is_waiting).filter(has_no_handler).for_each(|row| row.make_due(now));
             }
             Command::RetryEarly(early_retry) => {
@@ -260,12 +260,18 @@ impl Database {
         Vec::new()
     }
 
-    /// Does a command, and gives the answer to the flow.
-    pub(super) fn answer(&mut self, epoch: u64, command: &Command<Message>, flow: &mut Flow<Message>, now: Time) {
+    /// Executes a command, and passes the result to the keyed scheduler.
+    pub(super) fn respond(
+        &mut self,
+        epoch: u64,
+        command: &Command<SimMessage>,
+        lanes: &mut Flow<SimMessage>,
+        now: Time,
+    ) {
         let loaded = self.perform(epoch, command, now);
         match command {
-            Command::Load { .. } => flow.loaded(loaded),
-            Command::Store(_) => flow.stored(),
+            Command::Load { .. } => lanes.loaded(loaded),
+            Command::Store(_) => lanes.stored(),
             _ => {}
         }
     }
@@ -277,7 +283,7 @@ impl Database {
     }
 
     /// Commits, unless the transaction was ended before.
-    pub(super) fn commit(&mut self, transaction: Transaction, effect: (usize, u32)) -> bool {
+    pub(super) fn commit(&mut self, transaction: SimTransaction, effect: (usize, u32)) -> bool {
         let was_open = self.roll_back(transaction);
         if was_open {
             match transaction.location {
@@ -292,13 +298,13 @@ impl Database {
         was_open
     }
 
-    pub(super) fn roll_back(&mut self, transaction: Transaction) -> bool {
+    pub(super) fn roll_back(&mut self, transaction: SimTransaction) -> bool {
         let open = self.open.len();
         self.open.retain(|open| *open != transaction);
         self.open.len() < open
     }
 
-    /// Ends all transactions of the last owner, and makes another process the owner.
+    /// Ends all transactions of the previous owner, and makes another process the owner.
     pub(super) fn take_over(&mut self) -> (u64, Opened) {
         self.open.retain(|open| self.exempt.contains(open));
         self.delete_revoked_jobs();
@@ -319,7 +325,7 @@ impl Database {
         }
     }
 
-    /// Moves the position on, and forgets what it passes, except for some sequences.
+    /// Advances the position, and deletes the done marks that it passes, except for the sequences in `keep`.
     pub(super) fn heartbeat(&mut self, epoch: u64, position: Position, keep: &[u64]) -> bool {
         self.digest.add((epoch, position, keep));
         if epoch == self.epoch {
@@ -338,7 +344,7 @@ impl Database {
         is_safe
     }
 
-    fn store(&mut self, events: &[Waiting<Message>], now: Time) {
+    fn store(&mut self, events: &[Waiting<SimMessage>], now: Time) {
         let fresh: Vec<_> = events.iter().filter(|event| self.done.insert(event.position)).collect();
         for event in fresh {
             self.id_hashes.insert(event.position, IdHash::of(&event.message.id));
@@ -349,7 +355,8 @@ impl Database {
             self.last_row += 1;
             let key = event.key.clone();
             let message = event.message.clone();
-            let row = Row { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
+            let row =
+                EventRow { key, message, record: Record::default(), due: None, dead: false, reason: None, told: 0 };
             self.index.insert((event.key.clone(), self.last_row));
             self.rows.insert(self.last_row, row);
             event.tried.iter().for_each(|tried| self.postpone(self.last_row, tried, now));
@@ -366,10 +373,10 @@ impl Database {
         }
     }
 
-    fn load(&self, key: &Arc<str>, depth: usize, now: Time) -> Loaded<Message> {
+    fn load(&self, key: &Arc<str>, depth: usize, now: Time) -> Loaded<SimMessage> {
         let numbers = self.index.range((key.clone(), 0)..(key.clone(), i64::MAX));
         let mut rows = numbers.map(|(_, number)| (*number, &self.rows[number])).peekable();
-        let event = |(row, Row { record, message, .. }): (i64, &Row)| {
+        let event = |(row, EventRow { record, message, .. }): (i64, &EventRow)| {
             let kind = message.kind.into();
             let tenant = message.tenant();
             StoredEvent { row, record: *record, kind, tenant, size: 1, message: message.clone() }
@@ -385,8 +392,8 @@ impl Database {
 
     /// Returns the keys whose first event has become due since an owner last asked.
     ///
-    /// An event without a time of its own is named again by each inventory. Its predecessor may have been committed late,
-    /// by a handler that had timed out, and then the owner does not know that it can go on.
+    /// An event without a due time is returned again by each full scan. Its predecessor may have been committed late,
+    /// by a handler that had timed out, and then the owner does not know that the aggregate can continue.
     pub(super) fn due(&mut self, epoch: u64, now: Time) -> Vec<Arc<str>> {
         if epoch != self.epoch {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! Sums up all decisions of one run in a number, so that two runs can be compared.
+//! Hashes all decisions of one run into a digest, so that two runs can be compared.
 //!
 //! A change that must not alter behaviour leaves all digests as they are. `docs/contributing/dispatcher.md` says how to
 //! compare them. Only values count, so renaming a type or a field changes no digest.
@@ -8,10 +8,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use waljet_engine::database::OwnerStatus;
 use waljet_engine::rules::{Command, Flow, Record, Tried};
 
-use super::stream::Message;
+use super::stream::SimMessage;
 use crate::dispatcher::rules::{Assignment, Dispatch};
 
-/// Prints its value when the run ends.
+/// A running hash of a simulation's decisions. Prints its value when the run ends.
 #[derive(Debug, Default)]
 pub(super) struct Digest {
     hasher: DefaultHasher,
@@ -28,14 +28,14 @@ impl Digest {
         value.hash(&mut self.hasher);
     }
 
-    pub(super) fn add_assignments(&mut self, assignments: &[Assignment<Message>]) {
+    pub(super) fn add_assignments(&mut self, assignments: &[Assignment<SimMessage>]) {
         for Assignment { address, task, label, topic, handler, timeout, events, .. } in assignments {
             self.add((address, task, label, topic, handler, timeout));
             events.iter().for_each(|work| self.add((&work.key, work.location, work.attempt, work.is_last_attempt)));
         }
     }
 
-    pub(super) fn add_command(&mut self, command: &Command<Message>) {
+    pub(super) fn add_command(&mut self, command: &Command<SimMessage>) {
         match command {
             Command::Store(events) => {
                 for event in events {
@@ -60,12 +60,12 @@ impl Digest {
     }
 
     /// Adds what a dispatcher wants to do next.
-    pub(super) fn add_plans(&mut self, rules: &Dispatch<Message>, flow: &Flow<Message>) {
-        self.add((rules.next_assignment(flow), rules.wants_message(flow), rules.scout_after(flow)));
+    pub(super) fn add_plans(&mut self, rules: &Dispatch<SimMessage>, lanes: &Flow<SimMessage>) {
+        self.add((rules.next_assignment(lanes), rules.wants_message(lanes), rules.lookahead_start(lanes)));
     }
 
     /// Adds what a dispatcher tells operators.
-    pub(super) fn add_report(&mut self, rules: &Dispatch<Message>) {
+    pub(super) fn add_report(&mut self, rules: &Dispatch<SimMessage>) {
         let OwnerStatus { workers, idle_workers, tasks, unserved_types, succeeded, failed, failures, report, .. } =
             rules.status();
         self.add((workers, idle_workers, tasks, unserved_types, succeeded, failed));

@@ -1,4 +1,5 @@
-//! Cases with workers that chance finds too seldom, or whose result is more than "once and in order".
+//! Hand-written scenarios with workers: cases that random runs rarely reach, or that check more than "once and in
+//! order".
 
 mod groups;
 mod silence;
@@ -10,53 +11,55 @@ use waljet_engine::database::TypeState;
 use waljet_engine::protocol::DEFAULT_SILENCE;
 use waljet_engine::rules::{FailedTry, Failure, Flow, Limits, Retries, Time};
 
-use super::database::{Claim, Database, Transaction};
-use super::stream::{Message, Stream};
-use crate::dispatcher::rules::{Answer, Assignment, Dispatch, Handler, Listed, Request, WorkerOptions};
+use super::database::{ClaimResult, SimDatabase, SimTransaction};
+use super::stream::{SimMessage, SimStream};
+use crate::dispatcher::rules::{
+    Assignment, Dispatch, HandlerSpec, ListedTask, TaskResponse, WorkerOptions, WorkerRequest,
+};
 
-/// One dispatcher whose servers answer at once.
+/// One dispatcher whose servers respond at once.
 struct Scene {
-    stream: Stream,
+    stream: SimStream,
     read: u64,
-    database: Database,
-    flow: Flow<Message>,
-    rules: Dispatch<Message>,
+    database: SimDatabase,
+    lanes: Flow<SimMessage>,
+    rules: Dispatch<SimMessage>,
     /// The workers that send requests, each with its concurrency.
-    workers: Vec<(&'static str, usize, Handler)>,
+    workers: Vec<(&'static str, usize, HandlerSpec)>,
     /// What these workers ask for.
     max_silence: Duration,
-    /// The tasks that were given out and that the test has not taken.
-    given: Vec<Assignment<Message>>,
-    unanswered: Vec<(String, u64)>,
+    /// The assigned tasks that the test has not yet taken with `next_task`.
+    given: Vec<Assignment<SimMessage>>,
+    pending: Vec<(String, u64)>,
     now: Time,
     keeps_rows: bool,
 }
 
-fn handler(pattern: &str, batch: usize, seconds: u64) -> Handler {
-    Handler::new(vec![pattern.to_owned()], Duration::from_secs(seconds), batch)
+fn handler(pattern: &str, batch: usize, seconds: u64) -> HandlerSpec {
+    HandlerSpec::new(vec![pattern.to_owned()], Duration::from_secs(seconds), batch)
 }
 
-fn failure() -> Answer {
-    Answer::Failed(Failure::Event, "no".to_owned())
+fn failure() -> TaskResponse {
+    TaskResponse::Failed(Failure::Event, "no".to_owned())
 }
 
 impl Scene {
-    fn new(attempts: u32, workers: &[(&'static str, usize, Handler)]) -> Self {
-        let mut database = Database::new(1);
+    fn new(attempts: u32, workers: &[(&'static str, usize, HandlerSpec)]) -> Self {
+        let mut database = SimDatabase::new(1);
         let limits = Limits { queued: 100, window: 200, ..Limits::new(usize::MAX, Retries::default()) };
-        let mut flow = Flow::new(database.take_over().1, limits);
+        let mut lanes = Flow::new(database.take_over().1, limits);
         database.types = vec![TypeState::new("*", None)];
         database.attempts = attempts;
         Self {
-            rules: Dispatch::new(&mut flow, database.beginning(Time::ZERO)),
-            stream: Stream::new(300),
+            rules: Dispatch::new(&mut lanes, database.initial_state(Time::ZERO)),
+            stream: SimStream::new(300),
             read: 0,
             database,
-            flow,
+            lanes,
             workers: workers.to_vec(),
             max_silence: DEFAULT_SILENCE,
             given: Vec::new(),
-            unanswered: Vec::new(),
+            pending: Vec::new(),
             now: Time::ZERO,
             keeps_rows: true,
         }
@@ -66,91 +69,91 @@ impl Scene {
         aggregates.into_iter().for_each(|aggregate| self.stream.publish(aggregate));
     }
 
-    /// Lets so many seconds pass.
-    fn pass(&mut self, seconds: u32) {
+    /// Advances the time by this many seconds.
+    fn advance(&mut self, seconds: u32) {
         for _ in 0..seconds {
-            self.rules.beat(&mut self.flow, self.now);
+            self.rules.tick(&mut self.lanes, self.now);
             self.database.digest.add_report(&self.rules);
-            self.database.due(1, self.now).iter().for_each(|key| self.flow.due(key));
-            (0..10).for_each(|_| self.turn());
-            let position = self.flow.done_to();
+            self.database.due(1, self.now).iter().for_each(|key| self.lanes.due(key));
+            (0..10).for_each(|_| self.step());
+            let position = self.lanes.done_to();
             let keep = if self.keeps_rows { self.rules.rows_to_keep(position.sequence) } else { Vec::new() };
             assert!(self.database.heartbeat(1, position, &keep));
         }
     }
 
-    fn turn(&mut self) {
+    fn step(&mut self) {
         self.now += Time::from_millis(100);
         for (address, concurrency, handler) in self.workers.clone() {
-            let working = self.unanswered.iter().filter(|task| task.0 == address);
-            let working = working.map(|task| Listed { number: Some(task.1), ..Listed::default() }).collect();
+            let working = self.pending.iter().filter(|task| task.0 == address);
+            let working = working.map(|task| ListedTask { number: Some(task.1), ..ListedTask::default() }).collect();
             let options =
                 WorkerOptions { handlers: vec![handler].into(), max_silence: self.max_silence, ..Default::default() };
-            let request = Request { concurrency, options, working, ..Request::default() };
-            self.rules.hear(&mut self.flow, &address.into(), request, self.now);
+            let request = WorkerRequest { concurrency, options, working, ..WorkerRequest::default() };
+            self.rules.handle_request(&mut self.lanes, &address.into(), request, self.now);
         }
-        if let Some(locations) = self.rules.begin_check(&self.flow) {
+        if let Some(locations) = self.rules.begin_check(&self.lanes) {
             let committed = self.database.committed(&locations);
-            self.rules.finish_check(&mut self.flow, &committed, self.now);
+            self.rules.finish_check(&mut self.lanes, &committed, self.now);
         }
-        while self.flow.make_room(self.now)
-            && self.rules.wants_message(&self.flow)
+        while self.lanes.make_room(self.now)
+            && self.rules.wants_message(&self.lanes)
             && let Some(message) = self.stream.next(self.read)
         {
             self.read = message.position.sequence;
-            self.rules.read(&mut self.flow, message.arrived(), 0);
+            self.rules.read(&mut self.lanes, message.arrived(), 0);
         }
-        while let Some(message) = self.rules.scout_after(&self.flow).and_then(|after| self.stream.next(after)) {
-            self.rules.sight(&self.flow, message.sighting());
+        while let Some(message) = self.rules.lookahead_start(&self.lanes).and_then(|after| self.stream.next(after)) {
+            self.rules.add_lookahead_entry(&self.lanes, message.lookahead_entry());
         }
-        while let Some(command) = self.flow.command() {
-            self.database.answer(1, &command, &mut self.flow, self.now);
+        while let Some(command) = self.lanes.command() {
+            self.database.respond(1, &command, &mut self.lanes, self.now);
         }
-        let given = self.rules.assign(&mut self.flow, self.now, usize::MAX);
-        self.rules.check_nothing_can_start(&mut self.flow);
-        self.rules.check_invariants(&self.flow);
+        let given = self.rules.assign(&mut self.lanes, self.now, usize::MAX);
+        self.rules.check_nothing_can_start(&mut self.lanes);
+        self.rules.check_invariants(&self.lanes);
         self.database.digest.add_assignments(&given);
-        self.database.digest.add_plans(&self.rules, &self.flow);
-        self.unanswered.extend(given.iter().map(|task| (task.address.to_string(), task.task)));
+        self.database.digest.add_plans(&self.rules, &self.lanes);
+        self.pending.extend(given.iter().map(|task| (task.address.to_string(), task.task)));
         self.given.extend(given);
     }
 
     /// Waits for the next task.
-    fn take(&mut self) -> Assignment<Message> {
+    fn next_task(&mut self) -> Assignment<SimMessage> {
         for _ in 0..60 {
             if !self.given.is_empty() {
                 return self.given.remove(0);
             }
-            self.pass(1);
+            self.advance(1);
         }
         panic!("no task came");
     }
 
     /// Claims and commits. Returns whether the claim has succeeded.
-    fn commit(&mut self, task: &Assignment<Message>) -> bool {
-        let claim = |location| Transaction { epoch: 1, task: task.task, location };
+    fn commit(&mut self, task: &Assignment<SimMessage>) -> bool {
+        let claim = |location| SimTransaction { epoch: 1, task: task.task, location };
         let claims: Vec<_> = task.events.iter().map(|work| claim(work.location)).collect();
-        self.database.claim(&claims) == Claim::New
+        self.database.claim(&claims) == ClaimResult::New
             && claims.iter().zip(events(task)).all(|(claim, event)| self.database.commit(*claim, event))
     }
 
-    fn answer(&mut self, task: &Assignment<Message>, answer: Answer) {
-        self.unanswered.retain(|(_, number)| *number != task.task);
-        self.rules.end(task.task, answer);
+    fn respond(&mut self, task: &Assignment<SimMessage>, response: TaskResponse) {
+        self.pending.retain(|(_, number)| *number != task.task);
+        self.rules.end(task.task, response);
     }
 
-    fn succeed(&mut self, task: &Assignment<Message>) {
+    fn succeed(&mut self, task: &Assignment<SimMessage>) {
         assert!(self.commit(task));
-        self.answer(task, Answer::Done);
+        self.respond(task, TaskResponse::Done);
     }
 
-    /// For so many seconds, the events of some aggregates end their connections, and all others succeed.
+    /// For this many seconds, the events of some aggregates break their database connections, and all others succeed.
     fn interrupt(&mut self, aggregates: Range<usize>, seconds: u32) {
         for _ in 0..seconds {
-            self.pass(1);
+            self.advance(1);
             for task in std::mem::take(&mut self.given) {
                 if aggregates.contains(&events(&task)[0].0) {
-                    self.answer(&task, Answer::Failed(Failure::Server, "interrupted".to_owned()));
+                    self.respond(&task, TaskResponse::Failed(Failure::Server, "interrupted".to_owned()));
                 } else {
                     self.succeed(&task);
                 }
@@ -158,30 +161,30 @@ impl Scene {
         }
     }
 
-    /// Lets so many events of each aggregate wait in the database for a worker.
+    /// Lets this many events of each aggregate wait in the database for a worker.
     fn store(&mut self, aggregates: Range<usize>, events: usize) {
         let stored = self.database.stored() + aggregates.len() * events;
         self.workers = vec![("old", 1, handler("other", 1, 30))];
         (0..events).for_each(|_| self.publish(aggregates.clone()));
-        self.pass(10);
+        self.advance(10);
         assert_eq!(self.database.stored(), stored);
     }
 }
 
-fn events(task: &Assignment<Message>) -> Vec<(usize, u32)> {
+fn events(task: &Assignment<SimMessage>) -> Vec<(usize, u32)> {
     task.events.iter().filter_map(|work| work.message.event).collect()
 }
 
 #[test]
 fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_one() {
-    for (answer, is_kept) in [(Answer::Lost, true), (Answer::Returned, false)] {
+    for (response, is_kept) in [(TaskResponse::Lost, true), (TaskResponse::Returned, false)] {
         let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
         scene.publish([0]);
-        let first = scene.take();
-        scene.answer(&first, answer);
-        let second = scene.take();
+        let first = scene.next_task();
+        scene.respond(&first, response);
+        let second = scene.next_task();
         scene.succeed(&second);
-        scene.pass(2);
+        scene.advance(2);
         assert_eq!(scene.database.is_done(first.events[0].location), is_kept);
     }
 }
@@ -190,26 +193,26 @@ fn a_row_is_kept_for_the_ticket_of_a_lost_task_but_not_for_that_of_a_returned_on
 fn little_is_read_ahead_until_a_worker_has_free_capacity() {
     let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
     scene.publish([0]);
-    scene.take();
+    scene.next_task();
     scene.publish([0; 30].into_iter().chain([1]));
-    scene.pass(2);
+    scene.advance(2);
     assert_eq!(scene.read, 1 + 12, "the task, and an eighth of the memory");
     scene.workers.push(("two", 1, handler("*", 1, 30)));
-    assert_eq!(events(&scene.take())[0].0, 1, "it gets the event behind the long lane");
+    assert_eq!(events(&scene.next_task())[0].0, 1, "it gets the event behind the long lane");
 }
 
 #[test]
 fn answers_share_a_query_only_while_the_workers_have_other_events() {
     let mut scene = Scene::new(3, &[("one", 1, handler("*", 1, 30))]);
     scene.publish(0..20);
-    scene.pass(1);
+    scene.advance(1);
     let mut queries = Vec::new();
     while let Some(task) = scene.given.pop() {
         scene.succeed(&task);
-        scene.given = scene.rules.assign(&mut scene.flow, scene.now, usize::MAX);
-        if let Some(locations) = scene.rules.begin_check(&scene.flow) {
+        scene.given = scene.rules.assign(&mut scene.lanes, scene.now, usize::MAX);
+        if let Some(locations) = scene.rules.begin_check(&scene.lanes) {
             queries.push(locations.len());
-            scene.rules.finish_check(&mut scene.flow, &locations.into_iter().collect(), scene.now);
+            scene.rules.finish_check(&mut scene.lanes, &locations.into_iter().collect(), scene.now);
         }
     }
     assert_eq!(queries, [1, 4, 3, 3, 2, 2, 1, 1, 1, 1, 1]);
@@ -220,11 +223,11 @@ fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect(
     let effects = |keeps_rows| {
         let mut scene = Scene { keeps_rows, ..Scene::new(3, &[("frozen", 1, handler("*", 1, 30))]) };
         scene.publish([0]);
-        let old = scene.take();
+        let old = scene.next_task();
         scene.workers = vec![("other", 1, handler("*", 1, 30))];
-        let new = scene.take();
+        let new = scene.next_task();
         scene.succeed(&new);
-        scene.pass(2);
+        scene.advance(2);
         assert_eq!(scene.database.position.sequence, 1);
         scene.commit(&old);
         scene.database.effects.len()
@@ -236,13 +239,13 @@ fn a_worker_that_wakes_up_after_the_position_has_passed_its_event_has_no_effect(
 fn the_database_decides_against_the_answer() {
     let mut scene = Scene::new(3, &[("a", 1, handler("*", 1, 30))]);
     scene.publish([0, 0]);
-    let first = scene.take();
-    scene.answer(&first, Answer::Done);
-    let again = scene.take();
+    let first = scene.next_task();
+    scene.respond(&first, TaskResponse::Done);
+    let again = scene.next_task();
     assert_eq!((events(&again), again.events[0].attempt), (vec![(0, 1)], 2));
     assert!(scene.commit(&again));
-    scene.answer(&again, Answer::Failed(Failure::Rejected, "no".to_owned()));
-    assert_eq!(events(&scene.take()), [(0, 2)]);
+    scene.respond(&again, TaskResponse::Failed(Failure::Rejected, "no".to_owned()));
+    assert_eq!(events(&scene.next_task()), [(0, 2)]);
 }
 
 #[test]
@@ -252,12 +255,12 @@ fn a_broken_worker_makes_no_dead_letters_and_gets_few_events() {
         scene.publish((0..90).map(|event| event % 30));
         let mut failures = 0;
         while scene.database.effects.len() < 90 {
-            let task = scene.take();
+            let task = scene.next_task();
             if &*task.address == "good" {
                 scene.succeed(&task);
             } else {
                 failures += 1;
-                scene.answer(&task, failure());
+                scene.respond(&task, failure());
             }
         }
         assert!((1..20).contains(&failures) && scene.database.dead_letters().is_empty(), "{failures}");
@@ -268,21 +271,21 @@ fn a_broken_worker_makes_no_dead_letters_and_gets_few_events() {
 fn the_events_of_a_failed_batch_come_singly_and_only_that_counts() {
     let mut scene = Scene::new(2, &[("a", 1, handler("*", 100, 30))]);
     scene.publish([0, 1, 0, 1]);
-    let batch = scene.take();
+    let batch = scene.next_task();
     assert_eq!(events(&batch), [(0, 1), (0, 2), (1, 1), (1, 2)]);
-    scene.answer(&batch, failure());
+    scene.respond(&batch, failure());
     let mut attempts = Vec::new();
     while attempts.len() < 2 || scene.database.effects.len() < 2 {
-        let task = scene.take();
+        let task = scene.next_task();
         assert_eq!(task.events.len(), 1);
         if events(&task)[0].0 == 0 {
             attempts.push(task.events[0].attempt);
-            scene.answer(&task, failure());
+            scene.respond(&task, failure());
         } else {
             scene.succeed(&task);
         }
     }
-    scene.pass(2);
+    scene.advance(2);
     assert_eq!((attempts, scene.database.dead_letters()), (vec![1, 2], vec![2]));
 }
 
@@ -293,7 +296,7 @@ fn an_event_that_ends_each_worker_is_a_dead_letter_and_those_beside_it_are_not()
     for address in ["a", "b", "c", "d", "e", "f"] {
         scene.workers = vec![(address, 8, handler("*", 1, 30))];
         for _ in 0..20 {
-            scene.pass(1);
+            scene.advance(1);
             let tasks = std::mem::take(&mut scene.given);
             if tasks.iter().any(|task| events(task) == [(0, 1)]) {
                 break;
@@ -301,7 +304,7 @@ fn an_event_that_ends_each_worker_is_a_dead_letter_and_those_beside_it_are_not()
             tasks.iter().for_each(|task| scene.succeed(task));
         }
         scene.workers.clear();
-        scene.pass(10);
+        scene.advance(10);
         scene.given.clear();
     }
     assert_eq!((scene.database.dead_letters().len(), scene.database.effects.len()), (1, 4));
@@ -312,7 +315,7 @@ fn a_long_aggregate_does_not_keep_others_from_being_read() {
     let mut scene = Scene::new(3, &[("a", 2, handler("*", 1, 30))]);
     scene.publish([0; 500].into_iter().chain([1]));
     while !scene.database.effects.contains(&(1, 1)) {
-        let task = scene.take();
+        let task = scene.next_task();
         scene.succeed(&task);
     }
     assert!(scene.database.effects.len() < 10, "{:?}", scene.database.effects);
@@ -332,19 +335,19 @@ fn events_that_always_end_their_connection_do_not_keep_others_from_being_read() 
 fn nor_do_they_with_handlers_in_the_same_process() {
     let mut scene = Scene::new(3, &[]);
     scene.publish([0; 500].into_iter().chain([1]));
-    let Scene { stream, mut read, mut flow, .. } = scene;
+    let Scene { stream, mut read, mut lanes, .. } = scene;
     for now in (0..60).map(Time::from_secs) {
-        while flow.make_room(now)
+        while lanes.make_room(now)
             && let Some(message) = stream.next(read)
         {
             read = message.position.sequence;
-            flow.read(message.arrived());
+            lanes.read(message.arrived());
         }
-        while flow.command().is_some() {
-            flow.stored();
+        while lanes.command().is_some() {
+            lanes.stored();
         }
-        while let Some(work) = flow.start(now) {
-            flow.failed(&work.key, FailedTry::new(Failure::Server, String::new()), now);
+        while let Some(work) = lanes.start(now) {
+            lanes.failed(&work.key, FailedTry::new(Failure::Server, String::new()), now);
         }
     }
     assert_eq!(read, 501);
@@ -363,8 +366,8 @@ fn stored_events_are_loaded_only_as_far_as_there_is_room() {
     let mut scene = Scene::new(3, &[]);
     scene.store(0..200, 3);
     scene.workers = vec![("a", 1, handler("*", 1, 30))];
-    scene.take();
-    assert!(scene.flow.ready_lanes() <= 50, "{} are in memory", scene.flow.ready_lanes());
+    scene.next_task();
+    assert!(scene.lanes.ready_lanes() <= 50, "{} are in memory", scene.lanes.ready_lanes());
 }
 
 #[test]
@@ -372,7 +375,7 @@ fn stored_events_behind_slow_handlers_leave_the_room_to_other_aggregates() {
     let mut scene = Scene::new(3, &[]);
     scene.store(0..200, 3);
     scene.workers = vec![("a", 200, handler("*", 1, 600))];
-    scene.pass(30);
+    scene.advance(30);
     assert_eq!(scene.given.len(), 200);
 }
 
@@ -392,8 +395,8 @@ fn stored_events_that_always_end_their_connection_leave_the_room_to_other_aggreg
 fn the_position_passes_an_event_whose_handler_may_take_long() {
     let mut scene = Scene::new(3, &[("a", 2, handler("*", 1, 600))]);
     scene.publish([0]);
-    let task = scene.take();
-    scene.pass(590);
+    let task = scene.next_task();
+    scene.advance(590);
     assert_eq!((scene.database.position.sequence, scene.given.len()), (1, 0));
     scene.succeed(&task);
 }
@@ -402,14 +405,14 @@ fn the_position_passes_an_event_whose_handler_may_take_long() {
 fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
     let mut scene = Scene::new(1, &[]);
     scene.publish([0]);
-    scene.pass(60);
+    scene.advance(60);
     assert_eq!(scene.database.stored(), 0, "without any worker, it stays in the stream");
     scene.workers.push(("old", 1, handler("other", 1, 30)));
-    scene.pass(60);
+    scene.advance(60);
     assert_eq!((scene.database.position.sequence, scene.database.stored()), (1, 1));
     assert_eq!(scene.rules.status().unserved_types, ["*"]);
     scene.workers.push(("new", 1, handler("*", 1, 30)));
-    let task = scene.take();
+    let task = scene.next_task();
     assert_eq!((&*task.address, task.events[0].attempt), ("new", 1));
 }
 
@@ -417,9 +420,9 @@ fn an_event_without_a_handler_waits_in_the_database_and_that_is_no_attempt() {
 fn the_waiting_events_of_a_dropped_type_let_their_aggregate_continue() {
     let mut scene = Scene::new(1, &[("a", 1, handler("order.paid", 1, 30))]);
     scene.publish([0, 0]);
-    scene.pass(10);
+    scene.advance(10);
     assert_eq!((scene.database.stored(), scene.given.len()), (2, 0));
     scene.database.types[0].range.pattern = "order.paid".to_owned();
-    scene.rules.declared(&mut scene.flow, scene.database.declaration());
-    assert_eq!((events(&scene.take()), scene.database.stored()), (vec![(0, 2)], 1));
+    scene.rules.apply_declaration(&mut scene.lanes, scene.database.declaration());
+    assert_eq!((events(&scene.next_task()), scene.database.stored()), (vec![(0, 2)], 1));
 }

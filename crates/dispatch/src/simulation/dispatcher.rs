@@ -1,23 +1,23 @@
-//! The part of a process that gives events to workers. Each answer of the database arrives in a later step.
+//! The dispatcher within a simulated process. Each response of the database arrives in a later step.
 
 use std::collections::HashSet;
 
 use waljet_engine::database::{Declaration, JobTable};
 use waljet_engine::rules::{EventLocation, Flow, Time};
 
-use super::crew::Crew;
-use super::database::Database;
-use super::stream::{Message, Stream};
-use crate::backfill::{EarlierEvent, Search};
+use super::database::SimDatabase;
+use super::stream::{SimMessage, SimStream};
+use super::worker_set::SimWorkerSet;
+use crate::backfill::{BackfillSearch, EarlierEvent};
 use crate::dispatcher::rules::{Dispatch, Stop};
 
-/// A batch has room for three events.
+/// A batch has capacity for three events.
 const BYTES: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     epoch: u64,
-    pub(super) rules: Dispatch<Message>,
+    pub(super) rules: Dispatch<SimMessage>,
     committed: Option<HashSet<EventLocation>>,
     declaration: Option<Declaration>,
     jobs: Option<JobTable>,
@@ -25,10 +25,10 @@ pub(super) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(super) fn new(epoch: u64, flow: &mut Flow<Message>, database: &Database, now: Time) -> Self {
+    pub(super) fn new(epoch: u64, lanes: &mut Flow<SimMessage>, database: &SimDatabase, now: Time) -> Self {
         Self {
             epoch,
-            rules: Dispatch::new(flow, database.beginning(now)),
+            rules: Dispatch::new(lanes, database.initial_state(now)),
             committed: None,
             declaration: None,
             jobs: None,
@@ -36,92 +36,97 @@ impl Dispatcher {
         }
     }
 
-    /// Returns whether it has stopped, and releases the consumer.
+    /// Returns whether the dispatcher has drained, and releases the consumer.
     pub(super) fn has_left(&self) -> bool {
         self.is_stopping && self.jobs.is_none() && self.rules.is_drained()
     }
 
     pub(super) fn step(
         &mut self,
-        flow: &mut Flow<Message>,
-        (stream, database, crew): (&Stream, &mut Database, &mut Crew),
+        lanes: &mut Flow<SimMessage>,
+        (stream, database, worker_set): (&SimStream, &mut SimDatabase, &mut SimWorkerSet),
         now: Time,
         random: &mut fastrand::Rng,
     ) {
-        if crew.has_deployments && !crew.is_calm && !self.is_stopping && flow.running() > 0 && random.u8(..10) == 0 {
+        if worker_set.has_deployments
+            && !worker_set.is_calm
+            && !self.is_stopping
+            && lanes.running() > 0
+            && random.u8(..10) == 0
+        {
             self.is_stopping = true;
             self.rules.stop([Stop::Alone, Stop::WithWorkers, Stop::AfterWorkerExit][random.usize(..3)], now);
         }
-        match random.u8(..if crew.has_deployments { 24 } else { 16 }) {
+        match random.u8(..if worker_set.has_deployments { 24 } else { 16 }) {
             0..6 => {
-                for (address, request) in crew.requests(self.epoch, random) {
-                    database.digest.add(self.rules.hear(flow, &address, request, now));
+                for (address, request) in worker_set.requests(self.epoch, random) {
+                    database.digest.add(self.rules.handle_request(lanes, &address, request, now));
                 }
                 let recalled = self.rules.take_recalls();
                 database.digest.add(&recalled);
-                recalled.iter().for_each(|address| crew.recall(address));
-                if let Some(message) = self.rules.scout_after(flow).and_then(|after| stream.next(after)) {
-                    self.rules.sight(flow, message.sighting());
+                recalled.iter().for_each(|address| worker_set.recall(address));
+                if let Some(message) = self.rules.lookahead_start(lanes).and_then(|after| stream.next(after)) {
+                    self.rules.add_lookahead_entry(lanes, message.lookahead_entry());
                 }
                 if self.is_stopping {
                     return self.rules.stop_assigning();
                 }
-                let assignments = self.rules.assign(flow, now, BYTES);
-                self.rules.check_nothing_can_start(flow);
+                let assignments = self.rules.assign(lanes, now, BYTES);
+                self.rules.check_nothing_can_start(lanes);
                 database.digest.add_assignments(&assignments);
                 for assignment in assignments {
-                    if !crew.receive(self.epoch, &assignment, random) {
+                    if !worker_set.receive(self.epoch, &assignment, random) {
                         self.rules.undelivered(assignment.task);
                     }
                 }
             }
             6..12 => {
                 if let Some(committed) = self.committed.take() {
-                    self.rules.finish_check(flow, &committed, now);
-                } else if let Some(locations) = self.rules.begin_check(flow) {
+                    self.rules.finish_check(lanes, &committed, now);
+                } else if let Some(locations) = self.rules.begin_check(lanes) {
                     self.committed = Some(database.committed(&locations));
                 }
             }
             12..15 => match self.declaration.take() {
-                Some(declaration) => database.digest.add(self.rules.declared(flow, declaration)),
+                Some(declaration) => database.digest.add(self.rules.apply_declaration(lanes, declaration)),
                 None => {
                     search(&mut self.rules, stream, || random.u64(1..30));
-                    if let Some(change) = self.rules.next_coverage_change(flow) {
+                    if let Some(change) = self.rules.next_coverage_change(lanes) {
                         return self.declaration = Some(database.change_coverage(self.epoch, change, stream.clock));
                     }
                     self.declaration =
-                        self.rules.needs_declaration(flow, random.u64(1..4), true).then(|| database.declaration());
+                        self.rules.needs_declaration(lanes, random.u64(1..4), true).then(|| database.declaration());
                 }
             },
             15 => {
-                database.digest.add(self.rules.beat(flow, now));
+                database.digest.add(self.rules.tick(lanes, now));
                 database.digest.add_report(&self.rules);
                 // With deployments, the roll calls would fill most of the run.
-                if let Some(handover) = self.rules.take_handover(now).filter(|_| !crew.has_deployments) {
+                if let Some(handover) = self.rules.take_handover(now).filter(|_| !worker_set.has_deployments) {
                     self.rules.note_wait_log(database.hand_over(self.epoch, handover, now));
                 }
                 if let Some(former) = self.rules.series_to_end(1).filter(|_| database.epoch == self.epoch) {
                     self.rules.begin_series(database.end_series(&former));
                 }
-                if let Some(open) = self.rules.open_tasks(flow) {
+                if let Some(open) = self.rules.open_tasks(lanes) {
                     database.end_others(self.epoch, &open);
                 }
             }
             16.. => match self.jobs.take() {
-                Some(table) => self.rules.finish_job_sync(flow, Some(table)),
+                Some(table) => self.rules.finish_job_sync(lanes, Some(table)),
                 None => self.jobs = self.rules.begin_job_sync().and_then(|new| database.sync_jobs(self.epoch, new)),
             },
         }
-        database.digest.add_plans(&self.rules, flow);
+        database.digest.add_plans(&self.rules, lanes);
     }
 }
 
-/// Reads some messages for the backfills, as a search does that begins anew.
-pub(super) fn search(rules: &mut Dispatch<Message>, stream: &Stream, count: impl FnOnce() -> u64) {
+/// Reads some messages for the backfills, with a fresh search each time.
+pub(super) fn search(rules: &mut Dispatch<SimMessage>, stream: &SimStream, count: impl FnOnce() -> u64) {
     if !rules.backfills().wants_batch() {
         return;
     }
-    let mut search = Search::new(rules.subscription().as_ref().clone());
+    let mut search = BackfillSearch::new(rules.subscription().as_ref().clone());
     let to = search.positions().start + count();
     let messages = stream.messages.iter().filter(|message| message.event.is_some());
     for message in messages.take_while(|message| message.position.sequence <= to) {

@@ -1,4 +1,4 @@
-//! One process of a service: reader, handlers, and the commands for the database.
+//! One simulated process of a service: its stream reader, its handlers, and its database commands.
 
 use std::sync::Arc;
 
@@ -8,13 +8,13 @@ use waljet_engine::rules::{
 };
 use waljet_stream::{JournalEnd, Journaled};
 
-use super::counts::Counts;
-use super::crew::Crew;
-use super::database::{Claim, Database, Transaction};
+use super::counts::FaultTally;
+use super::database::{ClaimResult, SimDatabase, SimTransaction};
 use super::dispatcher::Dispatcher;
-use super::stream::{Message, Stream};
+use super::stream::{SimMessage, SimStream};
+use super::worker_set::SimWorkerSet;
 
-/// Few lanes and short times, so that every limit is met.
+/// Few lanes and short times, so that every limit is reached.
 const LIMITS: Limits = Limits {
     lanes: 4,
     retries: Retries { quick_for: Time::from_millis(200), attempts: 5, ..Retries::DEFAULT },
@@ -25,112 +25,112 @@ const LIMITS: Limits = Limits {
 
 /// Why a process stops.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum ExitReason {
     TakenOver,
     Gap,
 }
 
-/// An event with its handler.
+/// A handler call in progress, with its event.
 #[derive(Debug)]
-struct Handler {
+struct RunningHandler {
     key: Arc<str>,
     location: EventLocation,
-    message: Arc<Message>,
+    message: Arc<SimMessage>,
     /// Set once the event is claimed.
-    transaction: Option<Transaction>,
+    transaction: Option<SimTransaction>,
 }
 
 #[derive(Debug)]
-pub(super) struct Process {
+pub(super) struct SimProcess {
     pub(super) epoch: u64,
     created: i64,
-    flow: Flow<Message>,
-    reading: Reading,
+    lanes: Flow<SimMessage>,
+    read_state: Reading,
     journaled: Journaled,
     /// The reader's last message.
     cursor: u64,
     /// The last message that was read for certain, and how often the stream had lost its readers then.
     last: Position,
     restarts: u32,
-    handlers: Vec<Handler>,
-    /// Set if it gives its events to workers.
+    handlers: Vec<RunningHandler>,
+    /// Set if the process dispatches its events to workers.
     dispatcher: Option<Dispatcher>,
-    /// What the stream looked like, with what was read and finished before it was asked.
+    /// The last observed state of the stream, with the read and finished positions from before the observation.
     asked: Option<(u64, Position, Seen)>,
     /// A command whose reply got lost: it is sent again.
-    unanswered: Option<Command<Message>>,
+    unacknowledged: Option<Command<SimMessage>>,
     pub(super) frozen: bool,
 }
 
-impl Process {
-    pub(super) fn new(epoch: u64, stream: &Stream, opened: Opened) -> Self {
+impl SimProcess {
+    pub(super) fn new(epoch: u64, stream: &SimStream, opened: Opened) -> Self {
         let position = opened.done_to;
         Self {
             epoch,
             created: stream.created,
             last: position,
             restarts: stream.restarts,
-            flow: Flow::new(opened, LIMITS),
-            reading: Reading::new(position),
+            lanes: Flow::new(opened, LIMITS),
+            read_state: Reading::new(position),
             journaled: Journaled::new(position),
             // A few messages before, whose ids are remembered.
             cursor: position.sequence.saturating_sub(waljet_engine::rules::REMEMBERED),
             handlers: Vec::new(),
             dispatcher: None,
             asked: None,
-            unanswered: None,
+            unacknowledged: None,
             frozen: false,
         }
     }
 
-    /// Lets it give its events to workers.
-    pub(super) fn dispatching(mut self, database: &Database, now: Time) -> Self {
-        self.dispatcher = Some(Dispatcher::new(self.epoch, &mut self.flow, database, now));
+    /// Makes the process dispatch its events to workers.
+    pub(super) fn dispatching(mut self, database: &SimDatabase, now: Time) -> Self {
+        self.dispatcher = Some(Dispatcher::new(self.epoch, &mut self.lanes, database, now));
         self
     }
 
-    /// Does one thing for the workers.
+    /// Runs one step of the dispatcher.
     pub(super) fn dispatch(
         &mut self,
-        world: (&Stream, &mut Database, &mut Crew),
+        world: (&SimStream, &mut SimDatabase, &mut SimWorkerSet),
         now: Time,
         random: &mut fastrand::Rng,
     ) {
         if let Some(dispatcher) = &mut self.dispatcher {
-            dispatcher.step(&mut self.flow, world, now, random);
+            dispatcher.step(&mut self.lanes, world, now, random);
         }
     }
 
     pub(super) fn check_invariants(&self) {
         match &self.dispatcher {
-            Some(dispatcher) => dispatcher.rules.check_invariants(&self.flow),
-            None => self.flow.check_invariants(),
+            Some(dispatcher) => dispatcher.rules.check_invariants(&self.lanes),
+            None => self.lanes.check_invariants(),
         }
     }
 
-    pub(super) fn is_idle(&self, stream: &Stream) -> bool {
-        self.flow.done_to().sequence >= self.cursor && !self.flow.has_stored() && stream.next(self.cursor).is_none()
+    pub(super) fn is_idle(&self, stream: &SimStream) -> bool {
+        self.lanes.done_to().sequence >= self.cursor && !self.lanes.has_stored() && stream.next(self.cursor).is_none()
     }
 
-    /// Ends with all that it has in memory. The database notices that its connections are closed.
-    pub(super) fn crash(self, database: &mut Database) {
+    /// Crashes the process, which loses its memory. The database notices that its connections are closed.
+    pub(super) fn crash(self, database: &mut SimDatabase) {
         for transaction in self.handlers.iter().filter_map(|handler| handler.transaction) {
             database.roll_back(transaction);
         }
     }
 
-    /// Does one thing.
+    /// Runs one randomly chosen step.
     pub(super) fn step(
         &mut self,
-        stream: &Stream,
-        database: &mut Database,
+        stream: &SimStream,
+        database: &mut SimDatabase,
         now: Time,
         random: &mut fastrand::Rng,
         chaos: bool,
-        counts: &mut Counts,
-    ) -> Result<(), End> {
+        counts: &mut FaultTally,
+    ) -> Result<(), ExitReason> {
         if self.dispatcher.as_ref().is_some_and(Dispatcher::has_left) {
-            return Err(End::TakenOver);
+            return Err(ExitReason::TakenOver);
         }
         match random.u8(..10) {
             0..=2 => self.read(stream, now, random, chaos, counts),
@@ -146,41 +146,43 @@ impl Process {
 
     fn read(
         &mut self,
-        stream: &Stream,
+        stream: &SimStream,
         now: Time,
         random: &mut fastrand::Rng,
         chaos: bool,
-        counts: &mut Counts,
-    ) -> Result<(), End> {
+        counts: &mut FaultTally,
+    ) -> Result<(), ExitReason> {
         if self.restarts != stream.restarts {
-            same_stream(self.created, self.last, &stream.seen(self.last)).map_err(|_| End::Gap)?;
+            same_stream(self.created, self.last, &stream.seen(self.last)).map_err(|_| ExitReason::Gap)?;
             self.restarts = stream.restarts;
         }
         if chaos && random.u8(..50) == 0 {
             // The reader begins again, and gets messages a second time.
             self.cursor = self.cursor.saturating_sub(random.u64(..5));
         }
-        let has_room = self.flow.make_room(now);
-        if !has_room || self.dispatcher.as_ref().is_some_and(|dispatcher| !dispatcher.rules.wants_message(&self.flow)) {
+        let has_capacity = self.lanes.make_room(now);
+        if !has_capacity
+            || self.dispatcher.as_ref().is_some_and(|dispatcher| !dispatcher.rules.wants_message(&self.lanes))
+        {
             return Ok(());
         }
         let Some(message) = stream.next(self.cursor) else { return Ok(()) };
         self.cursor = message.position.sequence;
         self.last = if self.cursor > self.last.sequence { message.position } else { self.last };
-        if message.position.sequence > self.reading.read() {
-            self.reading.received(message.position.sequence);
+        if message.position.sequence > self.read_state.read() {
+            self.read_state.received(message.position.sequence);
         }
         let read = match &mut self.dispatcher {
-            Some(dispatcher) => dispatcher.rules.read(&mut self.flow, message.arrived(), message.position.stored_at),
-            None => self.flow.read(message.arrived()),
+            Some(dispatcher) => dispatcher.rules.read(&mut self.lanes, message.arrived(), message.position.stored_at),
+            None => self.lanes.read(message.arrived()),
         };
         counts.known += u64::from(read != Read::New);
         Ok(())
     }
 
     fn start(&mut self, now: Time) {
-        if let Some(work) = self.flow.start(now) {
-            self.handlers.push(Handler {
+        if let Some(work) = self.lanes.start(now) {
+            self.handlers.push(RunningHandler {
                 key: work.key,
                 location: work.location,
                 message: work.message,
@@ -192,12 +194,12 @@ impl Process {
     /// Takes one handler a step further: it claims its event, or it fails, or it commits.
     fn handle(
         &mut self,
-        database: &mut Database,
+        database: &mut SimDatabase,
         now: Time,
         random: &mut fastrand::Rng,
         chaos: bool,
-        counts: &mut Counts,
-    ) -> Result<(), End> {
+        counts: &mut FaultTally,
+    ) -> Result<(), ExitReason> {
         if self.handlers.is_empty() {
             return Ok(());
         }
@@ -207,14 +209,14 @@ impl Process {
         let event = handler.message.event.unwrap_or_default();
         let key = &handler.key.clone();
         let Some(transaction) = handler.transaction else {
-            let transaction = Transaction { epoch: self.epoch, task: 0, location };
+            let transaction = SimTransaction { epoch: self.epoch, task: 0, location };
             match database.begin(transaction) {
-                Claim::TakenOver => return Err(End::TakenOver),
-                Claim::Waits => {}
-                Claim::New => handler.transaction = Some(transaction),
-                Claim::Done => {
+                ClaimResult::TakenOver => return Err(ExitReason::TakenOver),
+                ClaimResult::Waits => {}
+                ClaimResult::New => handler.transaction = Some(transaction),
+                ClaimResult::Done => {
                     self.handlers.swap_remove(index);
-                    self.flow.succeeded(key, 1);
+                    self.lanes.succeeded(key, 1);
                 }
             }
             return Ok(());
@@ -226,69 +228,73 @@ impl Process {
         if is_poison || dice < 2 {
             database.roll_back(transaction);
             let failure = if is_poison || dice == 0 { Failure::Event } else { Failure::Server };
-            self.flow.failed(key, FailedTry::new(failure, String::new()), now);
+            self.lanes.failed(key, FailedTry::new(failure, String::new()), now);
         } else if !database.commit(transaction, event) || dice == 3 {
             counts.lost_replies += 1;
-            self.flow.failed(key, FailedTry::new(Failure::Server, String::new()), now);
+            self.lanes.failed(key, FailedTry::new(Failure::Server, String::new()), now);
         } else {
-            self.flow.succeeded(key, 1);
+            self.lanes.succeeded(key, 1);
         }
         Ok(())
     }
 
     fn command(
         &mut self,
-        database: &mut Database,
+        database: &mut SimDatabase,
         now: Time,
         random: &mut fastrand::Rng,
         chaos: bool,
-        counts: &mut Counts,
-    ) -> Result<(), End> {
-        let Some(command) = self.unanswered.take().or_else(|| self.flow.command()) else {
+        counts: &mut FaultTally,
+    ) -> Result<(), ExitReason> {
+        let Some(command) = self.unacknowledged.take().or_else(|| self.lanes.command()) else {
             for key in database.due(self.epoch, now) {
-                self.flow.due(&key);
+                self.lanes.due(&key);
             }
-            self.flow.counted(database.stored());
+            self.lanes.counted(database.stored());
             return Ok(());
         };
         if database.is_locked(&command) {
-            self.unanswered = Some(command);
+            self.unacknowledged = Some(command);
             return Ok(());
         }
         let loaded = database.perform(self.epoch, &command, now);
         if chaos && random.u8(..10) == 0 {
-            self.unanswered = Some(command);
+            self.unacknowledged = Some(command);
             return Ok(());
         }
         match command {
-            _ if self.epoch != database.epoch => return Err(End::TakenOver),
+            _ if self.epoch != database.epoch => return Err(ExitReason::TakenOver),
             Command::Store(events) => {
                 counts.stored += events.len() as u64;
-                self.flow.stored();
+                self.lanes.stored();
             }
             Command::Postpone(..) | Command::Delete(_) | Command::Wake | Command::RetryEarly(_) => {}
-            Command::Load { .. } => self.flow.loaded(loaded),
+            Command::Load { .. } => self.lanes.loaded(loaded),
         }
         Ok(())
     }
 
-    /// Asks the stream, and at the next time moves the position on.
-    fn heartbeat(&mut self, stream: &Stream, database: &mut Database, now: Time) -> Result<(), End> {
+    /// Alternates between observing the stream and advancing the stored position.
+    fn heartbeat(&mut self, stream: &SimStream, database: &mut SimDatabase, now: Time) -> Result<(), ExitReason> {
         let Some((read, position, seen)) = self.asked.take() else {
-            let position = self.flow.done_to();
-            self.asked = Some((self.reading.read(), position, stream.seen(position)));
+            let position = self.lanes.done_to();
+            self.asked = Some((self.read_state.read(), position, stream.seen(position)));
             return Ok(());
         };
-        same_stream(self.created, position, &seen).map_err(|_| End::Gap)?;
-        let idle = self.reading.check(read, &seen).map_err(|_| End::Gap)?;
+        same_stream(self.created, position, &seen).map_err(|_| ExitReason::Gap)?;
+        let idle = self.read_state.check(read, &seen).map_err(|_| ExitReason::Gap)?;
         if let Some(last) = idle {
-            self.flow.skip_to(last);
+            self.lanes.skip_to(last);
         }
         self.journaled.reached(position);
         self.journaled.advance(stream.journal_end.map(|sequence| JournalEnd { sequence, is_built_in: true }), now);
         let position = self.journaled.position();
-        database.move_marks(self.epoch, &self.flow.take_moved_marks(position));
+        database.move_marks(self.epoch, &self.lanes.take_moved_marks(position));
         let keep = self.dispatcher.as_mut().map(|dispatcher| dispatcher.rules.rows_to_keep(position.sequence));
-        if database.heartbeat(self.epoch, position, &keep.unwrap_or_default()) { Ok(()) } else { Err(End::TakenOver) }
+        if database.heartbeat(self.epoch, position, &keep.unwrap_or_default()) {
+            Ok(())
+        } else {
+            Err(ExitReason::TakenOver)
+        }
     }
 }

@@ -1,43 +1,44 @@
-//! Releases whose workers come before or after their publishers, or are withdrawn, and an operator who runs
-//! `backfill`, `skip` and `drop-type`. What the commands would say about each event is compared with its effects.
+//! Simulates releases whose workers are deployed before or after their publishers, or are rolled back, and an operator
+//! who runs `backfill`, `skip` and `drop-type`. What the commands would report about each event is compared with its
+//! effects.
 
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
 use waljet_engine::database::{EventFacts, Place, Subscription, Verdict};
 
-use super::database::Database;
-use super::stream::{KINDS, Message, Stream, kind};
+use super::database::SimDatabase;
+use super::stream::{KINDS, SimMessage, SimStream, kind};
 
 /// The type of the first release.
 pub(super) const FIRST: &str = "order.created";
 /// The patterns that the releases add. Together, they include all types.
 const ADDED: [&str; 5] = ["order.paid", "order.*", "user.created", "late", "foreign"];
-/// The one that may be dropped, and come back.
+/// The pattern that may be dropped and declared again.
 const DROPPED: &str = "user.created";
-/// The one whose events may be skipped.
+/// The pattern whose events may be skipped.
 const SKIPPED: &str = "foreign";
 
 /// An aggregate, and the number of one of its events.
-type Event = (usize, u32);
+type EventId = (usize, u32);
 
 /// What has happened to the types of a consumer.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     /// The patterns that get their earlier events only from the operator.
     without_start: Vec<&'static str>,
-    /// When the faults ended: whether a handler was to get each event, if the verdict knew that.
-    predicted: Vec<(Event, bool)>,
+    /// The prediction made when the faults ended: whether a handler will get each event, where that was certain.
+    predicted: Vec<(EventId, bool)>,
     repairs: u8,
 }
 
 impl Releases {
-    pub(super) fn new(database: &mut Database) -> Self {
+    pub(super) fn new(database: &mut SimDatabase) -> Self {
         database.declare(FIRST, None, false);
         Self::default()
     }
 
-    pub(super) fn happen(&mut self, database: &mut Database, stream: &mut Stream, random: &mut Rng) {
+    pub(super) fn inject_random_event(&mut self, database: &mut SimDatabase, stream: &mut SimStream, random: &mut Rng) {
         check_traces(database, stream);
         stream.clock += 1;
         let pattern = ADDED[random.usize(..ADDED.len())];
@@ -56,20 +57,20 @@ impl Releases {
     }
 
     /// Notes what the counts and the dry runs would say now.
-    pub(super) fn predict(&mut self, database: &Database, stream: &Stream) {
+    pub(super) fn predict(&mut self, database: &SimDatabase, stream: &SimStream) {
         let subscription = database.subscription();
         for (event, message) in originals(stream) {
-            let verdicts = [Place::Ahead, Place::Behind].map(|place| verdict(&subscription, message, place));
+            let decisions = [Place::Ahead, Place::Behind].map(|position| decision(&subscription, message, position));
             // A handler may have had the event before it was given up.
-            if !verdicts.iter().any(|one| matches!(one, Verdict::Dropped(_) | Verdict::Skipped(_))) {
-                self.predicted.push((event, verdicts[0].is_for_handler()));
+            if !decisions.iter().any(|one| matches!(one, Verdict::Dropped(_) | Verdict::Skipped(_))) {
+                self.predicted.push((event, decisions[0].is_for_handler()));
             }
         }
     }
 
     /// Takes the next step when all is quiet: the last release has all handlers, and then the operator asks for the
     /// missing events. Returns whether there was a step.
-    pub(super) fn repair(&mut self, database: &mut Database, stream: &mut Stream) -> bool {
+    pub(super) fn repair(&mut self, database: &mut SimDatabase, stream: &mut SimStream) -> bool {
         check_traces(database, stream);
         for (event, is_expected) in self.predicted.drain(..) {
             assert_eq!(database.effects.contains(&event), is_expected, "the effect of {event:?}, a {}", kind(event));
@@ -87,13 +88,13 @@ impl Releases {
     /// Checks that each event has had one effect. Only one that was `undeclared` at its commit may have come late.
     pub(super) fn compare(
         &self,
-        database: &Database,
-        stream: &Stream,
-        undeclared: &BTreeSet<Event>,
+        database: &SimDatabase,
+        stream: &SimStream,
+        undeclared: &BTreeSet<EventId>,
     ) -> Result<(), String> {
-        let Database { effects, backfilled, former_types, skips, .. } = database;
+        let SimDatabase { effects, backfilled, former_types, skips, .. } = database;
         // A drop gives up only the events from between the declaration and the moment at which the owner notices it.
-        let may_be_given_up = |(event, Message { kind, position, .. }): &(Event, &Message)| {
+        let may_be_given_up = |(event, SimMessage { kind, position, .. }): &(EventId, &SimMessage)| {
             let at = Some(position.stored_at);
             let mut drops = former_types.iter().filter(|range| at <= range.noticed.map(|(noticed_at, _)| noticed_at));
             *kind == DROPPED && drops.any(|range| !undeclared.contains(event) || range.dropped_at <= at)
@@ -101,7 +102,8 @@ impl Releases {
         };
         let dropped: BTreeSet<_> = originals(stream).filter(may_be_given_up).map(|(event, _)| event).collect();
         for (aggregate, last) in stream.events.iter().enumerate() {
-            let own = |all: &[Event]| -> Vec<_> { all.iter().copied().filter(|event| event.0 == aggregate).collect() };
+            let own =
+                |all: &[EventId]| -> Vec<_> { all.iter().copied().filter(|event| event.0 == aggregate).collect() };
             let (effects, given) = (own(effects), own(&backfilled.concat()));
             for event in (1..=*last).map(|number| (aggregate, number)) {
                 let count = effects.iter().filter(|effect| **effect == event).count();
@@ -114,7 +116,7 @@ impl Releases {
             let given: Vec<_> =
                 (0..given.len()).filter(|at| !given[at + 1..].contains(&given[*at])).map(|at| given[at]).collect();
             let keeps_order_of = |one: &&str| {
-                let is_meant = |event: &&Event| {
+                let is_meant = |event: &&EventId| {
                     (database.shelved == 0 || kind(**event) == *one) && given.contains(event) && effects.contains(event)
                 };
                 effects.iter().filter(is_meant).eq(given.iter().filter(is_meant))
@@ -135,21 +137,22 @@ impl Releases {
 }
 
 /// Checks what `waljet trace` would say about the events of which the database has no row.
-fn check_traces(database: &Database, stream: &Stream) {
+fn check_traces(database: &SimDatabase, stream: &SimStream) {
     let subscription = database.subscription();
     for (event, message) in originals(stream).filter(|(_, message)| database.has_no_trace_of(message)) {
-        let (verdict, has_effect) = (verdict(&subscription, message, Place::Behind), database.effects.contains(&event));
-        let is_true = matches!(verdict, Verdict::Dropped(_)) || has_effect == (verdict == Verdict::Wanted);
-        assert!(is_true, "{verdict:?} is wrong for {message:?}: {subscription:?}");
+        let (decision, has_effect) =
+            (decision(&subscription, message, Place::Behind), database.effects.contains(&event));
+        let is_true = matches!(decision, Verdict::Dropped(_)) || has_effect == (decision == Verdict::Wanted);
+        assert!(is_true, "{decision:?} is wrong for {message:?}: {subscription:?}");
     }
 }
 
-fn verdict<'a>(subscription: &'a Subscription, message: &Message, place: Place) -> Verdict<'a> {
-    subscription.verdict(&EventFacts::of(&message.arrived(), message.position.stored_at.into(), place))
+fn decision<'a>(subscription: &'a Subscription, message: &SimMessage, position: Place) -> Verdict<'a> {
+    subscription.verdict(&EventFacts::of(&message.arrived(), message.position.stored_at.into(), position))
 }
 
 /// Returns the first message of each event.
-fn originals(stream: &Stream) -> impl Iterator<Item = (Event, &Message)> {
+fn originals(stream: &SimStream) -> impl Iterator<Item = (EventId, &SimMessage)> {
     let mut seen = BTreeSet::new();
     stream
         .messages

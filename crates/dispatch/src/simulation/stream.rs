@@ -1,4 +1,4 @@
-//! The stream: it stores events, some of them twice, and loses its oldest or its newest ones.
+//! A simulated stream: it stores events, some of them twice, and loses its oldest or its newest messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use waljet_engine::rules::gap::Seen;
 use waljet_engine::rules::{Arrived, Position, Tenant};
 
-use crate::dispatcher::rules::Sighting;
+use crate::dispatcher::rules::LookaheadEntry;
 
 /// One message.
 #[derive(Clone, Debug)]
-pub(super) struct Message {
+pub(super) struct SimMessage {
     pub(super) position: Position,
     pub(super) id: Arc<str>,
-    /// Which aggregate, and which of its events. Messages for others have none.
+    /// The aggregate, and the event's number within it. `None` for messages meant for other consumers.
     pub(super) event: Option<(usize, u32)>,
     pub(super) kind: &'static str,
     pub(super) tenant: Option<usize>,
@@ -33,18 +33,18 @@ pub(super) fn id_of((aggregate, event): (usize, u32)) -> String {
     format!("{aggregate}-{event}")
 }
 
-impl Message {
+impl SimMessage {
     pub(super) fn tenant(&self) -> Tenant {
         self.tenant.map(|tenant| tenant.to_string().into())
     }
 
-    /// Returns it as the scout passes it on.
-    pub(super) fn sighting(&self) -> Sighting {
+    /// Returns the message as the lookahead scan reports it.
+    pub(super) fn lookahead_entry(&self) -> LookaheadEntry {
         let Arrived { position, key, kind, tenant, .. } = self.arrived();
-        Sighting { sequence: position.sequence, key, kind, tenant, committed: position.stored_at }
+        LookaheadEntry { sequence: position.sequence, key, kind, tenant, committed: position.stored_at }
     }
 
-    /// Returns it as the reader passes it on.
+    /// Returns the message as the main reader delivers it.
     pub(super) fn arrived(&self) -> Arrived<Self> {
         let event = self.event.unwrap_or_default();
         Arrived {
@@ -62,11 +62,11 @@ impl Message {
 }
 
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct SimStream {
     pub(super) created: i64,
-    /// How often it has lost its readers.
+    /// How often the stream has restarted, and so lost its readers.
     pub(super) restarts: u32,
-    pub(super) messages: VecDeque<Message>,
+    pub(super) messages: VecDeque<SimMessage>,
     pub(super) last: Position,
     pub(super) clock: i64,
     /// Set if the consumer's database has a journal.
@@ -75,7 +75,7 @@ pub(super) struct Stream {
     pub(super) events: Vec<u32>,
 }
 
-impl Stream {
+impl SimStream {
     pub(super) fn new(aggregates: usize) -> Self {
         Self {
             created: 1,
@@ -93,7 +93,7 @@ impl Stream {
         self.last = Position::new(self.last.sequence + 1, self.clock);
         let kind = kind(event.unwrap_or_default());
         let tenant = event.map(|event| event.0 % 3).filter(|tenant| *tenant > 0);
-        self.messages.push_back(Message { position: self.last, id, event, kind, tenant, copy });
+        self.messages.push_back(SimMessage { position: self.last, id, event, kind, tenant, copy });
     }
 
     pub(super) fn publish(&mut self, aggregate: usize) {
@@ -121,7 +121,7 @@ impl Stream {
         if self.messages.is_empty() {
             return;
         }
-        let Message { id, event, copy, .. } = self.messages[random.usize(..self.messages.len())].clone();
+        let SimMessage { id, event, copy, .. } = self.messages[random.usize(..self.messages.len())].clone();
         if event.is_some() && !copy {
             // The second copy of an event whose first one was lost would come too late.
             let copy = loses || random.bool();
@@ -131,12 +131,12 @@ impl Stream {
     }
 
     /// Loses its oldest messages.
-    pub(super) fn expire(&mut self, count: usize) -> Vec<Message> {
+    pub(super) fn expire(&mut self, count: usize) -> Vec<SimMessage> {
         self.messages.drain(..count.min(self.messages.len())).collect()
     }
 
     /// Loses its newest messages, and gives their sequences to others.
-    pub(super) fn go_back(&mut self, count: usize) -> Vec<Message> {
+    pub(super) fn go_back(&mut self, count: usize) -> Vec<SimMessage> {
         self.restarts += 1;
         let kept = self.messages.len().saturating_sub(count);
         let lost: Vec<_> = self.messages.drain(kept..).collect();
@@ -146,11 +146,12 @@ impl Stream {
         lost
     }
 
-    /// Is filled from the database. Beyond the journal's end, only events come back, in the order of each aggregate.
+    /// Refills the stream from the database. Beyond the journal's end only events come back, in the order of each
+    /// aggregate.
     pub(super) fn fill_anew(&mut self, journal_end: u64, random: &mut fastrand::Rng) {
         let lost = self.go_back((self.last.sequence - journal_end) as usize);
         self.last = self.messages.back().map_or_else(Position::default, |last| last.position);
-        let is_missing = |lost: &&Message| !lost.copy && self.messages.iter().all(|kept| kept.id != lost.id);
+        let is_missing = |lost: &&SimMessage| !lost.copy && self.messages.iter().all(|kept| kept.id != lost.id);
         let mut events: Vec<_> = lost.iter().filter(is_missing).filter_map(|message| message.event).collect();
         let ranks: Vec<_> = self.events.iter().map(|_| random.u8(..)).collect();
         events.sort_unstable_by_key(|event| (ranks[event.0], *event));
@@ -160,15 +161,15 @@ impl Stream {
         }
     }
 
-    /// Is deleted and created again.
-    pub(super) fn recreate(&mut self) -> Vec<Message> {
+    /// Deletes and recreates the stream.
+    pub(super) fn recreate(&mut self) -> Vec<SimMessage> {
         self.created += 1;
         self.restarts += 1;
         self.last = Position::default();
         self.messages.drain(..).collect()
     }
 
-    /// Returns what the broker tells about itself, and about one message.
+    /// Returns what NATS would report about the stream, and about one message.
     pub(super) fn seen(&self, position: Position) -> Seen {
         let at = self.messages.iter().find(|message| message.position.sequence == position.sequence);
         let matching = self.messages.iter().rev().find(|message| message.event.is_some());
@@ -183,7 +184,7 @@ impl Stream {
     }
 
     /// Returns the next message for the consumer.
-    pub(super) fn next(&self, after: u64) -> Option<&Message> {
+    pub(super) fn next(&self, after: u64) -> Option<&SimMessage> {
         let first = self.messages.partition_point(|message| message.position.sequence <= after);
         self.messages.range(first..).find(|message| message.event.is_some())
     }

@@ -1,7 +1,8 @@
-//! A service with workers that follow the protocol, and a clock that is fine enough for rates.
+//! A simulated service with well-behaved workers, and a clock that is fine enough to test rate limits.
 //!
-//! The other simulations show that no fault loses or repeats an event. This one shows *when* events start: it records
-//! each call that a provider gets, also across takeovers. The limits of memory are the real ones.
+//! The other simulations show that no fault loses or repeats an event. This one checks *when* events start: it records
+//! each call that reaches a *provider*, the external service behind a handler, also across takeovers. It uses the real
+//! memory limits.
 
 mod backlogs;
 mod deployments;
@@ -21,112 +22,119 @@ use std::time::Duration;
 use waljet_engine::database::{OwnerStatus, TypeState};
 use waljet_engine::rules::{Failure, Flow, Limits, Retries, Time, Work};
 
-use super::database::{Claim, Database, Transaction, ticket};
-use super::stream::{Message, Stream};
+use super::database::{ClaimResult, SimDatabase, SimTransaction, ticket};
+use super::stream::{SimMessage, SimStream};
 use crate::dispatcher::rules::{
-    Answer, Answered, Assignment, Dispatch, Handler, Listed, Quota, Request, RetryPolicy, RunningJobs, Stop,
-    WorkerAddress, WorkerOptions,
+    Assignment, Dispatch, HandlerSpec, ListedTask, Quota, RetryPolicy, RunningJobs, Stop, TaskResponse, WorkerAddress,
+    WorkerOptions, WorkerRequest, WorkerResponse,
 };
 
-const STEP: Duration = Duration::from_millis(10);
+const STEP_DURATION: Duration = Duration::from_millis(10);
 const STEPS_IN_A_SECOND: u32 = 100;
 /// The time from the death of a dispatcher until another one is the owner.
-const TAKEOVER: Duration = Duration::from_millis(300);
-/// How many messages the scout reads in a step, and how many commands the database does.
-const SCOUTED: usize = 500;
+const TAKEOVER_DELAY: Duration = Duration::from_millis(300);
+/// How many messages the lookahead scan reads in a step, and how many commands the database does.
+const LOOKAHEAD_PER_STEP: usize = 500;
 const COMMANDS: usize = 2;
-const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
+const RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
 /// A call of a handler.
 #[derive(Clone, Debug)]
 struct Call {
     at: Time,
-    message: Message,
+    message: SimMessage,
     attempt: u32,
     is_last_attempt: bool,
-    /// The aggregates of all its events.
+    /// The aggregates of all events of the call.
     aggregates: Vec<usize>,
     /// How many calls for the same type run at that moment, with this one, and how many of them have its tenant.
     running: usize,
     running_for_tenant: usize,
 }
 
-/// Says for a call how long it takes, and how it fails if it does.
+/// Returns how long a call takes, and its failure if it fails.
 type Provider = Box<dyn FnMut(&Call) -> (Duration, Option<Failure>)>;
 
-struct Task {
+struct TimedTask {
     epoch: u64,
-    assignment: Assignment<Message>,
-    /// Once it has started: when it ends, and how it fails.
+    assignment: Assignment<SimMessage>,
+    /// Set once the task has started: when it ends, and its failure if it fails.
     end: Option<(Time, Option<Failure>)>,
 }
 
-impl Task {
-    fn claims(&self) -> Vec<Transaction> {
-        let claim = |location| Transaction { epoch: self.epoch, task: self.assignment.task, location };
+impl TimedTask {
+    fn claims(&self) -> Vec<SimTransaction> {
+        let claim = |location| SimTransaction { epoch: self.epoch, task: self.assignment.task, location };
         self.assignment.events.iter().map(|work| claim(work.location)).collect()
     }
 
-    fn message(&self) -> &Message {
+    fn message(&self) -> &SimMessage {
         &self.assignment.events[0].message
     }
 }
 
-struct Worker {
+struct TimedWorker {
     address: WorkerAddress,
     concurrency: usize,
     options: WorkerOptions,
-    running: Vec<Task>,
-    queue: VecDeque<Task>,
-    answers: Vec<(u64, u64, Answer)>,
+    running: Vec<TimedTask>,
+    queue: VecDeque<TimedTask>,
+    responses: Vec<(u64, u64, TaskResponse)>,
     next_request: Time,
     server: u32,
 }
 
-impl Worker {
-    /// Returns its next request as the owner with this epoch reads it, if it is time for one.
-    fn request(&mut self, owner: Option<u64>, now: Time) -> Option<Request> {
-        if self.answers.is_empty() && now < self.next_request {
+impl TimedWorker {
+    /// Returns the worker's next request as the owner with this epoch would parse it, if a request is due.
+    fn request(&mut self, owner: Option<u64>, now: Time) -> Option<WorkerRequest> {
+        if self.responses.is_empty() && now < self.next_request {
             return None;
         }
         self.next_request = now + seconds(2);
-        let listed = |Task { epoch, assignment, .. }: &Task| Listed {
+        let listed = |TimedTask { epoch, assignment, .. }: &TimedTask| ListedTask {
             number: (Some(*epoch) == owner).then_some(assignment.task),
             id: (Some(*epoch) != owner).then(|| ticket(*epoch, assignment.task).into()),
             label: assignment.label,
             topic: Some(assignment.topic),
         };
         let working = self.running.iter().chain(&self.queue).map(listed).collect();
-        let (mut answers, mut former_answers) = (Vec::new(), Vec::new());
-        for (epoch, task, answer) in self.answers.drain(..) {
+        let (mut responses, mut former_responses) = (Vec::new(), Vec::new());
+        for (epoch, task, response) in self.responses.drain(..) {
             if Some(epoch) == owner {
-                answers.push(Answered { task, answer, event: None, stack: None });
+                responses.push(WorkerResponse { task, response, event: None, stack: None });
             } else {
-                former_answers.push((ticket(epoch, task).into(), answer.into()));
+                former_responses.push((ticket(epoch, task).into(), response.into()));
             }
         }
-        Some(Request { concurrency: self.concurrency, options: self.options.clone(), working, answers, former_answers })
+        Some(WorkerRequest {
+            concurrency: self.concurrency,
+            options: self.options.clone(),
+            working,
+            responses,
+            former_responses,
+        })
     }
 
     fn return_queue(&mut self) {
-        self.answers.extend(self.queue.drain(..).map(|task| (task.epoch, task.assignment.task, Answer::Returned)));
+        self.responses
+            .extend(self.queue.drain(..).map(|task| (task.epoch, task.assignment.task, TaskResponse::Returned)));
     }
 }
 
-struct Owner {
+struct TimedOwner {
     epoch: u64,
-    flow: Flow<Message>,
-    rules: Dispatch<Message>,
+    lanes: Flow<SimMessage>,
+    rules: Dispatch<SimMessage>,
     read: u64,
     is_stopping: bool,
 }
 
-struct Service {
+struct TimedService {
     now: Time,
     steps: u32,
-    stream: Stream,
-    database: Database,
-    owner: Option<Owner>,
+    stream: SimStream,
+    database: SimDatabase,
+    owner: Option<TimedOwner>,
     next_owner: Time,
     /// The NATS server of the owner and of new workers.
     server: u32,
@@ -134,30 +142,30 @@ struct Service {
     former_owners: Vec<(u32, RunningJobs)>,
     /// The type whose handler claims its ticket only at its end.
     without_transaction: Option<&'static str>,
-    workers: Vec<Worker>,
+    workers: Vec<TimedWorker>,
     started_workers: u32,
     provider: Provider,
     calls: Vec<Call>,
-    /// The most events that were in the database at once.
-    most_stored: usize,
+    /// The peak number of events in the database.
+    max_stored: usize,
     /// How often events have come back from the database.
     loads: usize,
 }
 
-fn handler(pattern: &str) -> Handler {
-    Handler::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)
+fn handler(pattern: &str) -> HandlerSpec {
+    HandlerSpec::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)
 }
 
-fn limited(pattern: &str, rate: Option<&str>, max_running: Option<usize>, is_per_tenant: bool) -> Handler {
-    Handler {
+fn limited(pattern: &str, rate: Option<&str>, max_running: Option<usize>, is_per_tenant: bool) -> HandlerSpec {
+    HandlerSpec {
         quota: Quota { rate: rate.map(|rate| rate.parse().unwrap()), burst: None, max_running, is_per_tenant },
         ..handler(pattern)
     }
 }
 
 /// Returns the options of a library's worker with these handlers.
-fn options(handlers: &[Handler]) -> WorkerOptions {
-    let retry_policy = Some(RetryPolicy { retry_for: Some(THREE_DAYS), attempts: u32::MAX });
+fn options(handlers: &[HandlerSpec]) -> WorkerOptions {
+    let retry_policy = Some(RetryPolicy { retry_for: Some(RETRY_PERIOD), attempts: u32::MAX });
     WorkerOptions { handlers: handlers.to_vec().into(), retry_policy, ..WorkerOptions::default() }
 }
 
@@ -169,16 +177,16 @@ fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-impl Service {
-    /// Returns one with two workers, each of which runs eight tasks at once.
+impl TimedService {
+    /// Returns a service with two workers, each of which runs eight tasks at once.
     fn new(options: &WorkerOptions, provider: impl FnMut(&Call) -> (Duration, Option<Failure>) + 'static) -> Self {
-        let mut database = Database::new(1);
+        let mut database = SimDatabase::new(1);
         database.types = vec![TypeState::new("*", None)];
         database.attempts = 15;
         let mut service = Self {
             now: Time::ZERO,
             steps: 0,
-            stream: Stream::new(0),
+            stream: SimStream::new(0),
             database,
             owner: None,
             next_owner: Time::ZERO,
@@ -189,23 +197,23 @@ impl Service {
             started_workers: 0,
             provider: Box::new(provider),
             calls: Vec::new(),
-            most_stored: 0,
+            max_stored: 0,
             loads: 0,
         };
         (0..2).for_each(|_| service.start_worker(8, options));
-        service.pass(seconds(3));
+        service.advance(seconds(3));
         service
     }
 
     fn start_worker(&mut self, concurrency: usize, options: &WorkerOptions) {
         self.started_workers += 1;
-        self.workers.push(Worker {
+        self.workers.push(TimedWorker {
             address: self.started_workers.to_string().into(),
             concurrency,
             options: options.clone(),
             running: Vec::new(),
             queue: VecDeque::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             // The workers do not send their heartbeats at the same moment.
             next_request: self.now + ms(u64::from(self.started_workers) * 700 % 2000),
             server: self.server,
@@ -218,7 +226,7 @@ impl Service {
 
     fn kill_dispatcher(&mut self) {
         self.owner = None;
-        self.next_owner = self.now + TAKEOVER;
+        self.next_owner = self.now + TAKEOVER_DELAY;
     }
 
     fn stop_dispatcher(&mut self, stop: Stop) {
@@ -228,9 +236,9 @@ impl Service {
     }
 
     /// Ends the process of a worker, with its transactions.
-    fn kill_worker(&mut self, index: usize) -> Worker {
+    fn kill_worker(&mut self, index: usize) -> TimedWorker {
         let dead = self.workers.remove(index);
-        dead.running.iter().flat_map(Task::claims).for_each(|claim| _ = self.database.roll_back(claim));
+        dead.running.iter().flat_map(TimedTask::claims).for_each(|claim| _ = self.database.roll_back(claim));
         dead
     }
 
@@ -238,7 +246,7 @@ impl Service {
         self.owner.as_ref().unwrap().rules.status()
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.step();
@@ -246,9 +254,9 @@ impl Service {
     }
 
     /// Returns how long it takes until a condition holds.
-    fn until(&mut self, holds: impl Fn(&Self) -> bool) -> Duration {
+    fn until(&mut self, condition: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
-        while !holds(self) {
+        while !condition(self) {
             assert!(self.now - start < seconds(3600), "it does not happen: {:?}", self.status());
             self.step();
         }
@@ -273,66 +281,66 @@ impl Service {
         took
     }
 
-    /// Returns the most of some calls that have begun within one window.
-    fn most_calls_in(&self, window: Duration, counts: impl Fn(&Call) -> bool) -> usize {
+    /// Returns the highest number of matching calls that started within any one window.
+    fn max_calls_in(&self, window: Duration, counts: impl Fn(&Call) -> bool) -> usize {
         let times: Vec<_> = self.calls.iter().filter(|call| counts(call)).map(|call| call.at).collect();
         let from = |(index, start): (usize, &Time)| times.partition_point(|time| *time < *start + window) - index;
         times.iter().enumerate().map(from).max().unwrap_or_default()
     }
 
     fn step(&mut self) {
-        self.now += STEP;
+        self.now += STEP_DURATION;
         self.steps += 1;
         self.end_calls();
         if self.owner.is_none() && self.now >= self.next_owner {
             let (epoch, opened) = self.database.take_over();
             let read = opened.done_to.sequence;
-            let mut flow = Flow::new(opened, Limits::new(usize::MAX, Retries::default()));
-            let rules = Dispatch::new(&mut flow, self.database.beginning(self.now));
-            self.owner = Some(Owner { epoch, flow, rules, read, is_stopping: false });
+            let mut lanes = Flow::new(opened, Limits::new(usize::MAX, Retries::default()));
+            let rules = Dispatch::new(&mut lanes, self.database.initial_state(self.now));
+            self.owner = Some(TimedOwner { epoch, lanes, rules, read, is_stopping: false });
         }
         self.report_jobs();
         if let Some(mut owner) = self.owner.take() {
-            self.hear(&mut owner);
+            self.handle_request(&mut owner);
             self.dispatch(&mut owner);
             self.owner = Some(owner);
         }
         if let Some(owner) = self.owner.take_if(|owner| owner.is_stopping && owner.rules.is_drained()) {
-            let (handover, jobs) = owner.rules.leave(self.now);
+            let (handover, jobs) = owner.rules.release(self.now);
             self.database.hand_over(owner.epoch, handover, self.now);
             self.former_owners.push((self.server, jobs));
-            self.next_owner = self.now + TAKEOVER;
+            self.next_owner = self.now + TAKEOVER_DELAY;
         }
         self.begin_calls();
-        self.most_stored = self.most_stored.max(self.database.stored());
+        self.max_stored = self.max_stored.max(self.database.stored());
     }
 
     fn end_calls(&mut self) {
         for worker in &mut self.workers {
-            let has_ended = |task: &mut Task| task.end.is_some_and(|(at, _)| at <= self.now);
+            let has_ended = |task: &mut TimedTask| task.end.is_some_and(|(at, _)| at <= self.now);
             for task in worker.running.extract_if(.., has_ended).collect::<Vec<_>>() {
                 let events = task.assignment.events.iter().filter_map(|work| work.message.event);
                 if self.without_transaction == Some(task.message().kind) {
                     self.database.claim(&task.claims());
                 }
-                let answer = if let Some((_, Some(failure))) = task.end {
+                let response = if let Some((_, Some(failure))) = task.end {
                     task.claims().into_iter().for_each(|claim| _ = self.database.roll_back(claim));
-                    Answer::Failed(failure, "it has failed".to_owned())
+                    TaskResponse::Failed(failure, "it has failed".to_owned())
                 } else if task.claims().into_iter().zip(events).all(|(claim, event)| self.database.commit(claim, event))
                 {
-                    Answer::Done
+                    TaskResponse::Done
                 } else {
-                    Answer::Failed(Failure::Server, "its transaction was ended".to_owned())
+                    TaskResponse::Failed(Failure::Server, "its transaction was ended".to_owned())
                 };
-                worker.answers.push((task.epoch, task.assignment.task, answer));
+                worker.responses.push((task.epoch, task.assignment.task, response));
             }
         }
     }
 
-    fn hear(&mut self, owner: &mut Owner) {
+    fn handle_request(&mut self, owner: &mut TimedOwner) {
         for worker in self.workers.iter_mut().filter(|worker| worker.server == self.server) {
             if let Some(request) = worker.request(Some(owner.epoch), self.now) {
-                owner.rules.hear(&mut owner.flow, &worker.address, request, self.now);
+                owner.rules.handle_request(&mut owner.lanes, &worker.address, request, self.now);
             }
         }
     }
@@ -341,72 +349,72 @@ impl Service {
         for (server, jobs) in &mut self.former_owners {
             for worker in self.workers.iter_mut().filter(|worker| worker.server == *server) {
                 if let Some(request) = worker.request(None, self.now) {
-                    jobs.hear(&worker.address, &request);
+                    jobs.handle_request(&worker.address, &request);
                 }
             }
             if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
-                jobs.beat();
+                jobs.tick();
                 self.database.report_jobs(jobs.take_reports());
             }
         }
     }
 
-    fn dispatch(&mut self, Owner { epoch, flow, rules, read, is_stopping }: &mut Owner) {
+    fn dispatch(&mut self, TimedOwner { epoch, lanes, rules, read, is_stopping }: &mut TimedOwner) {
         let now = self.now;
         let database = &mut self.database;
         if self.steps.is_multiple_of(STEPS_IN_A_SECOND) {
             // With the real limits of memory, a check after each step would take most of the time.
-            rules.check_invariants(flow);
-            rules.beat(flow, now);
+            rules.check_invariants(lanes);
+            rules.tick(lanes, now);
             database.digest.add_report(rules);
-            rules.declared(flow, database.declaration());
-            database.due(*epoch, now).iter().for_each(|key| flow.due(key));
-            flow.counted(database.stored());
-            database.heartbeat(*epoch, flow.done_to(), &rules.rows_to_keep(flow.done_to().sequence));
+            rules.apply_declaration(lanes, database.declaration());
+            database.due(*epoch, now).iter().for_each(|key| lanes.due(key));
+            lanes.counted(database.stored());
+            database.heartbeat(*epoch, lanes.done_to(), &rules.rows_to_keep(lanes.done_to().sequence));
         }
         super::dispatcher::search(rules, &self.stream, || 200);
-        if let Some(change) = rules.next_coverage_change(flow) {
-            rules.declared(flow, database.change_coverage(*epoch, change, self.stream.clock));
+        if let Some(change) = rules.next_coverage_change(lanes) {
+            rules.apply_declaration(lanes, database.change_coverage(*epoch, change, self.stream.clock));
         }
         if let Some(changes) = rules.begin_job_sync() {
-            rules.finish_job_sync(flow, database.sync_jobs(*epoch, changes));
+            rules.finish_job_sync(lanes, database.sync_jobs(*epoch, changes));
         }
-        if let Some(locations) = rules.begin_check(flow) {
+        if let Some(locations) = rules.begin_check(lanes) {
             let committed = database.committed(&locations);
-            rules.finish_check(flow, &committed, now);
+            rules.finish_check(lanes, &committed, now);
         }
         if let Some(handover) = rules.take_handover(now) {
             rules.note_wait_log(database.hand_over(*epoch, handover, now));
         }
-        while flow.make_room(now)
-            && rules.wants_message(flow)
+        while lanes.make_room(now)
+            && rules.wants_message(lanes)
             && let Some(message) = self.stream.next(*read)
         {
             *read = message.position.sequence;
-            rules.read(flow, message.arrived(), message.position.stored_at);
+            rules.read(lanes, message.arrived(), message.position.stored_at);
         }
-        for _ in 0..SCOUTED {
-            let Some(message) = rules.scout_after(flow).and_then(|after| self.stream.next(after)) else { break };
-            rules.sight(flow, message.sighting());
+        for _ in 0..LOOKAHEAD_PER_STEP {
+            let Some(message) = rules.lookahead_start(lanes).and_then(|after| self.stream.next(after)) else { break };
+            rules.add_lookahead_entry(lanes, message.lookahead_entry());
         }
         for _ in 0..COMMANDS {
-            let Some(command) = flow.command() else { break };
-            let ready_lanes = flow.ready_lanes();
-            database.answer(*epoch, &command, flow, now);
-            self.loads += usize::from(flow.ready_lanes() > ready_lanes);
+            let Some(command) = lanes.command() else { break };
+            let ready_lanes = lanes.ready_lanes();
+            database.respond(*epoch, &command, lanes, now);
+            self.loads += usize::from(lanes.ready_lanes() > ready_lanes);
         }
         let recalled = rules.take_recalls();
-        self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(Worker::return_queue);
-        let assignments = if *is_stopping { Vec::new() } else { rules.assign(flow, now, usize::MAX) };
+        self.workers.iter_mut().filter(|worker| recalled.contains(&worker.address)).for_each(TimedWorker::return_queue);
+        let assignments = if *is_stopping { Vec::new() } else { rules.assign(lanes, now, usize::MAX) };
         if assignments.iter().any(|assignment| assignment.is_watched) {
             database.hand_over(*epoch, rules.take_handover(now).unwrap(), now);
         }
         database.digest.add(&recalled);
         database.digest.add_assignments(&assignments);
-        database.digest.add_plans(rules, flow);
+        database.digest.add_plans(rules, lanes);
         for assignment in assignments {
             match self.workers.iter_mut().find(|worker| worker.address == assignment.address) {
-                Some(worker) => worker.queue.push_back(Task { epoch: *epoch, assignment, end: None }),
+                Some(worker) => worker.queue.push_back(TimedTask { epoch: *epoch, assignment, end: None }),
                 None => rules.undelivered(assignment.task),
             }
         }
@@ -417,15 +425,15 @@ impl Service {
             while self.workers[index].running.len() < self.workers[index].concurrency
                 && let Some(mut task) = self.workers[index].queue.pop_front()
             {
-                if self.database.claim(&task.claims()) != Claim::New {
-                    self.workers[index].answers.push((task.epoch, task.assignment.task, Answer::Returned));
+                if self.database.claim(&task.claims()) != ClaimResult::New {
+                    self.workers[index].responses.push((task.epoch, task.assignment.task, TaskResponse::Returned));
                     continue;
                 }
                 let message = task.message().clone();
                 if self.without_transaction == Some(message.kind) {
                     task.claims().into_iter().for_each(|claim| _ = self.database.roll_back(claim));
                 }
-                let all = self.workers.iter().flat_map(|worker| &worker.running).map(Task::message);
+                let all = self.workers.iter().flat_map(|worker| &worker.running).map(TimedTask::message);
                 let of_type: Vec<_> = all.filter(|other| other.kind == message.kind).collect();
                 let running_for_tenant = 1 + of_type.iter().filter(|other| other.tenant == message.tenant).count();
                 let Work { attempt, is_last_attempt, .. } = task.assignment.events[0];

@@ -1,4 +1,4 @@
-//! Everything together: what happens next is chosen by the seed, and at the end the effects are compared with the
+//! The whole simulated system. The seed chooses what happens next, and at the end the effects are compared with the
 //! events.
 
 use std::collections::BTreeSet;
@@ -7,59 +7,60 @@ use waljet_engine::database::TypeState;
 use waljet_engine::rules::Time;
 use waljet_engine::rules::gap::can_begin;
 
-use super::counts::Counts;
-use super::crew::Crew;
-use super::database::Database;
-use super::process::{End, Process};
+use super::counts::FaultTally;
+use super::database::SimDatabase;
+use super::process::{ExitReason, SimProcess};
 use super::releases::{FIRST, Releases};
-use super::stream::{KINDS, Message, Stream, kind};
+use super::stream::{KINDS, SimMessage, SimStream, kind};
+use super::worker_set::SimWorkerSet;
 
 const AGGREGATES: usize = 5;
 /// How many steps have faults. After them, everything has to be finished in a bounded number of steps.
 const STEPS: usize = 600;
-/// They take less than the hour after which an event that waits for a worker is tried without being woken.
+/// The bound on the fault-free steps. They take less than the hour after which an event that waits for a worker is
+/// retried without being woken.
 const STEPS_TO_THE_END: usize = 30_000;
 
-pub(super) struct World {
+pub(super) struct SimWorld {
     random: fastrand::Rng,
-    stream: Stream,
-    database: Database,
-    /// The last one is the owner, unless it has noticed a gap. Earlier ones are frozen, or have not noticed that they
-    /// are none.
-    processes: Vec<Process>,
+    stream: SimStream,
+    database: SimDatabase,
+    /// The last process is the owner, unless it has noticed a gap. Earlier ones are frozen, or have not yet noticed
+    /// that they lost the ownership.
+    processes: Vec<SimProcess>,
     /// Set if the processes are dispatchers.
-    pub(super) crew: Option<Crew>,
+    pub(super) worker_set: Option<SimWorkerSet>,
     /// Set if types come later than their events.
     releases: Option<Releases>,
     /// The events whose type was not declared when they were stored.
     undeclared: BTreeSet<(usize, u32)>,
     now: Time,
-    /// What the stream has lost from its beginning, and from its end. Nobody can know of the latter but those who had
-    /// read it.
+    /// The events that the stream has lost from its beginning (`lost`), and from its end (`taken_back`). Only a process
+    /// that had read the latter can know of them.
     lost: BTreeSet<(usize, u32)>,
     taken_back: BTreeSet<(usize, u32)>,
     /// Whether this seed's stream loses messages.
     loses: bool,
-    pub(super) counts: Counts,
+    pub(super) counts: FaultTally,
 }
 
-impl World {
+impl SimWorld {
     pub(super) fn new(seed: u64) -> Self {
-        let mut database = Database::new(1);
+        let mut database = SimDatabase::new(1);
         database.digest.seed = seed;
         Self {
             random: fastrand::Rng::with_seed(seed),
-            stream: Stream::new(AGGREGATES),
+            stream: SimStream::new(AGGREGATES),
             database,
             processes: Vec::new(),
-            crew: None,
+            worker_set: None,
             releases: None,
             undeclared: BTreeSet::new(),
             now: Time::ZERO,
             lost: BTreeSet::new(),
             taken_back: BTreeSet::new(),
             loses: seed % 2 == 1,
-            counts: Counts::default(),
+            counts: FaultTally::default(),
         }
     }
 
@@ -75,19 +76,19 @@ impl World {
         let declared = |pattern: &str| TypeState::new(pattern, None);
         self.database.types = vec![declared("order.*"), declared("order.paid"), declared("user.created")];
         self.database.max_moved_events = [3, 20, usize::MAX][self.random.usize(..3)];
-        self.crew = Some(Crew::new(&mut self.random));
+        self.worker_set = Some(SimWorkerSet::new(&mut self.random));
         self
     }
 
-    /// Lets the dispatchers hand the long jobs of those workers over.
+    /// Makes the dispatchers stop repeatedly, and hand over the long jobs of their workers.
     pub(super) fn with_deployments(mut self) -> Self {
-        self.crew.iter_mut().for_each(|crew| crew.begin_deployments(&mut self.random));
+        self.worker_set.iter_mut().for_each(|worker_set| worker_set.begin_deployments(&mut self.random));
         self
     }
 
-    /// Gives most handlers of those workers few attempts, `on_dead` and `backoff`.
+    /// Gives most handlers few attempts, `on_dead` and `backoff`.
     pub(super) fn with_jobs(mut self) -> Self {
-        self.crew.iter_mut().for_each(|crew| crew.begin_jobs(&mut self.random));
+        self.worker_set.iter_mut().for_each(|worker_set| worker_set.begin_jobs(&mut self.random));
         self
     }
 
@@ -96,7 +97,7 @@ impl World {
         self.database.passed.len()
     }
 
-    /// Lets the handlers of those workers come before or after their events.
+    /// Deploys handlers before or after their events are published.
     pub(super) fn with_releases(mut self) -> Self {
         self.loses = false;
         // At the first deployment, the publisher may run for a while before anything has declared the consumer.
@@ -104,24 +105,24 @@ impl World {
         (0..self.random.usize(..30)).for_each(|_| self.publish());
         self.undeclared.retain(|event| kind(*event) != FIRST);
         self.releases = Some(Releases::new(&mut self.database));
-        self.crew.iter_mut().for_each(|crew| crew.start_for_all_types(&self.database));
+        self.worker_set.iter_mut().for_each(|worker_set| worker_set.start_for_all_types(&self.database));
         self
     }
 
     /// Returns how many events the backfills have given, how many were shelved, and how many were taken back.
     pub(super) fn backfilled(&self) -> [usize; 3] {
-        let Database { backfilled, shelved, former_types, .. } = &self.database;
+        let SimDatabase { backfilled, shelved, former_types, .. } = &self.database;
         [backfilled.iter().map(Vec::len).sum(), *shelved, former_types.iter().map(|range| range.taken_back.len()).sum()]
     }
 
     pub(super) fn run(&mut self) -> Result<(), String> {
         for _ in 0..STEPS {
             self.now += Time::from_millis(self.random.u64(..20));
-            self.happen();
+            self.inject_random_event();
             // The way of an event through a worker has more steps.
             let steps = if self.releases.is_some() {
                 12
-            } else if self.crew.is_some() {
+            } else if self.worker_set.is_some() {
                 3
             } else {
                 1
@@ -129,14 +130,14 @@ impl World {
             (0..steps).for_each(|_| self.step(true));
         }
         self.processes.iter_mut().for_each(|process| process.frozen = false);
-        if self.crew.is_none() || self.random.bool() {
+        if self.worker_set.is_none() || self.random.bool() {
             self.processes.clear();
         }
         if let Some(releases) = &mut self.releases {
             releases.predict(&self.database, &self.stream);
         }
-        if let Some(crew) = &mut self.crew {
-            crew.calm_down(&self.database);
+        if let Some(worker_set) = &mut self.worker_set {
+            worker_set.end_faults(&self.database);
             self.database.resume("*");
         }
         self.stream.journal_end = self.stream.journal_end.map(|_| self.stream.last.sequence);
@@ -149,10 +150,10 @@ impl World {
                 && self.database.stored() == 0
                 && self.database.subscription().backfills().next().is_none();
             if is_settled && self.processes.last().is_some_and(|owner| owner.is_idle(&self.stream)) {
-                if let (Some(releases), Some(crew)) = (&mut self.releases, &mut self.crew)
+                if let (Some(releases), Some(worker_set)) = (&mut self.releases, &mut self.worker_set)
                     && releases.repair(&mut self.database, &mut self.stream)
                 {
-                    crew.start_for_all_types(&self.database);
+                    worker_set.start_for_all_types(&self.database);
                     continue;
                 }
                 return self.compare();
@@ -167,8 +168,8 @@ impl World {
         self.database.digest.value()
     }
 
-    /// Something happens to the stream or to a process.
-    fn happen(&mut self) {
+    /// Injects a random event into the stream or a process.
+    fn inject_random_event(&mut self) {
         match self.random.u16(..1000) {
             0..400 => self.publish(),
             400..450 => self.stream.publish_for_others(),
@@ -206,18 +207,21 @@ impl World {
                 let since = Some(self.stream.clock + 1);
                 self.database.types.push(TypeState::new(pattern, since));
             }
-            533..600 => self.crew.iter_mut().for_each(|crew| crew.happen(&mut self.database, &mut self.random)),
+            533..600 => self
+                .worker_set
+                .iter_mut()
+                .for_each(|worker_set| worker_set.inject_random_event(&mut self.database, &mut self.random)),
             600..604 => self.database.pauses.paused_types.push(KINDS[self.random.usize(..3)].to_owned()),
             604..612 => self.database.resume(KINDS[self.random.usize(..3)]),
             612..650 => self.write_journal(),
             650..660 => self.restore(),
             660..690 => {
-                if let (Some(releases), Some(crew)) = (&mut self.releases, &mut self.crew) {
-                    releases.happen(&mut self.database, &mut self.stream, &mut self.random);
+                if let (Some(releases), Some(worker_set)) = (&mut self.releases, &mut self.worker_set) {
+                    releases.inject_random_event(&mut self.database, &mut self.stream, &mut self.random);
                     if self.random.u8(..4) == 0 {
-                        crew.roll_back_to(FIRST, &mut self.database);
+                        worker_set.roll_back_to(FIRST, &mut self.database);
                     } else {
-                        crew.replace_oldest(&mut self.database);
+                        worker_set.replace_oldest(&mut self.database);
                     }
                 }
             }
@@ -225,7 +229,7 @@ impl World {
         }
     }
 
-    /// The journal is slower than the consumer.
+    /// Advances the journal, which lags behind the consumer.
     fn write_journal(&mut self) {
         if let Some(end) = &mut self.stream.journal_end {
             *end = self.stream.last.sequence.min(*end + self.random.u64(..4));
@@ -245,12 +249,12 @@ impl World {
         self.stream.publish(aggregate);
         let event = (aggregate, self.stream.events[aggregate]);
         let is_declared = |declared: &TypeState| waljet_event::matches_pattern(&declared.range.pattern, kind(event));
-        if self.crew.is_some() && !self.database.types.iter().any(is_declared) {
+        if self.worker_set.is_some() && !self.database.types.iter().any(is_declared) {
             self.undeclared.insert(event);
         }
     }
 
-    fn lose(&mut self, messages: Vec<Message>) {
+    fn lose(&mut self, messages: Vec<SimMessage>) {
         self.lost.extend(messages.into_iter().filter_map(|message| message.event));
     }
 
@@ -261,14 +265,14 @@ impl World {
         }
         let index = self.random.usize(..self.processes.len());
         let process = &mut self.processes[index];
-        if let Some(crew) = &mut self.crew {
-            crew.step(&mut self.database, &mut self.random);
+        if let Some(worker_set) = &mut self.worker_set {
+            worker_set.step(&mut self.database, &mut self.random);
         }
         if process.frozen {
             return;
         }
-        if let Some(crew) = &mut self.crew {
-            process.dispatch((&self.stream, &mut self.database, crew), self.now, &mut self.random);
+        if let Some(worker_set) = &mut self.worker_set {
+            process.dispatch((&self.stream, &mut self.database, worker_set), self.now, &mut self.random);
             process.check_invariants();
         }
         let stream = &self.stream;
@@ -278,7 +282,7 @@ impl World {
         if let Err(end) = end {
             let process = self.processes.remove(index);
             // Only the owner can move the position.
-            let accepts = matches!(end, End::Gap) && process.epoch == self.database.epoch;
+            let accepts = matches!(end, ExitReason::Gap) && process.epoch == self.database.epoch;
             process.crash(&mut self.database);
             if accepts {
                 self.accept_gap();
@@ -293,8 +297,12 @@ impl World {
             self.accept_gap();
             (epoch, opened) = self.database.take_over();
         }
-        let process = Process::new(epoch, &self.stream, opened);
-        self.processes.push(if self.crew.is_some() { process.dispatching(&self.database, self.now) } else { process });
+        let process = SimProcess::new(epoch, &self.stream, opened);
+        self.processes.push(if self.worker_set.is_some() {
+            process.dispatching(&self.database, self.now)
+        } else {
+            process
+        });
         self.counts.taken_over += 1;
     }
 

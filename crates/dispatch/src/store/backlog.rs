@@ -1,4 +1,5 @@
-//! How many events of a consumer wait in its database, and for how long. No statement here reads a value of an event.
+//! Counts the events of a consumer that wait in its database, and their age. No statement here reads an event's
+//! content.
 
 use tokio_postgres::Row;
 use waljet_engine::database::Layout;
@@ -7,27 +8,27 @@ use waljet_schema::waiting::{Counted, IS_PASSED};
 /// The events of a consumer in its database. A role that may not read a column gets 0 or `None` for what needs it.
 #[derive(Clone, Debug, Default)]
 pub struct Backlog {
-    /// Events that wait for their turn, for their next attempt, or for an earlier event of their aggregate.
+    /// Events that wait to be scheduled, for their next attempt, or for an earlier event of their aggregate.
     pub waiting: u64,
-    /// The age of the oldest of them, in seconds.
+    /// The age of the oldest waiting event, in seconds.
     pub age: Option<f64>,
-    /// Those of them that have failed.
+    /// Waiting events that have failed.
     pub failing: u64,
-    /// The types of the failed ones.
+    /// The types of the failed events.
     pub failing_types: Vec<String>,
-    /// Those of them for which the handler has chosen a later time.
+    /// Waiting events that their handler has postponed.
     pub postponed: u64,
-    /// Those of them whose aggregate has a dead letter.
+    /// Waiting events whose aggregate has a dead letter.
     pub behind_dead_letters: u64,
-    /// Events that are not tried any more.
+    /// Dead letters: events that are no longer retried.
     pub dead_letters: u64,
-    /// Those of them that later events pass.
+    /// Dead letters that do not block the later events of their aggregate.
     pub passed: u64,
-    /// Those of the passed ones that have not changed for a day.
+    /// Non-blocking dead letters that have not changed for a day.
     pub passed_long_ago: u64,
 }
 
-/// Writes the query for the backlog of consumer `c`.
+/// Builds the query for the backlog of consumer `c`.
 ///
 /// There can be a million rows. So the conditions are those of the indexes `consumer_event_age` and
 /// `consumer_event_failed`, and only the rows that have failed are read from the table.

@@ -1,4 +1,5 @@
-//! What workers have declared, and what their dispatcher knows about them.
+//! Reads and changes the declarations of consumers: their types, pauses and accepted gaps, and what their dispatcher
+//! reports about the workers.
 
 use serde::Deserialize;
 use tokio_postgres::Row;
@@ -10,15 +11,15 @@ use waljet_schema::CONSUMER_LEASE;
 
 use super::{ConsumerTables, is_owned, watch_hint};
 
-/// An owner that stops reports no workers. Within this time, a standby has taken over.
+/// A stopping owner reports no workers. A standby takes over within this time.
 const HANDOVER_SECONDS: u32 = 3;
 
 const PAUSES: &str = "d.paused_types, d.resumes";
 
-/// An owner of an older version leaves the report of the one before it.
+/// Selects the report only if the current owner wrote it. An owner of an older version leaves its predecessor's report.
 const REPORT: &str = "CASE WHEN s.report -> 'epoch' = to_jsonb(c.epoch) THEN s.report::text END";
 
-/// A dispatcher with another stream repeats its note every ten seconds.
+/// A dispatcher with another default stream refreshes `rival_seen_at` every ten seconds.
 const SETTINGS: &str = "d.stream, d.bound_role,
     CASE WHEN d.stream IS NULL AND s.rival_seen_at > now() - interval '30 s' THEN s.rival_stream END AS rival_stream";
 
@@ -33,17 +34,18 @@ const LATE_TYPES: &str = "to_json(ARRAY(
 /// A consumer of workers, as its database knows it.
 #[derive(Clone, Debug)]
 pub struct DeclarationRow {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// The types and patterns that it gets.
+    /// The types and patterns that the consumer gets.
     pub types: Vec<String>,
-    /// Those of them that were declared after some of their events.
+    /// The types that were declared after some of their events were published.
     pub late_types: Vec<LateType>,
-    /// What its dispatcher sees, if it has one now.
-    pub crew: Option<Crew>,
-    /// Whether a worker has declared it in the last seconds. Workers repeat that while no dispatcher answers.
+    /// The workers that the consumer's dispatcher sees, if it currently has a dispatcher.
+    pub crew: Option<WorkerSet>,
+    /// Whether a worker has declared the consumer in the last seconds. Workers repeat that while no dispatcher
+    /// responds.
     pub is_just_declared: bool,
-    /// Whether its owner has just gone, as at a rewind, so that nobody knows its workers at the moment.
+    /// Whether the owner has just gone, as in a rewind, so that the workers are currently unknown.
     pub is_between_owners: bool,
     /// Whether `waljet copy` was run in its database.
     pub is_in_copy: bool,
@@ -51,7 +53,7 @@ pub struct DeclarationRow {
     pub gap: Option<String>,
     /// `None` if the tables are too old for pauses.
     pub pauses: Option<Pauses>,
-    /// `None` if the tables are too old for these.
+    /// `None` if the tables are too old for these settings.
     pub settings: Option<Settings>,
 }
 
@@ -60,20 +62,20 @@ pub struct DeclarationRow {
 pub struct LateType {
     /// The type or pattern.
     pub pattern: String,
-    /// Its backfill.
+    /// The type's unfinished backfill.
     pub backfill: Option<Backfill>,
-    /// Its events from shortly before its declaration.
+    /// The type's events that were skipped because they came shortly before its declaration.
     pub skipped: Option<SkippedEvents>,
 }
 
 /// Which events a consumer gets, and who may process them.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// The stream that its workers or an operator have named.
+    /// The stream that the consumer's workers or an operator have specified.
     pub stream: Option<String>,
-    /// If they have named none: the other stream that a running dispatcher would have given it.
+    /// If no stream is named: a different stream that a running dispatcher would have assigned to the consumer.
     pub rival_stream: Option<String>,
-    /// Only this role and its members may work for it.
+    /// Only this role and its members may work for the consumer.
     pub bound_role: Option<String>,
 }
 
@@ -88,12 +90,12 @@ pub struct Pauses {
 
 /// The workers that a dispatcher sees.
 #[derive(Clone, Debug)]
-pub struct Crew {
-    /// How many there are.
+pub struct WorkerSet {
+    /// The number of workers.
     pub workers: u32,
-    /// The declared types for which none has a handler.
+    /// The declared types for which no worker has a handler.
     pub unserved_types: Vec<String>,
-    /// What this dispatcher says about their handlers, as JSON. An older version says nothing.
+    /// The dispatcher's report on the handlers, as JSON. Older versions write none.
     pub report: Option<String>,
 }
 
@@ -174,7 +176,7 @@ impl ConsumerTables {
         self.query("pause the consumer", sql, &[&name, &pattern], |_| Ok(())).await.map(drop)
     }
 
-    /// Removes a pause, and brings no retry forward.
+    /// Removes a pause, without retrying failed events early.
     pub async fn remove_pause(&self, name: &str, pattern: &str) -> Result<(), Fault> {
         let sql =
             "UPDATE waljet.consumer_declaration SET paused_types = array_remove(paused_types, $2) WHERE name = $1";
@@ -204,7 +206,7 @@ impl ConsumerTables {
 
 fn declaration(row: &Row, has_settings: bool) -> Result<DeclarationRow, tokio_postgres::Error> {
     let crew = match row.try_get::<_, Option<i32>>("workers")? {
-        Some(workers) => Some(Crew {
+        Some(workers) => Some(WorkerSet {
             workers: workers.cast_unsigned(),
             unserved_types: row.try_get("unserved")?,
             report: row.try_get("report")?,

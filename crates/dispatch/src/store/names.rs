@@ -1,4 +1,4 @@
-//! The name of a consumer, and its former ones. The trigger `waljet.keep_aliases` records those.
+//! Renames consumers, and resolves their former names (aliases), which the trigger `waljet.keep_aliases` records.
 
 use waljet_fault::{DEADLOCK_DETECTED, Fault};
 use waljet_postgres::ServerError;
@@ -7,11 +7,11 @@ use waljet_schema::{CONSUMERS, INBOX};
 
 use super::{ConsumerTables, with_hint};
 
-/// The versions of the two parts that know aliases.
+/// The schema versions of the consumer tables and of the inbox that introduced aliases.
 const CONSUMERS_WITH_ALIASES: usize = 15;
 const INBOX_WITH_ALIASES: usize = 4;
 
-/// A backfill locks a type and then its consumer, and a rename does the opposite. The server then ends one of them.
+/// A backfill locks a type and then its consumer, and a rename locks in the opposite order, so they can deadlock.
 const RETRIES_AT_DEADLOCK: usize = 10;
 
 impl ConsumerTables {
@@ -39,11 +39,11 @@ impl ConsumerTables {
         Ok(!has_older_inbox && self.session.version_of(CONSUMERS).await? >= CONSUMERS_WITH_ALIASES)
     }
 
-    /// Renames a consumer. Its owner and the open tickets know it by its id, so they continue.
+    /// Renames a consumer. Its owner and the open tickets refer to it by id, so they continue.
     ///
     /// # Errors
     ///
-    /// The new name is taken, or any fault of the connection or the statements. Nothing is changed then.
+    /// The new name is taken, or any error of the connection or the statements. Nothing is changed then.
     pub async fn rename(self, old: &str, new: &str) -> Result<(), Fault> {
         let context = format!("rename consumer {old:?}");
         let (old, new) = (quote_literal(old), quote_literal(new));

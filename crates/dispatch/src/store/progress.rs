@@ -1,4 +1,5 @@
-//! How far a consumer is with some events. A success leaves no row, so it follows from the position.
+//! Reads a consumer's progress with individual events. A processed event leaves no row, so success is inferred from the
+//! consumer's position.
 
 use tokio_postgres::Row;
 use waljet_event::{Timestamp, headers, pasted};
@@ -10,8 +11,8 @@ use super::waiting::history;
 use super::{ConsumerRow, ConsumerTables};
 
 impl ConsumerTables {
-    /// Reads how far a consumer is with each of these events, which are named by id and sequence. One that the stream
-    /// has lost has no sequence, but may still wait in the database.
+    /// Reads a consumer's progress with each of these events, given by id and sequence. An event that the stream has
+    /// lost has no sequence, but may still wait in the database.
     pub async fn progress(
         &self,
         consumer: &ConsumerRow,

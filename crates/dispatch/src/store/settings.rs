@@ -1,4 +1,4 @@
-//! What an operator decides about a consumer of workers: its stream, its role, and from when its types count.
+//! Changes the settings that operators control for a consumer: its stream, its role, and the start times of its types.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
@@ -12,7 +12,7 @@ use super::{ConsumerRow, ConsumerTables};
 pub struct NewPosition<'a> {
     /// The stream.
     pub stream: &'a str,
-    /// When it was created.
+    /// When the stream was created.
     pub created: Timestamp,
     /// The consumer reads the messages after this sequence.
     pub sequence: u64,
@@ -21,19 +21,19 @@ pub struct NewPosition<'a> {
 }
 
 impl ConsumerTables {
-    /// Names the stream of a consumer that has no position in another one.
+    /// Sets the stream of a consumer that has no position in another stream.
     pub async fn name_stream(&self, name: &str, stream: &str) -> Result<(), Fault> {
         let sql = "UPDATE waljet.consumer_declaration SET stream = $2 WHERE name = $1";
-        self.query("name the stream", sql, &[&name, &stream], |_| Ok(())).await.map(drop)
+        self.query("set the stream", sql, &[&name, &stream], |_| Ok(())).await.map(drop)
     }
 
     /// Lets a consumer of workers read another stream. Its waiting events and dead letters stay.
     ///
-    /// The new epoch ends the ownership of a running dispatcher, as a takeover does.
+    /// Incrementing the epoch fences off a running dispatcher, as a takeover does.
     ///
     /// # Errors
     ///
-    /// Any fault of the connection or the statements. Nothing is changed then.
+    /// Any error of the connection or the statements. Nothing is changed then.
     pub async fn move_to(self, consumer: &ConsumerRow, to: NewPosition<'_>) -> Result<(), Fault> {
         let id = consumer.id;
         let name = quote_literal(&consumer.name);
@@ -69,8 +69,8 @@ impl ConsumerTables {
         Ok(!self.query("look for the role", sql, &[&role], |_| Ok(())).await?.is_empty())
     }
 
-    /// Decides about the types that may be older than their declaration. If the database `was_restored`, they count
-    /// from the consumer's position. Otherwise they are new.
+    /// Resolves the types that may have been declared earlier than the database says. If the database `was_restored`,
+    /// they apply from the consumer's position. Otherwise they are treated as new.
     pub async fn decide_unsure_types(&self, name: &str, was_restored: bool) -> Result<(), Fault> {
         let sql = "
             UPDATE waljet.consumer_type t SET unsure_until = NULL,
@@ -86,11 +86,11 @@ impl ConsumerTables {
 /// What a rewind does with the declared types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TypesAtRewind {
-    /// The consumer is one of the crate, and has none.
+    /// The consumer uses the `waljet-consumer` crate directly, and has no declared types.
     Undeclared,
-    /// Each counts from its declaration, as before.
+    /// Each type still applies from its declaration.
     Unchanged,
-    /// Those that were declared later than this time count from the new position.
+    /// Types that were declared after this time apply from the new position.
     From(Timestamp),
 }
 
@@ -107,7 +107,8 @@ impl TypesAtRewind {
                 &format!("UPDATE waljet.consumer_declaration SET accepted_gaps = {gaps} WHERE name = {name};");
         }
         if self != Self::Undeclared && consumer.layout.has_streams() {
-            // The consumer has passed these events once without stopping, so it is too late to ask about them.
+            // The consumer has already passed these events once without stopping, so it is too late to ask the
+            // operator.
             statements += &format!("{};", set("unsure_until = NULL"));
         }
         if let Self::From(time) = self {

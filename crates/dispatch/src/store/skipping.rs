@@ -1,4 +1,4 @@
-//! What `waljet consumers skip` reads and changes.
+//! The queries behind `waljet consumers skip`, which discards the unprocessed events of a type.
 
 use waljet_engine::database::Skip;
 use waljet_fault::Fault;
@@ -14,8 +14,8 @@ const PAGE: usize = 500;
 /// Whether `entry`, an element of `accepted_gaps`, is a [`Skip`]. In a `CASE`, so that no other entry is read as JSON.
 const IF_SKIP: &str = r#"CASE WHEN entry LIKE '{%"skip_id":%' THEN"#;
 
-/// Says whether a waiting event is meant, by its sequence and its head.
-type IsMeant<'a> = &'a (dyn Fn(u64, &Event) -> bool + Sync);
+/// Selects waiting events by their sequence and their metadata.
+type EventFilter<'a> = &'a (dyn Fn(u64, &Event) -> bool + Sync);
 
 /// Returns an expression for the accepted gaps, without the skips that a consumer at this position has left behind.
 pub(super) fn without_passed_skips(position: u64) -> String {
@@ -39,7 +39,7 @@ impl ConsumerTables {
             without_passed_skips(consumer.position)
         );
         let entry = serde_json::json!(skip).to_string();
-        self.query("note the skip", &sql, &[&consumer.name, &skip.skip_id, &entry], |_| Ok(())).await.map(drop)
+        self.query("record the skip", &sql, &[&consumer.name, &skip.skip_id, &entry], |_| Ok(())).await.map(drop)
     }
 
     /// Reads the end of the journal of a stream, if this database has one that the role may read.
@@ -52,7 +52,7 @@ impl ConsumerTables {
         Ok(rows.first().and_then(|row| serde_json::from_str(row).ok()))
     }
 
-    /// Returns those of these messages that the consumer has neither processed nor moved into the database.
+    /// Returns the given sequences that the consumer has neither processed nor moved into the database.
     pub async fn unfinished(&self, consumer: &ConsumerRow, sequences: &[u64]) -> Result<Vec<u64>, Fault> {
         let sequences: Vec<_> = sequences.iter().map(|sequence| sequence.cast_signed()).collect();
         let sql = "SELECT wanted FROM unnest($2::bigint[]) wanted
@@ -62,18 +62,19 @@ impl ConsumerTables {
         self.query("count the events", sql, &[&consumer.id, &sequences], read).await
     }
 
-    /// Counts some of the events that wait in the database. Dead letters do not wait.
-    pub async fn count_waiting(&self, consumer: &ConsumerRow, is_meant: IsMeant<'_>) -> Result<u64, Fault> {
+    /// Counts the matching events that wait in the database, excluding dead letters.
+    pub async fn count_waiting(&self, consumer: &ConsumerRow, matches: EventFilter<'_>) -> Result<u64, Fault> {
         let (mut count, mut after) = (0, Some(0));
         while let Some(number) = after {
-            let Page { rows, next } = self.page(consumer, is_meant, number).await?;
+            let RowPage { rows, next } = self.page(consumer, matches, number).await?;
             count += rows.len() as u64;
             after = next;
         }
         Ok(count)
     }
 
-    /// Discards those of a skip, except those that a handler has just claimed. Returns their number.
+    /// Discards the waiting events that a skip covers, except those that a handler has just claimed. Returns their
+    /// number.
     ///
     /// The next event of each aggregate becomes due, since a dispatcher looks only for rows with a time.
     pub async fn discard_skipped(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<u64, Fault> {
@@ -93,7 +94,7 @@ impl ConsumerTables {
         );
         let (mut count, mut after) = (0, Some(0));
         while let Some(number) = after {
-            let Page { rows: numbers, next } =
+            let RowPage { rows: numbers, next } =
                 self.page(consumer, &|sequence, event| skip.includes_event(sequence, event), number).await?;
             let history = skip.history.as_bytes();
             let gone = self.query("skip the events", &sql, &[&consumer.id, &numbers, &history], |_| Ok(())).await?;
@@ -102,8 +103,9 @@ impl ConsumerTables {
         Ok(count)
     }
 
-    /// Only the head of a row has its tenant, and in a row of an older program also its type.
-    async fn page(&self, consumer: &ConsumerRow, is_meant: IsMeant<'_>, after: i64) -> Result<Page, Fault> {
+    /// Reads one page of rows, and filters it here rather than in SQL: only the `head` column has a row's tenant, and
+    /// in rows of older versions also its type.
+    async fn page(&self, consumer: &ConsumerRow, matches: EventFilter<'_>, after: i64) -> Result<RowPage, Fault> {
         let sql = format!(
             "SELECT number, coalesce(sequence, 0), CASE WHEN consumer = $1 AND NOT dead THEN head END
             FROM waljet.consumer_event WHERE number > $2 ORDER BY number LIMIT {PAGE}"
@@ -112,17 +114,17 @@ impl ConsumerTables {
             let sequence = row.try_get::<_, i64>(1)?.cast_unsigned();
             let head = row.try_get::<_, Option<&[u8]>>(2)?.and_then(|head| StoredHead::parse(head).ok());
             let event = head.map(|head| head.with_payload(Vec::new()));
-            Ok((row.try_get::<_, i64>(0)?, event.is_some_and(|event| is_meant(sequence, &event))))
+            Ok((row.try_get::<_, i64>(0)?, event.is_some_and(|event| matches(sequence, &event))))
         };
         let rows = self.query("read the waiting events", &sql, &[&consumer.id, &after], read).await?;
         let next = rows.get(PAGE - 1).map(|(number, _)| *number);
-        Ok(Page { rows: rows.into_iter().filter_map(|(number, is_meant)| is_meant.then_some(number)).collect(), next })
+        Ok(RowPage { rows: rows.into_iter().filter_map(|(number, matches)| matches.then_some(number)).collect(), next })
     }
 }
 
-/// Some of the rows that are meant.
-struct Page {
-    /// Their numbers.
+/// The matching rows of one page.
+struct RowPage {
+    /// The numbers of the matching rows.
     rows: Vec<i64>,
     /// The number after which the next page begins, if there may be one.
     next: Option<i64>,

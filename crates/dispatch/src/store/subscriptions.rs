@@ -14,7 +14,8 @@ impl ConsumerTables {
     /// Reads which events a consumer gets. Until a dispatcher has served it, it has no row.
     pub async fn subscription(&self, name: &str, row: Option<&ConsumerRow>) -> Result<Subscription, Fault> {
         let layout = self.layout().await?;
-        // A service with the crate gets all types. Its role may have no privilege for the tables of workers.
+        // A service that uses `waljet-consumer` directly gets all types. Its role may not be able to read the workers'
+        // tables.
         let is_readable = layout.readable().has("consumer_declaration", &["name"]);
         let is_named = format!("d.name = {}", quote_literal(name));
         if is_readable && let Some((_, declared)) = self.subscriptions_in(&layout, &is_named).await?.pop() {
@@ -26,17 +27,17 @@ impl ConsumerTables {
         })
     }
 
-    /// Reads those of all consumers of workers, each with its name, as far as a role may that only watches.
+    /// Reads the name and subscription of every consumer of workers, as far as a monitoring role may read them.
     pub async fn watched_subscriptions(&self) -> Result<Vec<(String, Subscription)>, Fault> {
         self.subscriptions_in(&self.layout().await?.readable(), "true").await
     }
 
-    async fn subscriptions_in(&self, layout: &Layout, is_meant: &str) -> Result<Vec<(String, Subscription)>, Fault> {
+    async fn subscriptions_in(&self, layout: &Layout, matches: &str) -> Result<Vec<(String, Subscription)>, Fault> {
         let sql = format!(
             "SELECT d.name, coalesce(c.subjects, '>') AS subjects, {} AS subscription
             FROM waljet.consumer_declaration d LEFT JOIN waljet.consumer c USING (name)
                 LEFT JOIN waljet.consumer_position p ON p.consumer = c.id
-            WHERE {is_meant} ORDER BY d.name",
+            WHERE {matches} ORDER BY d.name",
             Subscription::expression(layout, "true")
         );
         let read = |row: &Row| Ok((row.try_get("name")?, subjects(row)?, row.try_get::<_, String>("subscription")?));
@@ -61,7 +62,7 @@ impl ConsumerTables {
         Ok(self.query("request the backfill", sql, &[&name, &json!(requests).to_string()], |_| Ok(())).await?.len())
     }
 
-    /// Keeps the unfinished backfills from giving the events of a skip.
+    /// Keeps the unfinished backfills from delivering the events that a skip covers.
     pub(super) async fn skip_in_backfills(&self, consumer: &ConsumerRow, skip: &Skip) -> Result<(), Fault> {
         let subscription = self.subscription(&consumer.name, Some(consumer)).await?;
         if subscription.backfills().next().is_none() {
@@ -76,14 +77,14 @@ impl ConsumerTables {
             WHERE name = (TABLE noted) AND backfill IS NOT NULL";
         let all = json!(TypeRange { tenant: skip.tenant.clone(), ..TypeRange::new(&skip.pattern, None) }).to_string();
         let unfound = json!(subscription.skipped_in_backfills(skip)).to_string();
-        self.query("note the skip", sql, &[&consumer.name, &all, &unfound], |_| Ok(())).await.map(drop)
+        self.query("record the skip", sql, &[&consumer.name, &all, &unfound], |_| Ok(())).await.map(drop)
     }
 
-    /// Removes a declared type. The narrower ones count from its time on, if that is earlier: their events were wanted
-    /// since then.
+    /// Removes a declared type. Narrower types inherit its start time if that is earlier, since their events have been
+    /// wanted since then.
     ///
-    /// The unprocessed events of its backfills are taken back, so that a later backfill gives them again. `unread` are
-    /// the events of its backfills after the consumer's position, also the finished ones.
+    /// The unprocessed events of the type's backfills are removed, so that a later backfill delivers them again.
+    /// `unread` are the events of its backfills after the consumer's position, including finished ones.
     pub async fn drop_type(
         &self,
         (name, subscription): (&str, &Subscription),
@@ -109,18 +110,18 @@ impl ConsumerTables {
     }
 }
 
-/// What a narrower type inherits from a backfill still counts as the events of a backfill.
+/// Makes the events that a narrower type inherits from a backfill still count as backfilled.
 const INHERIT_ORIGINAL_SINCE: &str = ", original_since = least(t.original_since, t.since, d.original_since)";
 
-/// Returns a transaction in which a statement drops the type in row `own`. A trigger adds that type to the former ones,
-/// and the last statement notes there which of its events have had no effect.
+/// Returns a transaction in which the statement `drop` removes the type in row `own`. A trigger adds that type to the
+/// former types, and the last statement records there which of its events have not taken effect.
 ///
-/// A handler deletes the row of its event, too, so an event is either processed or taken back. The owner may have the
-/// `unread` events in memory. So it is replaced if there are any, which makes its tickets invalid.
+/// A handler also deletes the row of its event, so an event is either processed or removed, never both. The owner may
+/// have the `unread` events in memory. If there are any, the owner is fenced off, which invalidates its tickets.
 fn taking_back(name: &str, (own, drop): (&str, &str), rows: &BackfilledRows, unread: &[u64]) -> String {
     let id = format!("(SELECT id FROM waljet.consumer WHERE name = {name})");
     let (is_backfilled, has_unread) = (rows.condition(), !unread.is_empty());
-    // The former types stand for themselves. Within `cancelled`, they would double the record with each drop.
+    // Former types have their own entries. Copying them into `cancelled` would double the record with each drop.
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '5s';
         SELECT pg_advisory_xact_lock({LOCK}, {id}) WHERE {has_unread};

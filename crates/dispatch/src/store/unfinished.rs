@@ -1,21 +1,21 @@
-//! What the database adds to a count of the events that wait for each handler.
+//! Counts a consumer's unfinished events in the database by type, as one input to the backlog of each handler.
 
 use tokio_postgres::Row;
 use waljet_fault::Fault;
 
 use super::{ConsumerRow, ConsumerTables};
 
-/// So many rows of a consumer are counted by their type. No index has it, and there can be a million.
-const MOST_ROWS: u64 = 100_000;
+/// The maximum number of rows counted per consumer. No index covers the type, and there can be a million rows.
+const MAX_ROWS: u64 = 100_000;
 
-/// The tables of one consumer at one moment.
+/// The unfinished events of one consumer at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Unfinished {
     /// All messages up to this sequence are processed, or wait in the database.
     pub position: u64,
-    /// The later sequences for which that holds, too, in their order.
+    /// The later sequences that are also processed or stored in the database, in ascending order.
     pub finished: Vec<u64>,
-    /// How many events of each type wait in the database. The type is empty if an older program has stored the row.
+    /// How many events of each type wait in the database. The type is empty for rows that an older version stored.
     pub stored: Vec<(String, u64)>,
 }
 
@@ -23,12 +23,12 @@ impl Unfinished {
     /// Returns whether all rows are counted.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.stored.iter().map(|(_, events)| events).sum::<u64>() < MOST_ROWS
+        self.stored.iter().map(|(_, events)| events).sum::<u64>() < MAX_ROWS
     }
 }
 
 impl ConsumerTables {
-    /// Reads these consumers with one statement, and returns each with its name. Older tables give none.
+    /// Reads these consumers with one statement, and returns each with its name. Consumers in older tables are omitted.
     pub async fn unfinished_by_type(&self, consumers: &[&ConsumerRow]) -> Result<Vec<(String, Unfinished)>, Fault> {
         let ids: Vec<_> = consumers.iter().filter(|row| row.layout.has_limits()).map(|row| row.id).collect();
         if ids.is_empty() {
@@ -42,7 +42,7 @@ impl ConsumerTables {
                 SELECT array_agg(coalesce(event_type, '')) AS types, array_agg(events) AS events FROM (
                     SELECT event_type, count(*) AS events FROM (
                         SELECT event_type FROM waljet.consumer_event e WHERE e.consumer = c.id AND NOT dead
-                        LIMIT {MOST_ROWS}) waiting
+                        LIMIT {MAX_ROWS}) waiting
                     GROUP BY event_type) counted) stored
             WHERE c.id = ANY ($1)"
         );

@@ -1,6 +1,7 @@
-//! The dead letters of a consumer, its events that are tried again, and the later ones of their aggregates.
+//! Lists and changes a consumer's dead letters, its events that wait for a retry, and the later events of their
+//! aggregates.
 //!
-//! The table also has events that only wait for their turn. Nothing here lists or changes those.
+//! The table also has events that merely wait to be scheduled. Nothing here lists or changes those.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::{ConsumerRow, ConsumerTables};
 const PAGE: usize = 1000;
 
 impl ConsumerTables {
-    /// Reads the events of the aggregates that are held up, in the order of their numbers.
+    /// Reads the events of the aggregates that a failed event blocks, in the order of their numbers.
     pub async fn waiting(
         &self,
         consumer: &ConsumerRow,
@@ -47,7 +48,7 @@ impl ConsumerTables {
         Ok(())
     }
 
-    /// Finds the rows of the aggregates that are held up, and the discarded ones if the scope has them.
+    /// Finds the rows of the blocked aggregates, and the discarded rows if the scope includes them.
     async fn numbers(&self, consumer: &ConsumerRow, scope: &Scope) -> Result<Vec<i64>, Fault> {
         // The subquery for each key uses the index, even if the statistics are from a time when the table was empty.
         let sql = format!(
@@ -67,15 +68,20 @@ impl ConsumerTables {
         self.query("find the dead letters", &sql, &[&consumer.id, &named, &with_discarded], |row| row.try_get(0)).await
     }
 
-    /// Reads how long it is until the next try, for those of the events that have not had their effect yet.
-    pub async fn next_tries(&self, consumer: &ConsumerRow, numbers: &[u64]) -> Result<BTreeMap<u64, Duration>, Fault> {
+    /// Reads the time until the next attempt, for those of the events that have not taken effect yet.
+    pub async fn next_attempts(
+        &self,
+        consumer: &ConsumerRow,
+        numbers: &[u64],
+    ) -> Result<BTreeMap<u64, Duration>, Fault> {
         let sql = "SELECT number, greatest(extract(epoch FROM due - now()) * 1e3, 0)::bigint FROM waljet.consumer_event
             WHERE consumer = $1 AND number = ANY ($2)";
         let read = |row: &Row| {
             let number = |column| row.try_get::<usize, i64>(column).map(i64::cast_unsigned);
             Ok((number(0)?, Duration::from_millis(number(1)?)))
         };
-        let found = self.query("read the next tries", sql, &[&consumer.id, &signed(numbers)], read).await?;
+        let found =
+            self.query("read the times of the next attempts", sql, &[&consumer.id, &signed(numbers)], read).await?;
         Ok(found.into_iter().collect())
     }
 
@@ -88,12 +94,12 @@ impl ConsumerTables {
             .pop())
     }
 
-    /// Reads the last failed tries of an event, the oldest first.
-    pub async fn last_tries(&self, consumer: &ConsumerRow, number: u64) -> Result<Vec<StoredTry>, Fault> {
+    /// Reads the last failed attempts of an event, oldest first.
+    pub async fn last_attempts(&self, consumer: &ConsumerRow, number: u64) -> Result<Vec<StoredTry>, Fault> {
         let sql = "SELECT history FROM waljet.consumer_event WHERE consumer = $1 AND number = $2
             UNION ALL SELECT history FROM waljet.consumer_discarded WHERE consumer = $1 AND number = $2";
         let read = |row: &Row| Ok(StoredTry::among(&String::from_utf8_lossy(row.try_get(0)?)));
-        Ok(self.query("read the last tries", sql, &[&consumer.id, &number.cast_signed()], read).await?.concat())
+        Ok(self.query("read the last attempts", sql, &[&consumer.id, &number.cast_signed()], read).await?.concat())
     }
 
     /// Retries or discards an event. `false` if its state does not allow that any more.
@@ -133,8 +139,8 @@ impl ConsumerTables {
         self.session.execute("delete old discarded events", &sql).await
     }
 
-    /// Gives a dead letter another head, and another payload if there is one. `false` if it has changed since it was
-    /// read.
+    /// Replaces the metadata (`head`) of a dead letter, and its payload if one is given. Returns `false` if the dead
+    /// letter has changed since it was read.
     pub async fn edit(
         &self,
         before: &WaitingEvent,
@@ -153,10 +159,11 @@ impl ConsumerTables {
     }
 }
 
-/// Writes the statement that makes a dead letter due, or an event that waits for its next try.
+/// Builds the statement that makes a dead letter, or an event that waits for a retry, due now.
 ///
-/// The try of a dead letter counts, so it is dead again if it has used up its attempts or its time. The try of another
-/// event is only brought forward. One that is due is left alone, because a handler may hold the lock of its row.
+/// The retry of a dead letter counts as an attempt, so it becomes a dead letter again if its attempts or its time are
+/// used up. The retry of any other event is only brought forward. An event that is already due is left alone, because a
+/// handler may hold its row lock.
 fn retry(consumer: &ConsumerRow) -> String {
     let early = if consumer.layout.has_limits() { "is_early = NOT dead, is_postponed = false," } else { "" };
     format!(
@@ -165,10 +172,11 @@ fn retry(consumer: &ConsumerRow) -> String {
     )
 }
 
-/// Writes the statement that discards an event.
+/// Builds the statement that discards an event.
 ///
-/// A handler that has the event holds the lock of its row. So an event is either processed or discarded. The next one
-/// of its aggregate becomes due at the time after that wait, since a dispatcher does not look at earlier times again.
+/// A handler that is processing the event holds its row lock, so an event is either processed or discarded. The next
+/// event of the aggregate becomes due at the time after that lock wait, since a dispatcher does not revisit earlier
+/// times.
 fn discard() -> String {
     format!(
         "WITH gone AS (DELETE FROM waljet.consumer_event WHERE consumer = $1 AND number = $2 RETURNING *),
@@ -193,7 +201,7 @@ fn line(entry: &HistoryEntry) -> Vec<u8> {
     format!("{}\n", entry.to_json()).into_bytes()
 }
 
-/// Reads what operators have done.
+/// Reads the history of operators' actions on an event.
 pub(super) fn history(row: &Row) -> Result<Vec<HistoryEntry>, tokio_postgres::Error> {
     let lines = String::from_utf8_lossy(row.try_get("history")?);
     let entries: Vec<_> = lines.lines().filter(|line| !StoredTry::is_line(line)).collect();

@@ -1,63 +1,65 @@
-//! Events become tasks: the steps of [`Dispatch`] from a ready lane to an [`Assignment`].
+//! Turns events into tasks: the steps of [`Dispatch`] from a ready lane to an [`Assignment`] for one worker.
 
 use std::collections::BTreeSet;
 
 use waljet_engine::rules::{Failure, Flow, Queue, Retries, Time};
 
-use super::gates::Pass;
-use super::scheduler::{Advisers, Scheduler, Start};
-use super::tasks::Terms;
-use super::workers::Offer;
-use super::{Answer, Assignment, Dispatch, RetryPolicy, WorkerAddress};
+use super::admission::AdmissionPermit;
+use super::scheduler::{Scheduler, SchedulerContext, TaskStart};
+use super::tasks::TaskOptions;
+use super::workers::HandlerOffer;
+use super::{Assignment, Dispatch, RetryPolicy, TaskResponse, WorkerAddress};
 
 impl<M> Dispatch<M> {
-    /// Gives the events that can start to workers. The events of a task have at most so many bytes, or there is one.
-    pub(crate) fn assign(&mut self, flow: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
+    /// Assigns the events that can start to workers. A task has at most `bytes` of events, unless it has only one.
+    pub(crate) fn assign(&mut self, lanes: &mut Flow<M>, now: Time, bytes: usize) -> Vec<Assignment<M>> {
         self.clock.now = now;
-        self.follow_jobs(flow);
-        self.declared.confirm_skips(flow);
-        flow.schedule().resume(now);
-        // Each start makes room for a moment, so a beat could not see these two limits by itself.
-        if flow.is_nearly_full() || !self.wants_message(flow) {
-            self.prefetch.note_blocked_reading();
+        self.update_inherited_jobs(lanes);
+        self.declared.confirm_skips(lanes);
+        lanes.schedule().resume(now);
+        // Each start frees capacity for a moment, so sampling at each tick could miss these two limits.
+        if lanes.is_nearly_full() || !self.wants_message(lanes) {
+            self.prefetch.note_backpressure();
         }
-        if self.prefetch.is_move_limit_reached(flow) {
-            self.counts.note_move_limit(self.clock.beat);
+        if self.prefetch.is_move_limit_reached(lanes) {
+            self.counts.note_move_limit(self.clock.tick);
         }
 
-        let mut assignments = self.assign_ready(flow, bytes);
-        // Only now, so that an event which can start is not moved into the database with those that cannot.
-        if self.prefetch.review(&mut flow.schedule(), &mut self.gates, &self.workers, &self.declared, now) {
+        let mut assignments = self.assign_ready(lanes, bytes);
+        // Review only after assigning, so that an event which can start is not moved into the database.
+        if self.prefetch.review(&mut lanes.schedule(), &mut self.admissions, &self.workers, &self.declared, now) {
             self.scheduler.note_review();
-            assignments.extend(self.assign_ready(flow, bytes));
+            assignments.extend(self.assign_ready(lanes, bytes));
         }
         while self.reject_poison(&mut assignments) {
-            assignments.extend(self.assign_ready(flow, bytes));
+            assignments.extend(self.assign_ready(lanes, bytes));
         }
         self.workers.note_demand();
         assignments
     }
 
-    /// Ends the tasks whose events have caused too many crashes, instead of sending them. Returns whether there was one.
+    /// Fails the tasks of poison events, which have crashed too many workers, instead of sending them. Returns whether
+    /// it found any.
     fn reject_poison(&mut self, assignments: &mut Vec<Assignment<M>>) -> bool {
         let before = assignments.len();
         assignments.retain(|Assignment { task, events, .. }| {
-            let conviction = events.first().and_then(|work| self.blame.conviction(&work.key, work.location));
-            let Some(reason) = conviction else { return true };
-            self.end(*task, Answer::Failed(Failure::Rejected, reason));
+            let poison_reason =
+                events.first().and_then(|work| self.failure_history.poison_reason(&work.key, work.location));
+            let Some(reason) = poison_reason else { return true };
+            self.end(*task, TaskResponse::Failed(Failure::Rejected, reason));
             false
         });
         assignments.len() < before
     }
 
     /// Returns when [`Dispatch::assign`] has to be called again, if nothing else happens.
-    pub(crate) fn next_assignment(&self, flow: &Flow<M>) -> Option<Time> {
+    pub(crate) fn next_assignment(&self, lanes: &Flow<M>) -> Option<Time> {
         let roll_call = self.roll_call.end(self.clock.now);
-        let times = [flow.next_resumption(), self.scheduler.next_opening(), self.prefetch.next_review(), roll_call];
+        let times = [lanes.next_resumption(), self.scheduler.next_opening(), self.prefetch.next_review(), roll_call];
         times.into_iter().flatten().min()
     }
 
-    /// No more tasks are given out, so the answers to the last ones must not wait.
+    /// Records that no more tasks will be assigned, so that the commit checks of the last tasks are not deferred.
     pub(crate) fn stop_assigning(&mut self) {
         self.workers.forget_demand();
     }
@@ -67,22 +69,22 @@ impl<M> Dispatch<M> {
         self.workers.take_recalls()
     }
 
-    pub(super) fn assign_ready(&mut self, flow: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
+    pub(super) fn assign_ready(&mut self, lanes: &mut Flow<M>, bytes: usize) -> Vec<Assignment<M>> {
         if self.roll_call.end(self.clock.now).is_some() || self.declared.shelf.is_restoring() {
             return Vec::new();
         }
-        self.crashes.conclude(&self.roll_call, &mut self.blame);
-        // For how long these wait in memory depends on the time, and on how full the memory is.
+        self.crashes.conclude(&self.roll_call, &mut self.failure_history);
+        // Re-evaluate queues without a handler: how long they stay in memory depends on the time and on memory use.
         for queue in self.scheduler.take_unserved_queues() {
-            self.place(flow, queue);
+            self.requeue(lanes, queue);
         }
-        let mut round = self.scheduler.begin_round(bytes, &self.gates, self.clock.now);
+        let mut round = self.scheduler.begin_round(bytes, &self.admissions, self.clock.now);
         let mut assignments = Vec::new();
         loop {
-            self.place_outdated_queues(flow);
-            let (scheduler, mut advisers) = self.scheduler_with_advisers();
-            let Some(start) = scheduler.start_next(&mut round, &mut flow.schedule(), &mut advisers) else { break };
-            assignments.push(self.open_task(flow, start));
+            self.requeue_outdated_queues(lanes);
+            let (scheduler, mut context) = self.scheduler_with_context();
+            let Some(start) = scheduler.start_next(&mut round, &mut lanes.schedule(), &mut context) else { break };
+            assignments.push(self.open_task(lanes, start));
         }
         if round.waits_for_storing() {
             self.prefetch.request_review();
@@ -90,72 +92,86 @@ impl<M> Dispatch<M> {
         assignments
     }
 
-    fn place_outdated_queues(&mut self, flow: &mut Flow<M>) {
+    fn requeue_outdated_queues(&mut self, lanes: &mut Flow<M>) {
         loop {
-            let queues = self.scheduler.take_outdated_queues(&mut flow.schedule());
+            let queues = self.scheduler.take_outdated_queues(&mut lanes.schedule());
             if queues.is_empty() {
                 return;
             }
-            queues.into_iter().for_each(|queue| self.place(flow, queue));
+            queues.into_iter().for_each(|queue| self.requeue(lanes, queue));
         }
     }
 
-    /// Takes out the events of a queue that go to no worker, and tells the scheduler about the others.
-    fn place(&mut self, flow: &mut Flow<M>, queue: Queue) {
-        self.declared.discard_if_dropped(flow, &queue);
-        if self.workers.leave_unserved(&queue.kind, flow, self.clock.beat) && self.declared.includes(&queue.kind) {
-            flow.schedule().wait_for_handler(&queue);
+    /// Removes the events of a queue that no worker will get, and updates the scheduler's entry for the rest.
+    fn requeue(&mut self, lanes: &mut Flow<M>, queue: Queue) {
+        self.declared.discard_if_dropped(lanes, &queue);
+        if self.workers.is_unserved(&queue.kind, lanes, self.clock.tick) && self.declared.includes(&queue.kind) {
+            lanes.schedule().wait_for_handler(&queue);
         }
-        let (scheduler, advisers) = self.scheduler_with_advisers();
-        scheduler.place(queue, &flow.schedule(), &advisers);
+        let (scheduler, context) = self.scheduler_with_context();
+        scheduler.requeue(queue, &lanes.schedule(), &context);
     }
 
-    fn scheduler_with_advisers(&mut self) -> (&mut Scheduler, Advisers<'_>) {
-        let Self { clock, workers, gates, blame, scheduler, .. } = self;
-        (scheduler, Advisers { clock: *clock, workers, gates, blame })
+    fn scheduler_with_context(&mut self) -> (&mut Scheduler, SchedulerContext<'_>) {
+        let Self { clock, workers, admissions, failure_history, scheduler, .. } = self;
+        (scheduler, SchedulerContext { clock: *clock, workers, admissions, failure_history })
     }
 
-    /// Gives events that have started to a worker.
-    fn open_task(&mut self, flow: &mut Flow<M>, start: Start<M>) -> Assignment<M> {
-        let Start { key, gate, worker, runs } = start;
-        let pass = self.gates.start(&mut flow.schedule(), &key, gate, self.tasks.next_number(), self.clock.now);
-        self.scheduler.note_start(gate, &self.gates);
-        if self.gates.has_slow_rate(gate) {
-            self.handover.note_slow_start(pass.counter());
-        } else if self.gates.has_burst(gate) {
-            self.handover.note_wait(pass.counter());
+    /// Creates a task from events that the scheduler has started, and counts it against all limits.
+    fn open_task(&mut self, lanes: &mut Flow<M>, start: TaskStart<M>) -> Assignment<M> {
+        let TaskStart { key, handler_id, worker, runs } = start;
+        let permit =
+            self.admissions.start(&mut lanes.schedule(), &key, handler_id, self.tasks.next_number(), self.clock.now);
+        self.scheduler.note_start(handler_id, &self.admissions);
+        if self.admissions.has_slow_rate(handler_id) {
+            self.handover.note_slow_start(permit.counter());
+        } else if self.admissions.has_burst(handler_id) {
+            self.handover.note_wait(permit.counter());
         }
-        // The trials take the tenants in turn, which needs a queue for each.
-        if pass.is_trial && flow.first(&key).is_some_and(|first| first.tenant.is_some()) {
-            self.tell_tenants_apart(flow);
+        // Half-open probes rotate through the tenants, which needs one queue per tenant.
+        if permit.is_probe && lanes.first(&key).is_some_and(|first| first.tenant.is_some()) {
+            self.tell_tenants_apart(lanes);
         }
         if worker.1.has_fixed_attempts() {
-            // A try that was brought forward is a call like any other.
-            flow.schedule().set_early(&key, false);
+            // With a fixed number of attempts, an early retry counts as an attempt like any other.
+            lanes.schedule().set_early(&key, false);
         }
         let is_single = matches!(&runs[..], [run] if run.len() == 1);
-        let mut terms = self.terms(flow, &key, &worker, pass, is_single);
-        terms.is_watched = self.crashes.note_start(gate, terms.suspicion, self.clock.now);
-        self.workers.note_start(&worker.0, terms.suspicion, self.clock);
-        self.tasks.open(worker, runs, terms, self.clock)
+        let mut task_options = self.task_options(lanes, &key, &worker, permit, is_single);
+        task_options.is_watched = self.crashes.note_start(handler_id, task_options.crash_count, self.clock.now);
+        self.workers.note_start(&worker.0, task_options.crash_count, self.clock);
+        self.tasks.open(worker, runs, task_options, self.clock)
     }
 
-    /// Decides how a failure of a task will be judged, so that its handler can be told. A task of several events is
-    /// never a last attempt, because its events start again singly.
-    fn terms(&self, flow: &Flow<M>, key: &str, worker: &(WorkerAddress, Offer), pass: Pass, is_single: bool) -> Terms {
+    /// Decides in advance how a failure of the task will be treated, so that the handler can be told whether this is
+    /// the last attempt. A task with several events is never a last attempt, because they are retried one by one.
+    fn task_options(
+        &self,
+        lanes: &Flow<M>,
+        key: &str,
+        worker: &(WorkerAddress, HandlerOffer),
+        permit: AdmissionPermit,
+        is_single: bool,
+    ) -> TaskOptions {
         let (address, offer) = worker;
-        let declared = Retries { backoff: offer.backoff, on_dead: offer.on_dead, ..flow.limits.retries };
+        let declared = Retries { backoff: offer.backoff, on_dead: offer.on_dead, ..lanes.limits.retries };
         let own = |RetryPolicy { retry_for, attempts }| Retries { retry_for, attempts, ..declared };
         let retries = offer.retry_policy.map_or(declared, own);
-        let is_last_attempt = flow.first(key).filter(|_| is_single).is_some_and(|first| {
+        let is_last_attempt = lanes.first(key).filter(|_| is_single).is_some_and(|first| {
             let record = first.tries.record;
-            // This is the case in which `Blame` gives the event to another worker first.
+            // This is the case in which `FailureHistory` gives the event to another worker first.
             let is_spared = record.attempts + 1 >= retries.attempts
                 && !offer.has_fixed_attempts()
-                && !self.blame.knows_failed_worker(key)
+                && !self.failure_history.knows_failed_worker(key)
                 && self.workers.have_another_for(&first.kind, address);
-            !is_spared && record.is_next_try_last(retries, self.gates.is_down(pass))
+            !is_spared && record.is_next_try_last(retries, self.admissions.is_down(permit))
         });
-        Terms { pass, suspicion: self.blame.suspicion(key), is_watched: false, retries, is_last_attempt }
+        TaskOptions {
+            permit,
+            crash_count: self.failure_history.crash_count(key),
+            is_watched: false,
+            retries,
+            is_last_attempt,
+        }
     }
 }

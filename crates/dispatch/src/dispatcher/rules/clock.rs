@@ -1,18 +1,18 @@
-//! The two measures of time that the rules use. The caller supplies both.
+//! The two clocks that the rules use: monotonic time, and a logical clock of ticks. The caller supplies both.
 
 use waljet_engine::rules::Time;
 
-/// About a second in which messages got through the broker. Silence is counted in beats, so that neither an outage of
-/// the broker nor a dispatcher that was frozen makes a worker look dead.
-pub(crate) type Beat = u64;
+/// A step of the logical clock: about one second in which NATS delivered messages. Heartbeat timeouts are counted in
+/// ticks, so that neither a NATS outage nor a frozen dispatcher makes a worker look dead.
+pub(crate) type Tick = u64;
 
-/// A worker sends a request at least once in so many beats.
-pub(super) const HEARTBEAT: Beat = 2;
+/// The heartbeat interval: a worker sends a request at least once in this many ticks.
+pub(super) const HEARTBEAT: Tick = 2;
 
-/// One moment.
+/// The current value of both clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Clock {
-    /// The time of the last request, beat or assignment.
+    /// The time of the last request, tick or assignment.
     pub(super) now: Time,
-    pub(super) beat: Beat,
+    pub(super) tick: Tick,
 }

@@ -10,38 +10,39 @@ use waljet_event::Rate;
 
 use super::patterns::PatternIndex;
 
-/// Names a handler in all workers and dispatchers: the hash of its name.
-pub(crate) type GateId = u64;
+/// Identifies a handler across all workers and dispatchers: the hash of its name.
+pub(crate) type HandlerId = u64;
 
-/// Names a limit and one of its counters. It is part of a task's id, so that the next dispatcher can count the task.
+/// Identifies a limit and one of its counters. It is part of a task's id, so that the next dispatcher can count the
+/// task.
 pub(crate) type Label = u64;
 
 /// A handler of a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Handler {
+pub(crate) struct HandlerSpec {
     pub(crate) types: Vec<String>,
     pub(crate) timeout: Duration,
-    /// The most events of a task.
+    /// The maximum number of events in a task.
     pub(crate) batch: usize,
-    /// Whether they are a group: the handler is called for each of them, and not once for all.
+    /// Whether a task's events form a group: the handler is called once per event, and not once for all.
     pub(crate) has_groups: bool,
-    /// Entries with the same name are one handler, and have the same gate.
-    pub(crate) gate: GateId,
+    /// The handler's identity. Entries with the same name are one handler, and share their admission state.
+    pub(crate) handler_id: HandlerId,
     pub(crate) quota: Quota,
     /// Handlers with the same name here share their limits and pauses.
     pub(crate) limit: Option<String>,
-    /// Without it, that of its worker counts.
+    /// The handler's own retry policy. If `None`, the worker's policy applies.
     pub(crate) retry_policy: Option<RetryPolicy>,
     pub(crate) backoff: Option<Duration>,
     pub(crate) on_dead: OnDead,
 }
 
-impl Handler {
-    /// Returns a handler without limits, which is known by its types.
+impl HandlerSpec {
+    /// Returns a handler without limits, whose id is derived from its types.
     pub(crate) fn new(types: Vec<String>, timeout: Duration, batch: usize) -> Self {
-        let (gate, quota) = (stable_hash(&types.join(", ")), Quota::default());
+        let (handler_id, quota) = (stable_hash(&types.join(", ")), Quota::default());
         Self {
-            gate,
+            handler_id,
             types,
             timeout,
             batch,
@@ -55,9 +56,10 @@ impl Handler {
     }
 }
 
-/// The handlers of a worker, in its order. Each request names them all, so copying and comparing them is cheap.
+/// The handlers of a worker, in the worker's order. Every request lists them all, so they are cheap to clone and
+/// compare.
 #[derive(Clone, Debug)]
-pub(crate) struct Handlers(Arc<(Vec<Handler>, PatternIndex<usize>)>);
+pub(crate) struct Handlers(Arc<(Vec<HandlerSpec>, PatternIndex<usize>)>);
 
 impl Handlers {
     /// Returns the index of the first handler that takes a type.
@@ -75,8 +77,8 @@ impl Handlers {
     }
 }
 
-impl From<Vec<Handler>> for Handlers {
-    fn from(list: Vec<Handler>) -> Self {
+impl From<Vec<HandlerSpec>> for Handlers {
+    fn from(list: Vec<HandlerSpec>) -> Self {
         let patterns = list.iter().zip(0..).flat_map(|(handler, at)| handler.types.iter().map(move |one| (one, at)));
         let index = PatternIndex::new(patterns);
         Self(Arc::new((list, index)))
@@ -84,9 +86,9 @@ impl From<Vec<Handler>> for Handlers {
 }
 
 impl Deref for Handlers {
-    type Target = [Handler];
+    type Target = [HandlerSpec];
 
-    fn deref(&self) -> &[Handler] {
+    fn deref(&self) -> &[HandlerSpec] {
         &self.0.0
     }
 }
@@ -106,12 +108,12 @@ pub(crate) struct RetryPolicy {
     pub(crate) attempts: u32,
 }
 
-/// The limits of a handler. Its [gate](super::gates) enforces them.
+/// The limits of a handler. [Admission control](super::admission) enforces them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Quota {
     pub(crate) rate: Option<Rate>,
-    /// How many calls may start at once after a quiet time. Without it, that is one.
+    /// How many calls may start at once after an idle period. The default is one.
     pub(crate) burst: Option<u32>,
     pub(crate) max_running: Option<usize>,
     pub(crate) is_per_tenant: bool,
@@ -127,7 +129,7 @@ impl Quota {
         self.rate.map_or(Duration::ZERO, |rate| rate.interval() * self.burst.unwrap_or(1).saturating_sub(1))
     }
 
-    /// Returns the limits that keep those of all workers.
+    /// Returns a quota that satisfies all of the given ones.
     pub(super) fn strictest(all: &[Self]) -> Self {
         // A limit for all tenants together is stricter than the same limit for each.
         let has_common_limit = all.iter().any(|quota| quota.is_limited() && !quota.is_per_tenant);

@@ -1,10 +1,12 @@
-//! What a dispatcher leaves in the database for its successor, so that a takeover floods no provider.
+//! The state that a dispatcher saves in the database for the next owner, so that a takeover does not reset rate limits
+//! and circuit breakers and flood the services that handlers call.
 //!
-//! It is written just after each change, so a crash can lose the last one. That is at most one more call, or a pause
-//! that the handler asks for again. No event depends on it.
+//! The handover is written just after each change, so a crash can lose the last change. That costs at most one extra
+//! call, or a pause that the handler asks for again. No event depends on the handover.
 //!
-//! With many tenants, their waits would be most of it. They then go into a log, to which a call adds only the wait that
-//! it has changed. The log is rewritten when half of it is obsolete, so a call costs the same with any number of tenants.
+//! With many tenants, their waits would make up most of it. They then go into an append-only log, to which a call adds
+//! only the wait that it changed. The log is compacted when half of it is obsolete, so a call costs the same with any
+//! number of tenants.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -15,23 +17,24 @@ use serde_json::json;
 use waljet_engine::database::HandoverChange;
 use waljet_engine::rules::Time;
 
-use super::blame::Silences;
-use super::clock::{Beat, Clock};
-use super::crashes::InFlight;
-use super::gates::{CounterId, Gates, LimitId, NamedQuotas, SavedGate};
+use super::admission::{AdmissionController, CounterId, LimitId, NamedQuotas, SavedAdmission};
+use super::clock::{Clock, Tick};
+use super::crashes::InFlightEvent;
+use super::failure_history::Silences;
 use super::handler::stable_hash;
 use super::workers::Workers;
 
-/// After so many beats, a worker that sends its first request is a new one.
-const FORMER_WORKERS_RETURN: Beat = 10;
-/// After a handover is written, the next one waits for so long for each pause in it.
-const REST_FOR_EACH_PAUSE: Duration = Duration::from_micros(100);
-/// The starts of a burst are written at most once in this time, so that the database has time for other work.
-const BETWEEN_STARTS: Duration = Duration::from_millis(100);
-/// The waits of so many counters are not worth a log.
+/// After this many ticks, a worker that sends its first request counts as newly deployed.
+const FORMER_WORKERS_RETURN: Tick = 10;
+/// After a handover is written, the next write is delayed by this much for each pause that it contained.
+const DELAY_PER_PAUSE: Duration = Duration::from_micros(100);
+/// The starts of a burst are written at most once in this interval, so that the database has time for other work.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// With at most this many counters, the waits are stored in the handover itself instead of the log.
 const FEW_COUNTERS: usize = 10;
 
-/// The value of `waljet.consumer_dispatch.handover`. It has no texts, which a database may be unable to store.
+/// The value of `waljet.consumer_dispatch.handover`. It contains no free text, which the database's encoding might
+/// reject.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Handover {
@@ -39,15 +42,16 @@ pub(crate) struct Handover {
     pub(super) workers: BTreeSet<u64>,
     /// The runs of `waljet consumers resume` that were acted on.
     pub(super) resumes: i32,
-    /// Whether tenants take turns. The backlog is sorted into its queues before a worker can say so.
+    /// Whether tenants are served round-robin. The backlog is sorted into queues before any worker can report that.
     pub(super) is_by_tenant: bool,
-    pub(super) gates: Vec<SavedGate>,
+    #[serde(rename = "gates")]
+    pub(super) admissions: Vec<SavedAdmission>,
     pub(super) named_quotas: NamedQuotas,
-    /// The events that may have ended workers, by the hashes of their keys.
+    /// The events that may have crashed workers, by the hashes of their keys.
     pub(super) suspects: Vec<(u64, Silences)>,
     /// The events that become suspects if their workers are gone.
-    pub(super) in_flight: Vec<InFlight>,
-    /// Whether nobody had told the owner to stop. A successor that reads this follows a crash.
+    pub(super) in_flight: Vec<InFlightEvent>,
+    /// Whether the owner had not been told to stop. If the next owner reads `true`, this owner has crashed.
     pub(super) is_active: bool,
     /// Whether only long jobs are left, so that the successor needs no roll call.
     pub(super) is_drained: bool,
@@ -68,13 +72,13 @@ pub(super) struct HandoverWriter {
     logged: usize,
     written_at: Time,
     not_before: Time,
-    /// The workers of the last dispatcher, for as long as they may still come.
+    /// The workers of the previous dispatcher, for as long as they may still come.
     former_workers: BTreeSet<u64>,
 }
 
 impl HandoverWriter {
     pub(super) fn new(former_workers: BTreeSet<u64>) -> Self {
-        // The first one says that this owner is active.
+        // The first handover records that this owner is active.
         Self { is_outdated: true, former_workers, ..Self::default() }
     }
 
@@ -82,69 +86,75 @@ impl HandoverWriter {
         self.has_log = has_log;
     }
 
-    /// Returns whether the last dispatcher knew this worker, so that it is no new deployment.
+    /// Returns whether the previous owner knew this worker, in which case it is not a new deployment.
     pub(super) fn is_former_worker(&self, address: &str) -> bool {
         self.former_workers.contains(&stable_hash(address))
     }
 
-    /// Something has changed that a successor has to know.
+    /// Schedules a write, because something that the next owner needs has changed.
     pub(super) fn mark_outdated(&mut self) {
         self.is_outdated = true;
     }
 
-    /// The same, but tasks wait for it, or the process may end at any moment.
+    /// Schedules a write without delay, because tasks wait for it, or because the process may exit at any moment.
     pub(super) fn mark_urgent(&mut self) {
         self.is_outdated = true;
         self.not_before = Time::ZERO;
     }
 
-    /// A release or an operator may have changed any wait.
+    /// Schedules a rewrite of all waits, which a release or an operator may have changed.
     pub(super) fn mark_all_outdated(&mut self) {
         self.is_outdated = true;
         self.is_log_outdated = true;
     }
 
-    /// A call has used a part of a burst, or has asked for a pause.
+    /// Records that a call has used part of a burst, or has asked for a pause.
     pub(super) fn note_wait(&mut self, counter: (LimitId, CounterId)) {
         self.changed_waits.insert(counter);
     }
 
-    /// A call has started whose rate is so slow that this is written at once.
+    /// Records the start of a call whose rate is so low that the wait is written at once.
     pub(super) fn note_slow_start(&mut self, counter: (LimitId, CounterId)) {
         self.note_wait(counter);
         self.has_slow_start = true;
     }
 
-    /// Returns whether it is time for the next one.
+    /// Returns whether it is time for the next write.
     pub(super) fn is_due(&self, now: Time) -> bool {
-        let are_waits_due = !self.changed_waits.is_empty() && now >= self.written_at + BETWEEN_STARTS;
+        let are_waits_due = !self.changed_waits.is_empty() && now >= self.written_at + MIN_WRITE_INTERVAL;
         (self.is_outdated || self.has_slow_start || are_waits_due) && now >= self.not_before
     }
 
-    /// Returns the next change. `rest` is the handover without its gates and its workers.
-    pub(super) fn write(&mut self, rest: Handover, clock: Clock, gates: &Gates, workers: &Workers) -> HandoverChange {
-        let (now, counters) = (clock.now, gates.counters());
+    /// Returns the next change to write. `rest` is the handover without the admission state and the workers.
+    pub(super) fn write(
+        &mut self,
+        rest: Handover,
+        clock: Clock,
+        admissions: &AdmissionController,
+        workers: &Workers,
+    ) -> HandoverChange {
+        let (now, counters) = (clock.now, admissions.counters());
         let uses_log = self.has_log && counters > FEW_COUNTERS;
         let is_whole = take(&mut self.is_log_outdated) || !uses_log || !(1..=2 * counters).contains(&self.logged);
         let clears_log = is_whole && (take(&mut self.logged) > 0 || uses_log);
         let changed = take(&mut self.changed_waits);
-        let waits = if is_whole { gates.all_waits(now) } else { gates.waits_of(changed, now) };
+        let waits = if is_whole { admissions.all_waits(now) } else { admissions.waits_of(changed, now) };
         let (for_log, for_handover) = if uses_log { (waits, Vec::new()) } else { (Vec::new(), waits) };
         self.logged += for_log.len();
 
         let handover = (take(&mut self.is_outdated) || is_whole).then(|| Handover {
-            workers: self.known_workers(workers, clock.beat),
-            resumes: gates.resumes(),
-            gates: gates.save(&for_handover, now),
-            named_quotas: gates.named_quotas.clone(),
+            workers: self.known_workers(workers, clock.tick),
+            resumes: admissions.resumes(),
+            admissions: admissions.save(&for_handover, now),
+            named_quotas: admissions.named_quotas.clone(),
             ..rest
         });
-        let pauses: usize = handover.iter().flat_map(|handover| &handover.gates).map(SavedGate::waits).sum();
+        let pauses: usize = handover.iter().flat_map(|handover| &handover.admissions).map(SavedAdmission::waits).sum();
         // Many tenants together start often, however slow the rate of each one is.
-        let between_rows = (REST_FOR_EACH_PAUSE * self.logged.min(counters) as u32).min(BETWEEN_STARTS);
+        let between_rows = (DELAY_PER_PAUSE * self.logged.min(counters) as u32).min(MIN_WRITE_INTERVAL);
         self.has_slow_start = false;
         self.written_at = now;
-        self.not_before = now + (REST_FOR_EACH_PAUSE * pauses as u32).max(between_rows);
+        self.not_before = now + (DELAY_PER_PAUSE * pauses as u32).max(between_rows);
         HandoverChange {
             handover: handover.map(|handover| json!(handover).to_string()),
             clears_log,
@@ -152,8 +162,8 @@ impl HandoverWriter {
         }
     }
 
-    fn known_workers(&mut self, workers: &Workers, beat: Beat) -> BTreeSet<u64> {
-        if beat > FORMER_WORKERS_RETURN {
+    fn known_workers(&mut self, workers: &Workers, tick: Tick) -> BTreeSet<u64> {
+        if tick > FORMER_WORKERS_RETURN {
             self.former_workers.clear();
         }
         let own_workers = workers.addresses().map(|address| stable_hash(address));

@@ -1,18 +1,19 @@
 //! Tasks that keep running when their owner stops, so that a deployment need not wait for them.
 //!
 //! A *long job* is a task with a long timeout. Its events are rows in the database, and its claim deletes them. So it
-//! cannot take effect twice or out of order, whoever the owner is. What this part gets wrong can only repeat a call.
+//! cannot take effect twice or out of order, whoever the owner is. A mistake in this module can only repeat a call.
 //!
 //! 1. An owner that stops records its long jobs in the database, where `waljet.claim` finds their tickets.
 //! 2. It releases the consumer when nothing else runs. It then only [reports](RunningJobs::take_reports) what their
 //!    workers say, because the next owner may use another NATS server.
-//! 3. The next owner holds their events as running, and counts them for `max_running`.
-//! 4. When it learns of a job's end, it revokes the ticket, and judges the job like a task of its own.
+//! 3. The next owner marks their events as running, and counts them against `max_running`.
+//! 4. When it learns that a job has ended, it revokes the ticket, and decides the outcome as for its own tasks.
 //!
-//! The ticket outlasts further takeovers, but no rewind, and no restart, failover, restore or copy of the database. It
-//! is revoked after `max_silence` without a heartbeat, or after 6 s with the built-in NATS server. The event then runs
-//! again, which is no attempt. Neither is a failure that no dispatcher hears of. An owner that knows no long jobs (a
-//! service with the crate, or a release before 0.5.0) stands by while the old dispatcher reports one.
+//! The ticket (a fencing token) survives further takeovers, but not a rewind, nor a restart, failover, restore or copy
+//! of the database. It is revoked after `max_silence` without a heartbeat, or after 6 s with the built-in NATS server.
+//! The event then runs again, which does not count as an attempt. Neither does a failure that no dispatcher learns of.
+//! An owner without support for long jobs (a service that uses `waljet-consumer` directly, or a release before 0.5.0)
+//! stands by while the old dispatcher still reports one.
 
 mod running;
 
@@ -22,20 +23,20 @@ use std::mem::take;
 use waljet_engine::database::{JobChanges, JobTable, NewJob, TicketId};
 
 pub(crate) use self::running::RunningJobs;
-pub(super) use self::running::{EndedJob, JobTerms};
-use super::clock::Beat;
+pub(super) use self::running::{EndedJob, LongJobOptions};
+use super::clock::Tick;
 
-/// Keeps the table of jobs up to date.
+/// Keeps the table `waljet.consumer_job` up to date.
 #[derive(Debug, Default)]
 pub(super) struct JobWriter {
     owner_lock: i64,
     /// The open tasks of this owner that the table has, or gets with the next change.
     recorded: BTreeSet<u64>,
     changes: JobChanges,
-    /// Whether the next sync must not wait for a beat.
+    /// Whether the next sync must not wait for a tick.
     is_urgent: bool,
-    synced_at: Beat,
-    /// Whether the last sync has shown that a takeover would end no transaction.
+    synced_at: Tick,
+    /// Whether the last sync showed that a takeover would not terminate any transaction.
     is_takeover_harmless: bool,
 }
 
@@ -48,8 +49,8 @@ impl JobWriter {
         TicketId { owner_lock: self.owner_lock, task }
     }
 
-    pub(super) fn record(&mut self, task: u64, events: Vec<i64>, terms: &JobTerms) {
-        let job = NewJob { ticket: self.ticket(task), events, terms: serde_json::json!(terms).to_string() };
+    pub(super) fn record(&mut self, task: u64, events: Vec<i64>, options: &LongJobOptions) {
+        let job = NewJob { ticket: self.ticket(task), events, terms: serde_json::json!(options).to_string() };
         self.changes.added.push(job);
         self.recorded.insert(task);
         self.is_urgent = true;
@@ -61,7 +62,8 @@ impl JobWriter {
         self.is_urgent = true;
     }
 
-    /// A task of this owner has ended. Its transaction may have been the last one that a takeover would end.
+    /// Records that a task of this owner has ended. Its transaction may have been the last that a takeover would
+    /// terminate.
     pub(super) fn note_end(&mut self, task: u64) {
         self.is_urgent |= !self.recorded.is_empty();
         if self.recorded.remove(&task) {
@@ -70,16 +72,16 @@ impl JobWriter {
     }
 
     /// Returns the changes, if it is time for a sync.
-    pub(super) fn begin_sync(&mut self, beat: Beat, inherited: &RunningJobs) -> Option<JobChanges> {
+    pub(super) fn begin_sync(&mut self, tick: Tick, inherited: &RunningJobs) -> Option<JobChanges> {
         let has_jobs = !self.recorded.is_empty() || !inherited.is_empty();
-        let is_due = self.is_urgent || (has_jobs && self.synced_at < beat);
+        let is_due = self.is_urgent || (has_jobs && self.synced_at < tick);
         if !is_due {
             return None;
         }
-        // A claim sees a change only after its commit, so a further sync has to look at the transactions.
+        // A claim sees a change only after it is committed, so another sync has to check the open transactions.
         self.is_urgent = !self.changes.added.is_empty() || !self.changes.revoked.is_empty();
         self.is_takeover_harmless = false;
-        self.synced_at = beat;
+        self.synced_at = tick;
         Some(take(&mut self.changes))
     }
 
@@ -90,8 +92,8 @@ impl JobWriter {
         }
     }
 
-    /// Returns whether the owner can release the consumer while so many tasks have no verdict.
-    pub(super) fn can_leave(&self, tasks: usize) -> bool {
+    /// Returns whether the owner can release the consumer while `tasks` tasks have no outcome yet.
+    pub(super) fn can_release(&self, tasks: usize) -> bool {
         !self.is_urgent && (tasks == 0 || (tasks == self.recorded.len() && self.is_takeover_harmless))
     }
 }

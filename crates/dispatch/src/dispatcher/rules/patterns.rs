@@ -1,4 +1,4 @@
-//! Finds the patterns that match a type, without trying each of up to a thousand.
+//! A prefix index that finds the patterns matching an event type, without testing each of up to a thousand patterns.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -6,8 +6,8 @@ use waljet_event::matches_pattern;
 
 /// Types and patterns, such as `order.paid` and `order.*`, each with a value.
 ///
-/// They are filed under their *prefix*, the text before the first `*`. A pattern can match only a type that begins
-/// with its prefix.
+/// The entries are indexed by their *prefix*, the text before the first `*`. A pattern can only match a type that
+/// begins with its prefix.
 #[derive(Debug)]
 pub(super) struct PatternIndex<T> {
     by_prefix: HashMap<String, Vec<(String, T)>>,
@@ -32,7 +32,7 @@ impl<T> PatternIndex<T> {
         candidates.filter(|(pattern, _)| matches_pattern(pattern, kind)).map(|(_, value)| value)
     }
 
-    /// Returns whether it has a pattern with exactly this text.
+    /// Returns whether the index has a pattern with exactly this text.
     pub(super) fn contains(&self, pattern: &str) -> bool {
         self.by_prefix.get(prefix_of(pattern)).is_some_and(|filed| filed.iter().any(|(own, _)| own == pattern))
     }

@@ -1,17 +1,17 @@
-//! What a dispatcher tells operators. It only reads the parts.
+//! Builds the status that a dispatcher reports to operators. It only reads the state of the other components.
 
 use waljet_engine::database::{HandlerResults, OwnerStatus, Report};
 
 use super::Dispatch;
-use super::clock::{Beat, Clock};
+use super::clock::{Clock, Tick};
 
-/// By this beat, each running worker has sent a request to a new owner.
-const ALL_HAVE_ASKED: Beat = 4;
+/// By this tick, each running worker has sent a request to a new owner.
+const ALL_HAVE_ASKED: Tick = 4;
 
 impl<M> Dispatch<M> {
-    /// Returns the workers and their results, and what holds each handler back.
+    /// Returns the workers and their results, and why the events of each handler wait.
     pub(crate) fn status(&self) -> OwnerStatus {
-        let Self { clock: Clock { now, beat }, tasks, declared, gates, workers, counts, .. } = self;
+        let Self { clock: Clock { now, tick }, tasks, declared, admissions, workers, counts, .. } = self;
         // A pattern covers another one if it matches its text.
         let is_served =
             |declared: &str| workers.options().any(|options| options.handlers.position_for(declared).is_some());
@@ -19,31 +19,31 @@ impl<M> Dispatch<M> {
         let is_declared = |pattern: &str| declared.has_pattern(pattern);
         let unserved_types: Vec<_> = declared.patterns().filter(|pattern| !is_served(pattern)).cloned().collect();
         let awaits_workers =
-            !unserved_types.is_empty() && (*beat < ALL_HAVE_ASKED || self.roll_call.end(*now).is_some());
+            !unserved_types.is_empty() && (*tick < ALL_HAVE_ASKED || self.roll_call.end(*now).is_some());
         let results = workers.options().flat_map(|options| options.handlers.iter()).filter_map(|handler| {
-            let microseconds = gates.get(handler.gate)?.time_for_event().map(|time| time.as_micros() as u64);
-            let results = HandlerResults { microseconds, ..*counts.results.get(&handler.gate)? };
+            let microseconds = admissions.get(handler.handler_id)?.time_for_event().map(|time| time.as_micros() as u64);
+            let results = HandlerResults { microseconds, ..*counts.results.get(&handler.handler_id)? };
             Some(handler.types.iter().map(move |pattern| (pattern.clone(), results)))
         });
         OwnerStatus {
             workers: workers.running().count(),
             idle_workers: workers.running().filter(|worker| worker.is_idle()).count(),
-            tasks: tasks.unanswered() + self.jobs.len(),
+            tasks: tasks.open_count() + self.jobs.len(),
             unserved_types,
             succeeded: counts.succeeded(),
             failed: counts.failed_tasks(),
             failures: counts.failures().clone(),
             results: results.flatten().collect(),
             report: Report {
-                handlers: gates.report(is_declared, *now),
+                handlers: admissions.report(is_declared, *now),
                 awaits_workers,
                 fair: declared.is_fair(),
-                paused_types: gates.paused_types().to_vec(),
-                resumes: gates.resumes(),
+                paused_types: admissions.paused_types().to_vec(),
+                resumes: admissions.resumes(),
                 last_skip: Some(declared.last_skip()),
                 runs_backfills: declared.subscription().has_record,
-                returning: counts.returning(*beat).map(str::to_owned),
-                is_move_limit_reached: counts.has_met_move_limit(*beat),
+                returning: counts.returning(*tick).map(str::to_owned),
+                is_move_limit_reached: counts.has_met_move_limit(*tick),
                 ..Report::default()
             },
             ..OwnerStatus::default()

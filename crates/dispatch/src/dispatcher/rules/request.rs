@@ -1,4 +1,4 @@
-//! What a worker says, in the terms of the rules. `post` translates it from the protocol.
+//! A worker's request as the rules see it. The `transport` module translates it from the wire protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,34 +10,34 @@ use waljet_engine::rules::Failure;
 
 use super::handler::{Handlers, Label, RetryPolicy};
 
-/// The reply subject of a worker's requests. Tasks are sent there, and it tells one worker from another.
+/// The reply subject of a worker's requests. Tasks are sent to this subject, and it identifies the worker.
 pub(crate) type WorkerAddress = Arc<str>;
 
-/// What a task works on: the hash of its aggregate's key, or the id of its gate if it has several aggregates. It is
-/// part of the task's id, so that the next dispatcher does not start the same work beside it.
+/// What a task works on: the hash of its aggregate's key, or its handler's id if it has several aggregates. It is part
+/// of the task's id, so that the next dispatcher does not start the same work concurrently.
 pub(crate) type Topic = u64;
 
-/// The whole state of a worker. So a request that gets lost needs no repair.
+/// The complete state of a worker. Every request repeats it, so a lost request needs no recovery.
 #[derive(Debug, Default)]
-pub(crate) struct Request {
-    /// How many tasks it runs at once. A worker that stops says 0.
+pub(crate) struct WorkerRequest {
+    /// How many tasks the worker runs at once; 0 if it is stopping.
     pub(crate) concurrency: usize,
     pub(crate) options: WorkerOptions,
-    /// The tasks that it has not answered.
-    pub(crate) working: Vec<Listed>,
-    pub(crate) answers: Vec<Answered>,
-    /// Its answers to the tasks of other owners.
-    pub(crate) former_answers: Vec<(TaskId, JobOutcome)>,
+    /// The tasks that the worker has received and not yet responded to.
+    pub(crate) working: Vec<ListedTask>,
+    pub(crate) responses: Vec<WorkerResponse>,
+    /// The worker's responses to tasks of other owners.
+    pub(crate) former_responses: Vec<(TaskId, JobOutcome)>,
 }
 
 /// What a worker asks for in each of its requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WorkerOptions {
     pub(crate) handlers: Handlers,
-    /// For how long it keeps its tasks without a request.
+    /// How long the worker keeps its tasks without sending a request: its heartbeat timeout.
     pub(crate) max_silence: Duration,
     pub(crate) is_fair: bool,
-    /// Without it, the attempts of the declaration count.
+    /// The worker's retry policy. If `None`, the declaration's number of attempts applies.
     pub(crate) retry_policy: Option<RetryPolicy>,
 }
 
@@ -47,10 +47,10 @@ impl Default for WorkerOptions {
     }
 }
 
-/// Names a task among those of all owners.
+/// Identifies a task among the tasks of all owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TaskId {
-    /// The low bits of its owner's random number.
+    /// The low bits of the random number that identifies the task's owner.
     pub(crate) owner: u32,
     pub(crate) number: u64,
 }
@@ -61,9 +61,9 @@ impl From<TicketId> for TaskId {
     }
 }
 
-/// What the id of a task says.
+/// A task that a worker lists as unfinished, parsed from the task's id.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Listed {
+pub(crate) struct ListedTask {
     /// `None` for a task of another owner.
     pub(crate) number: Option<u64>,
     /// Set for a task of another owner.
@@ -72,48 +72,49 @@ pub(crate) struct Listed {
     pub(crate) topic: Option<Topic>,
 }
 
-/// What a worker says about one task.
+/// A worker's response to one task, with the details of a failure.
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct WorkerResponse {
     pub(crate) task: u64,
-    pub(crate) answer: Answer,
+    pub(crate) response: TaskResponse,
     /// The index of the event at which a group has failed.
     pub(crate) event: Option<usize>,
-    /// The stack trace of its failure.
+    /// The stack trace of the failure, if the worker sent one.
     pub(crate) stack: Option<String>,
 }
 
-/// How the task of a former owner has ended. It is stored as JSON, which other versions of the program read.
+/// How the task of a former owner has ended. Stored as JSON, which other versions of waljet read.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct JobOutcome {
-    pub(crate) answer: Answer,
-    /// The stack trace of its failure.
+    #[serde(rename = "answer")]
+    pub(crate) response: TaskResponse,
+    /// The stack trace of the failure, if the worker sent one.
     pub(crate) stack: Option<String>,
 }
 
-impl From<Answer> for JobOutcome {
-    fn from(answer: Answer) -> Self {
-        Self { answer, stack: None }
+impl From<TaskResponse> for JobOutcome {
+    fn from(response: TaskResponse) -> Self {
+        Self { response, stack: None }
     }
 }
 
 /// How a task has ended, as far as the dispatcher can tell without the database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum TaskResponse {
     /// The worker says that it has committed.
     Done,
     /// The task has failed, for this reason.
     Failed(Failure, String),
-    /// Its worker has taken it out of its queue without starting it. So nobody has its ticket any more.
+    /// The worker removed the task from its queue without starting it, so its ticket can no longer be claimed.
     Returned,
-    /// It has not reached its worker, or its answer has got lost, or a deployment has killed its worker. Nobody is at
-    /// fault.
+    /// The task did not reach its worker, the response was lost, or a deployment killed the worker. This counts against
+    /// neither the event nor the worker.
     Lost,
-    /// Its worker does not send requests any more: it has died, or is blocked for longer than it may be.
+    /// The worker has missed its heartbeats: it has crashed, or has been blocked for longer than `max_silence`.
     Silence,
 }
 
-impl Answer {
+impl TaskResponse {
     pub(super) fn timed_out(timeout: Duration) -> Self {
         Self::Failed(Failure::TimedOut, format!("the handler did not finish within {timeout:?}"))
     }
@@ -128,9 +129,9 @@ impl Answer {
 }
 
 #[cfg(test)]
-impl Request {
+impl WorkerRequest {
     /// Returns the request of a worker that has no task.
-    pub(super) fn idle(concurrency: usize, handlers: &[super::Handler]) -> Self {
+    pub(super) fn idle(concurrency: usize, handlers: &[super::HandlerSpec]) -> Self {
         let options = WorkerOptions { handlers: handlers.to_vec().into(), ..WorkerOptions::default() };
         Self { concurrency, options, ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! After a takeover, nothing starts until the workers of the last owner have said what they still run.
+//! A barrier after a takeover: no task starts until the previous owner's workers have reported their running tasks.
 //!
 //! Otherwise, the first worker that asks could get an event that another one is still working on.
 
@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use waljet_engine::rules::Time;
 
-use super::gates::SETTLING;
+use super::admission::SETTLING_PERIOD;
 use super::handler::stable_hash;
 
-/// So long after a takeover, a worker that has not answered is gone, even if the broker was restarted, too.
-const LONGEST: Duration = Duration::from_secs(10);
+/// A worker that has sent no request this long after a takeover is gone, even if NATS was restarted as well.
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct RollCall {
@@ -23,14 +23,14 @@ pub(super) struct RollCall {
 
 impl RollCall {
     pub(super) fn new(former_workers: BTreeSet<u64>, now: Time) -> Self {
-        Self { has_names: !former_workers.is_empty(), missing: former_workers, ends_at: now + LONGEST }
+        Self { has_names: !former_workers.is_empty(), missing: former_workers, ends_at: now + ROLL_CALL_TIMEOUT }
     }
 
-    /// A worker has sent a request. So messages get through, and each living worker sends one within a heartbeat.
-    pub(super) fn hear(&mut self, address: &str, now: Time) {
+    /// Records a worker's request. It proves that NATS works, so every live worker will send one within a heartbeat.
+    pub(super) fn handle_request(&mut self, address: &str, now: Time) {
         if !self.missing.is_empty() {
             self.missing.remove(&stable_hash(address));
-            self.ends_at = self.ends_at.min(now + SETTLING);
+            self.ends_at = self.ends_at.min(now + SETTLING_PERIOD);
         }
     }
 
@@ -39,12 +39,12 @@ impl RollCall {
         self.missing.contains(&worker)
     }
 
-    /// Returns whether all workers have survived. An owner that has named none may have died with its first one.
+    /// Returns whether all workers survived. An owner that recorded no workers may have crashed with its first one.
     pub(super) fn has_found_all(&self) -> bool {
         self.has_names && self.missing.is_empty()
     }
 
-    /// Returns when it ends at the latest, if it still goes on.
+    /// Returns the deadline of the roll call, or `None` if it is over.
     pub(super) fn end(&self, now: Time) -> Option<Time> {
         (!self.missing.is_empty() && now < self.ends_at).then_some(self.ends_at)
     }

@@ -1,23 +1,23 @@
-//! Which of the events that may start goes first.
+//! Fair scheduling across handlers: decides which of the events that may start goes first.
 //!
-//! The handler with the fewest running tasks goes first, so a slow one cannot take the whole capacity of the workers. It
-//! gets a task only while its [gate](super::gates) is open. [`search`] finds its next lane, [`choice`] a worker, and
-//! [`batching`] the events that share its transaction.
+//! The handler with the fewest running tasks goes first, so a slow handler cannot take the whole capacity of the
+//! workers. A handler gets a task only if [admission control](super::admission) allows it. [`search`] finds the
+//! handler's next lane, [`choice`] a worker, and [`batching`] the events that share the transaction.
 //!
-//! The work for an event must not grow with the number of types and handlers. So no round goes through all queues. The
-//! scheduler keeps them in order in an [`agenda`], and hears what has changed:
+//! The cost per event must not grow with the number of types and handlers, so no round iterates over all queues. The
+//! scheduler keeps them sorted in a [`run_queue`], and is notified of each change:
 //!
 //! | what has happened | what the scheduler does |
 //! | --- | --- |
-//! | a queue has got or lost a lane | it sorts that queue in again: [`Scheduler::place`] |
-//! | a task has ended, or has its verdict | it asks the gates with that limit again: [`Scheduler::note_end`] |
-//! | the time has come at which a gate opens | it asks that gate again: see [`wakeups`] |
-//! | the prefetch has chosen trials, or has stored events | it asks all closed gates again: [`Scheduler::note_review`] |
-//! | anything else, and each beat | it forgets its order, and sorts all queues: [`Scheduler::begin_again`] |
+//! | a queue has gained or lost a lane | re-sorts that queue: [`Scheduler::requeue`] |
+//! | a task has ended, or has its outcome | rechecks the handlers with that limit: [`Scheduler::note_end`] |
+//! | a handler's wait has elapsed | rechecks that handler: see [`wakeups`] |
+//! | the prefetcher has chosen probes, or stored events | rechecks all blocked handlers: [`Scheduler::note_review`] |
+//! | anything else, and each tick | discards its order, and sorts all queues: [`Scheduler::reset`] |
 
-mod agenda;
 mod batching;
 mod choice;
+mod run_queue;
 mod search;
 mod wakeups;
 
@@ -27,88 +27,89 @@ use std::sync::Arc;
 
 use waljet_engine::rules::{Flow, Queue, Schedule, Time, Work};
 
-use self::agenda::{Agenda, Entry, Line};
 use self::batching::Batching;
-use self::search::{Search, search};
+use self::run_queue::{HandlerQueues, QueueSummary, RunQueue};
+use self::search::{SearchResult, search};
 use self::wakeups::Wakeups;
-use super::blame::Blame;
+use super::admission::{AdmissionController, AdmissionPermit, HandlerAdmission};
 use super::clock::Clock;
-use super::gates::{Gate, Gates, Pass};
-use super::handler::GateId;
-use super::request::{Answer, WorkerAddress};
-use super::tasks::Task;
-use super::workers::{Offer, PoolId, Route, Workers};
+use super::failure_history::FailureHistory;
+use super::handler::HandlerId;
+use super::request::{TaskResponse, WorkerAddress};
+use super::tasks::WorkerTask;
+use super::workers::{HandlerOffer, PoolId, Route, Workers};
 
-/// Answers wait for their query while so many lanes are ready for each of them, and until they are so many.
+/// The commit check is deferred while at least `READY_FOR_EACH` lanes are ready per ended task, up to `MAX_UNCHECKED`
+/// tasks.
 const READY_FOR_EACH: usize = 4;
-const MOST_UNCHECKED: usize = 128;
+const MAX_UNCHECKED: usize = 128;
 
 /// The queues with lanes in memory, in the order in which they are served.
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
-    /// Whether it has heard of all queues since it has begun.
+    /// Whether all queues have been sorted in since the last reset.
     knows_queues: bool,
-    /// One for each set of pools that have handlers for a type. If those are busy, its handlers need not be asked.
-    agendas: BTreeMap<Arc<[PoolId]>, Agenda>,
+    /// One run queue for each set of worker pools that serves a type. If the pools are busy, its handlers are skipped.
+    run_queues: BTreeMap<Arc<[PoolId]>, RunQueue>,
     /// The queues for which no worker has a handler.
     unserved: BTreeSet<Queue>,
     wakeups: Wakeups,
 }
 
-/// Gives out tasks at one moment, until no event can start.
-pub(super) struct Round {
-    /// The events of a task have at most so many bytes, or there is only one.
+/// The state of one scheduling round, which assigns tasks until no event can start.
+pub(super) struct SchedulingRound {
+    /// The maximum size of a task's events in bytes, unless the task has only one event.
     bytes: usize,
-    /// The agendas whose workers are busy.
+    /// The run queues whose workers are all busy.
     finished: BTreeSet<Arc<[PoolId]>>,
-    /// The pools at which a handler waits for free capacity. They get no tasks ahead of time, or it would never come.
+    /// The pools at which a handler waits for free capacity. No tasks are queued at them, or that handler would starve.
     reserved: Vec<PoolId>,
     waits_for_storing: bool,
 }
 
-impl Round {
+impl SchedulingRound {
     /// Returns whether an event could have started, but has to be stored in the database first.
     pub(super) fn waits_for_storing(&self) -> bool {
         self.waits_for_storing
     }
 }
 
-/// The parts that the scheduler asks. The gates and the failure histories remember that they were asked.
-pub(super) struct Advisers<'a> {
+/// The components that the scheduler queries. Admission checks and the failure history update their state when queried.
+pub(super) struct SchedulerContext<'a> {
     pub(super) clock: Clock,
     pub(super) workers: &'a Workers,
-    pub(super) gates: &'a mut Gates,
-    pub(super) blame: &'a mut Blame,
+    pub(super) admissions: &'a mut AdmissionController,
+    pub(super) failure_history: &'a mut FailureHistory,
 }
 
-/// Events that have started in the flow, and have to become a task.
-pub(super) struct Start<M> {
-    /// The lane whose turn it was.
+/// Events that have started in the keyed scheduler, and have to become a task.
+pub(super) struct TaskStart<M> {
+    /// The lane that the scheduler chose.
     pub(super) key: Arc<str>,
-    pub(super) gate: GateId,
-    pub(super) worker: (WorkerAddress, Offer),
-    /// The events by their lanes, beginning with that one.
+    pub(super) handler_id: HandlerId,
+    pub(super) worker: (WorkerAddress, HandlerOffer),
+    /// The events grouped by lane, beginning with the chosen lane.
     pub(super) runs: Vec<Vec<Work<M>>>,
 }
 
-/// What has changed.
+/// Notifications of changes.
 impl Scheduler {
-    /// Forgets all that it knows. The next round goes through all queues.
-    pub(super) fn begin_again(&mut self) {
+    /// Discards all cached state. The next round goes through all queues.
+    pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// A task has ended, or has got its verdict. That changes the rank of its handler, and may open gates.
-    pub(super) fn note_end(&mut self, pass: Pass) {
-        self.wakeups.in_next_round(pass.gate);
-        self.wakeups.call_has_ended(pass.limit);
+    /// Records that a task has ended or has its outcome. That changes its handler's rank, and may unblock handlers.
+    pub(super) fn note_end(&mut self, permit: AdmissionPermit) {
+        self.wakeups.in_next_round(permit.handler_id);
+        self.wakeups.call_has_ended(permit.limit);
     }
 
     pub(super) fn note_review(&mut self) {
         self.wakeups.wake_all();
     }
 
-    /// Returns the queues that have to be [placed](Scheduler::place) before the next event starts.
+    /// Returns the queues that have to be [requeued](Scheduler::requeue) before the next event starts.
     pub(super) fn take_outdated_queues<M>(&mut self, schedule: &mut Schedule<'_, M>) -> BTreeSet<Queue> {
         let mut queues = schedule.take_changed_queues();
         if !std::mem::replace(&mut self.knows_queues, true) {
@@ -117,127 +118,147 @@ impl Scheduler {
         queues
     }
 
-    /// Returns the queues that have no handler, and forgets them until they are placed again.
+    /// Returns the queues that have no handler, and forgets them until they are requeued.
     pub(super) fn take_unserved_queues(&mut self) -> BTreeSet<Queue> {
         take(&mut self.unserved)
     }
 
-    /// Sorts a queue in, as it is now. It leaves out one that is paused, or has no handler.
-    pub(super) fn place<M>(&mut self, queue: Queue, schedule: &Schedule<'_, M>, advisers: &Advisers<'_>) {
+    /// Updates the position of a queue in its run queue. A queue that is paused or has no handler is left out.
+    pub(super) fn requeue<M>(&mut self, queue: Queue, schedule: &Schedule<'_, M>, context: &SchedulerContext<'_>) {
         let lanes = schedule.ready_lanes_in(&queue);
-        let Some(route) = advisers.workers.route(&queue.kind) else {
+        let Some(route) = context.workers.route(&queue.kind) else {
             return self.unserved.extend((lanes > 0).then_some(queue));
         };
-        if let Some(gate) = advisers.gates.get(route.gate).filter(|_| !advisers.gates.is_paused(&queue.kind)) {
-            let entry = (lanes > 0).then(|| Entry { precedence: schedule.precedence(&queue), lanes });
-            self.agendas.entry(route.pools.clone()).or_default().place(gate, queue, entry, advisers.clock.now);
+        if let Some(admission) =
+            context.admissions.get(route.handler_id).filter(|_| !context.admissions.is_paused(&queue.kind))
+        {
+            let entry = (lanes > 0).then(|| QueueSummary { precedence: schedule.precedence(&queue), lanes });
+            self.run_queues.entry(route.pools.clone()).or_default().requeue(admission, queue, entry, context.clock.now);
         }
     }
 
-    /// Changes the lines of a handler, and gives them its current rank.
-    fn change(&mut self, gate: Option<&Gate>, change: impl Fn(&mut Line)) {
-        if let Some(gate) = gate {
-            self.agendas.values_mut().for_each(|agenda| agenda.change(gate, &change));
+    /// Changes a handler's entry in each run queue, and re-sorts it by its current rank.
+    fn update_handler(&mut self, admission: Option<&HandlerAdmission>, change: impl Fn(&mut HandlerQueues)) {
+        if let Some(admission) = admission {
+            self.run_queues.values_mut().for_each(|run_queue| run_queue.update_handler(admission, &change));
         }
     }
 }
 
 /// Which event starts.
 impl Scheduler {
-    /// Opens the handlers whose gates may let an event pass by now.
-    pub(super) fn begin_round(&mut self, bytes: usize, gates: &Gates, now: Time) -> Round {
-        for gate in self.wakeups.take_due(now) {
-            self.change(gates.get(gate), |line| line.reopen(now));
+    /// Begins a round, and unblocks the handlers that may be admitted by now.
+    pub(super) fn begin_round(&mut self, bytes: usize, admissions: &AdmissionController, now: Time) -> SchedulingRound {
+        for handler_id in self.wakeups.take_due(now) {
+            self.update_handler(admissions.get(handler_id), |handler_queues| handler_queues.reopen(now));
         }
-        Round { bytes, finished: BTreeSet::new(), reserved: Vec::new(), waits_for_storing: false }
+        SchedulingRound { bytes, finished: BTreeSet::new(), reserved: Vec::new(), waits_for_storing: false }
     }
 
-    /// Starts the events of the next task. Before the next call, count that task at its gate and its worker, call
-    /// [`Scheduler::note_start`], and place the outdated queues.
+    /// Starts the events of the next task. Before the next call, count that task against its limits and its worker,
+    /// call [`Scheduler::note_start`], and requeue the outdated queues.
     pub(super) fn start_next<M>(
         &mut self,
-        round: &mut Round,
+        round: &mut SchedulingRound,
         schedule: &mut Schedule<'_, M>,
-        advisers: &mut Advisers<'_>,
-    ) -> Option<Start<M>> {
+        context: &mut SchedulerContext<'_>,
+    ) -> Option<TaskStart<M>> {
         loop {
-            let queue = self.most_urgent(round)?.clone();
-            let route = advisers.workers.route(&queue.kind)?;
-            match search(schedule, (&queue, &route), &round.reserved, advisers) {
-                Search::Found(key, worker) => {
-                    let line = self.agendas.get(&route.pools)?.line(route.gate)?;
-                    let batching = Batching { route: &route, worker: &worker, line, bytes: round.bytes, advisers };
+            let queue = self.next_queue(round)?.clone();
+            let route = context.workers.route(&queue.kind)?;
+            match search(schedule, (&queue, &route), &round.reserved, context) {
+                SearchResult::Found(key, worker) => {
+                    let handler_queues = self.run_queues.get(&route.pools)?.handler_queues(route.handler_id)?;
+                    let batching =
+                        Batching { route: &route, worker: &worker, handler_queues, bytes: round.bytes, context };
                     let runs = batching.start_runs(schedule, &key);
-                    return Some(Start { key, gate: route.gate, worker, runs });
+                    return Some(TaskStart { key, handler_id: route.handler_id, worker, runs });
                 }
-                Search::AllBusy { needs_free_capacity } => {
+                SearchResult::AllBusy { needs_free_capacity } => {
                     round.finished.insert(route.pools.clone());
                     if needs_free_capacity {
                         round.reserved.extend_from_slice(&route.pools);
                     }
                 }
-                Search::GateIsClosed(opening) => self.close(&route, advisers.gates, |line| {
-                    line.close();
-                    opening
-                })?,
-                Search::QueueIsClosed(obstacle) => {
-                    round.waits_for_storing |= obstacle.waits_for_storing;
-                    if obstacle.waits_for_worker {
-                        self.wakeups.in_next_round(route.gate);
+                SearchResult::HandlerIsBlocked(opening) => {
+                    self.close(&route, context.admissions, |handler_queues| {
+                        handler_queues.close();
+                        opening
+                    })?;
+                }
+                SearchResult::QueueIsBlocked(reason) => {
+                    round.waits_for_storing |= reason.waits_for_storing;
+                    if reason.waits_for_worker {
+                        self.wakeups.in_next_round(route.handler_id);
                     }
-                    // After a rest, the queue is searched again, and that finds its opening once more.
-                    self.close(&route, advisers.gates, |line| {
-                        line.close_queue(&queue, obstacle.refusals, advisers.clock.now).or(obstacle.opening)
+                    // A deferred queue is searched again after its delay, and that search finds its opening time again.
+                    self.close(&route, context.admissions, |handler_queues| {
+                        handler_queues.close_queue(&queue, reason.refusals, context.clock.now).or(reason.opening)
                     })?;
                 }
             }
         }
     }
 
-    /// A handler has got a task, which changes its rank.
-    pub(super) fn note_start(&mut self, gate: GateId, gates: &Gates) {
-        self.change(gates.get(gate), |_| {});
+    /// Records that a handler has started a task, which changes its rank.
+    pub(super) fn note_start(&mut self, handler_id: HandlerId, admissions: &AdmissionController) {
+        self.update_handler(admissions.get(handler_id), |_| {});
     }
 
-    /// Returns when a gate opens that has events waiting.
+    /// Returns the next time at which a blocked handler with waiting events is rechecked.
     pub(super) fn next_opening(&self) -> Option<Time> {
         self.wakeups.next_time()
     }
 
-    /// Returns whether the query about these ended tasks can wait, so that it serves more of them.
+    /// Returns whether the commit check for these ended tasks can be deferred, so that one query covers more tasks.
     ///
-    /// It can while all workers are busy and succeed, unless it delays the next event of an aggregate.
-    pub(super) fn can_check_later<M>(&self, ended: &[(Task, Answer)], flow: &Flow<M>, workers: &Workers) -> bool {
-        let is_open = |gate| self.agendas.values().any(|agenda| agenda.line(gate).is_some_and(Line::is_open));
+    /// Deferring is allowed while all workers are busy and succeed, unless it delays the next event of an aggregate.
+    pub(super) fn can_check_later<M>(
+        &self,
+        ended: &[(WorkerTask, TaskResponse)],
+        lanes: &Flow<M>,
+        workers: &Workers,
+    ) -> bool {
+        let is_open = |handler_id| {
+            self.run_queues
+                .values()
+                .any(|run_queue| run_queue.handler_queues(handler_id).is_some_and(HandlerQueues::is_open))
+        };
         // The next event would wait behind the ready lanes anyway, unless it is that of another handler or tenant.
-        let would_wait = |task: &Task| !flow.is_by_tenant() && is_open(task.pass.gate);
-        let can_wait = |task: &Task| !task.pass.is_trial && (would_wait(task) || !task.holds_an_event_back(flow));
+        let would_wait = |task: &WorkerTask| !lanes.is_by_tenant() && is_open(task.permit.handler_id);
+        let can_wait =
+            |task: &WorkerTask| !task.permit.is_probe && (would_wait(task) || !task.blocks_later_event(lanes));
         workers.are_all_busy()
-            && ended.len() < MOST_UNCHECKED.min(flow.ready_lanes().div_ceil(READY_FOR_EACH))
-            && ended.iter().all(|(task, answer)| *answer == Answer::Done && can_wait(task))
+            && ended.len() < MAX_UNCHECKED.min(lanes.ready_lanes().div_ceil(READY_FOR_EACH))
+            && ended.iter().all(|(task, response)| *response == TaskResponse::Done && can_wait(task))
     }
 
     /// Returns the open queue that is served next.
-    fn most_urgent(&self, round: &Round) -> Option<&Queue> {
-        let unfinished = self.agendas.iter().filter(|(pools, _)| !round.finished.contains(*pools));
-        unfinished.filter_map(|(_, agenda)| agenda.first()).min().map(|(_, queue)| queue)
+    fn next_queue(&self, round: &SchedulingRound) -> Option<&Queue> {
+        let unfinished = self.run_queues.iter().filter(|(pools, _)| !round.finished.contains(*pools));
+        unfinished.filter_map(|(_, run_queue)| run_queue.first()).min().map(|(_, queue)| queue)
     }
 
-    /// Closes a line or one of its queues, until a call ends or until the time that `close` returns.
-    fn close(&mut self, route: &Route, gates: &Gates, close: impl FnOnce(&mut Line) -> Option<Time>) -> Option<()> {
-        let gate = gates.get(route.gate)?;
-        self.wakeups.after_call_of(gate.limit(), route.gate);
-        self.agendas.get_mut(&route.pools)?.change(gate, |line| {
-            if let Some(time) = close(line) {
-                self.wakeups.at(time, route.gate);
+    /// Blocks a handler or one of its queues, until a call ends or until the time that `close` returns.
+    fn close(
+        &mut self,
+        route: &Route,
+        admissions: &AdmissionController,
+        close: impl FnOnce(&mut HandlerQueues) -> Option<Time>,
+    ) -> Option<()> {
+        let admission = admissions.get(route.handler_id)?;
+        self.wakeups.after_call_of(admission.limit(), route.handler_id);
+        self.run_queues.get_mut(&route.pools)?.update_handler(admission, |handler_queues| {
+            if let Some(time) = close(handler_queues) {
+                self.wakeups.at(time, route.handler_id);
             }
         });
         Some(())
     }
 
-    /// Returns whether it leaves out queues for a moment, in which an event may be able to start.
+    /// Returns whether some queues are deferred, so that an event in them may be able to start without being found.
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(super) fn is_resting(&self, now: Time) -> bool {
-        self.agendas.values().any(|agenda| agenda.has_resting_line(now))
+    pub(super) fn has_deferred_queues(&self, now: Time) -> bool {
+        self.run_queues.values().any(|run_queue| run_queue.has_deferred_handler(now))
     }
 }

@@ -1,4 +1,5 @@
-//! The workers of a consumer: which ones are alive, what they handle, and whether they have room.
+//! The registry of a consumer's workers: which ones are alive (by heartbeat), what they handle, and whether they have
+//! free capacity.
 
 mod pool;
 mod pools;
@@ -11,121 +12,127 @@ use std::sync::Arc;
 
 use waljet_engine::rules::Flow;
 
-pub(super) use self::pool::{Pool, PoolId, Vacancy};
+pub(super) use self::pool::{AvailableWorker, Pool, PoolId};
 use self::pools::Pools;
-pub(super) use self::route::{Offer, Route, SLOW};
-pub(super) use self::worker::Worker;
-use super::blame::Suspicion;
-use super::clock::{Beat, Clock, HEARTBEAT};
-use super::handler::{GateId, Handler, Label, stable_hash};
-use super::request::{Listed, Request, WorkerAddress, WorkerOptions};
+pub(super) use self::route::{HandlerOffer, LONG_JOB_THRESHOLD, Route};
+pub(super) use self::worker::WorkerState;
+use super::clock::{Clock, HEARTBEAT, Tick};
+use super::failure_history::CrashCount;
+use super::handler::{HandlerId, HandlerSpec, Label, stable_hash};
+use super::request::{ListedTask, WorkerAddress, WorkerOptions, WorkerRequest};
 
-/// How long an event waits in memory for a worker with its type, as in a restart.
-const RESTART: Beat = 3;
+/// How long an event waits in memory for a worker that handles its type, for example during a restart.
+const RESTART_GRACE_TICKS: Tick = 3;
 
 /// All workers that send requests, and the silent ones that still have tasks.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
-    all: BTreeMap<WorkerAddress, Worker>,
-    /// The running ones. A pool hears of each change of a worker, and of the passing time at each beat.
+    all: BTreeMap<WorkerAddress, WorkerState>,
+    /// The running workers, grouped into pools. A pool is updated at each change of a worker, and at each tick.
     pools: Pools,
-    /// Those that still run a task of a former owner.
-    heirs: BTreeSet<WorkerAddress>,
+    /// The workers that still run a task of a former owner.
+    with_inherited_tasks: BTreeSet<WorkerAddress>,
     /// Whether the running workers or their options have changed since [`Workers::take_change`].
     has_changed: bool,
     /// The workers that have to return the tasks in their queues.
     recalled: BTreeSet<WorkerAddress>,
     /// When a worker last left, or none was there. A worker that only restarts comes back soon after this.
-    last_departure: Beat,
-    /// After the last assignments, no worker could take another task.
+    last_departure: Tick,
+    /// Whether no worker could take another task after the last assignments.
     are_all_busy: bool,
 }
 
 /// What a request has changed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct News {
-    /// It is the worker's first request to this owner.
+pub(super) struct RequestChanges {
+    /// Whether this is the worker's first request to this owner.
     pub(super) is_new: bool,
     /// The worker is new, is back, or stops.
     pub(super) starts_or_stops: bool,
-    /// The worker has left out requests.
+    /// Whether the worker has missed heartbeats.
     pub(super) was_blocked: bool,
     /// The worker has a type that no running worker had.
     pub(super) adds_a_type: bool,
 }
 
-/// Who is alive.
+/// Liveness.
 impl Workers {
     /// Records what a request says about its worker.
-    pub(super) fn hear(&mut self, address: &WorkerAddress, request: &Request, clock: Clock) -> News {
-        let beat = clock.beat;
+    pub(super) fn handle_request(
+        &mut self,
+        address: &WorkerAddress,
+        request: &WorkerRequest,
+        clock: Clock,
+    ) -> RequestChanges {
+        let tick = clock.tick;
         let known = self.all.get(address);
         let runs = request.concurrency > 0;
-        let was_running = known.is_some_and(Worker::is_running);
+        let was_running = known.is_some_and(WorkerState::is_running);
         let is_same = was_running == runs && known.is_some_and(|worker| *worker.options() == request.options);
         let is_new_type = |pattern: &String| !self.options().any(|known| known.handlers.has_pattern(pattern));
         let mut types = request.options.handlers.iter().flat_map(|handler| &handler.types);
-        let news = News {
+        let changes = RequestChanges {
             is_new: known.is_none(),
             starts_or_stops: was_running != runs,
-            was_blocked: known.is_some_and(|worker| beat - worker.last_request() > HEARTBEAT),
+            was_blocked: known.is_some_and(|worker| tick - worker.last_request() > HEARTBEAT),
             adds_a_type: !is_same && runs && types.any(is_new_type),
         };
 
         let worker = self.all.entry(address.clone()).or_default();
-        worker.hear(request.concurrency, beat);
-        // Also if they are the same, since the next request most likely shares its list of handlers with this one.
+        worker.handle_request(request.concurrency, tick);
+        // Store them even if they are equal: the next request most likely shares this list of handlers, and then
+        // compares by pointer.
         worker.set_options(request.options.clone());
         if is_same {
-            self.pools.update(address, worker.standing(clock));
+            self.pools.update_status(address, worker.status(clock));
         } else {
             self.has_changed = true;
             self.pools.remove(address);
             if runs {
-                self.pools.add(address, &request.options, worker.standing(clock));
+                self.pools.add(address, &request.options, worker.status(clock));
             }
         }
         if !runs {
-            self.last_departure = beat;
+            self.last_departure = tick;
         }
-        news
+        changes
     }
 
     /// Returns how many workers have been silent for so long that they lose their tasks now.
-    pub(super) fn given_up_with_tasks(&self, beat: Beat) -> usize {
-        self.all.values().filter(|worker| worker.is_given_up(beat) && worker.has_open_task()).count()
+    pub(super) fn given_up_with_tasks(&self, tick: Tick) -> usize {
+        self.all.values().filter(|worker| worker.is_given_up(tick) && worker.has_open_task()).count()
     }
 
-    /// Stops counting on silent workers, and forgets those without tasks.
+    /// Removes silent workers from their pools, and forgets those without tasks.
     pub(super) fn notice_silence(&mut self, clock: Clock) {
-        let beat = clock.beat;
+        let tick = clock.tick;
         let mut has_any_left = false;
         self.all.retain(|address, worker| {
-            if worker.notice_silence(beat) {
+            if worker.notice_silence(tick) {
                 has_any_left = true;
                 self.pools.remove(address);
             }
-            self.pools.update(address, worker.standing(clock));
-            !worker.is_away() || worker.has_open_task() || (worker.has_inherited_task() && !worker.is_given_up(beat))
+            self.pools.update_status(address, worker.status(clock));
+            !worker.is_away() || worker.has_open_task() || (worker.has_inherited_task() && !worker.is_given_up(tick))
         });
-        self.heirs.retain(|address| self.all.contains_key(address));
+        self.with_inherited_tasks.retain(|address| self.all.contains_key(address));
         self.has_changed |= has_any_left;
         if has_any_left || !self.any_runs() {
-            self.last_departure = beat;
+            self.last_departure = tick;
         }
     }
 
-    /// Gives the workers the usual time to connect after an outage of the broker.
-    pub(super) fn excuse_all(&mut self, clock: Clock) {
+    /// Gives the workers the usual time to connect after a NATS outage.
+    pub(super) fn reset_silence_timers(&mut self, clock: Clock) {
         for (address, worker) in &mut self.all {
-            worker.excuse(clock.beat);
-            self.pools.update(address, worker.standing(clock));
+            worker.reset_silence(clock.tick);
+            self.pools.update_status(address, worker.status(clock));
         }
     }
 
-    /// Nobody listens at this address, so it gets no task until its next request.
+    /// Records that NATS found no subscriber at this address. The worker gets no task until its next request.
     pub(super) fn note_unreachable(&mut self, address: &WorkerAddress, clock: Clock) {
-        self.update(address, clock, Worker::note_unreachable);
+        self.update_worker(address, clock, WorkerState::note_unreachable);
     }
 
     /// Returns whether the running workers or their options have changed since the last call.
@@ -133,12 +140,12 @@ impl Workers {
         take(&mut self.has_changed)
     }
 
-    /// Returns whether that has added or removed a pool since the last call, so that the routes may be others.
+    /// Returns whether a pool was added or removed since the last call, which may have changed the routes.
     pub(super) fn take_change_of_pools(&mut self) -> bool {
         self.pools.take_change()
     }
 
-    pub(super) fn get(&self, address: &str) -> Option<&Worker> {
+    pub(super) fn get(&self, address: &str) -> Option<&WorkerState> {
         self.all.get(address)
     }
 
@@ -146,8 +153,8 @@ impl Workers {
         self.all.keys()
     }
 
-    /// Returns those that neither stop nor are silent.
-    pub(super) fn running(&self) -> impl Iterator<Item = &Worker> {
+    /// Returns the workers that are neither stopping nor silent.
+    pub(super) fn running(&self) -> impl Iterator<Item = &WorkerState> {
         self.all.values().filter(|worker| worker.is_running())
     }
 
@@ -155,38 +162,38 @@ impl Workers {
         self.pools.iter().next().is_some()
     }
 
-    fn update(&mut self, address: &WorkerAddress, clock: Clock, change: impl FnOnce(&mut Worker)) {
+    fn update_worker(&mut self, address: &WorkerAddress, clock: Clock, change: impl FnOnce(&mut WorkerState)) {
         if let Some(worker) = self.all.get_mut(address) {
             change(worker);
-            self.pools.update(address, worker.standing(clock));
+            self.pools.update_status(address, worker.status(clock));
         }
     }
 }
 
-/// What they handle.
+/// Handlers and routing.
 impl Workers {
-    /// Returns the options of the running workers. Those that several have in common come once.
+    /// Returns the distinct options of the running workers.
     pub(super) fn options(&self) -> impl Iterator<Item = &WorkerOptions> {
         self.pools.iter().map(Pool::options)
     }
 
-    /// Returns the handlers in those options.
-    pub(super) fn handlers(&self) -> impl Iterator<Item = &Handler> {
+    /// Returns the handlers of the running workers, once per pool.
+    pub(super) fn handlers(&self) -> impl Iterator<Item = &HandlerSpec> {
         self.options().flat_map(|options| options.handlers.iter())
     }
 
-    /// Returns whether one of those handlers takes several events at once.
+    /// Returns whether any running worker has a handler that takes several events at once.
     pub(super) fn have_batches(&self) -> bool {
         self.pools.iter().any(Pool::has_batches)
     }
 
-    /// Returns who processes a type, if anybody does.
+    /// Returns the route to the workers that handle a type, if there are any.
     pub(super) fn route(&self, kind: &Arc<str>) -> Option<Arc<Route>> {
         self.pools.route(kind)
     }
 
     /// Returns the pools of a route, each with its id and its offer.
-    pub(super) fn pools_of<'a>(&self, route: &'a Route) -> impl Iterator<Item = (PoolId, &Pool, &'a Offer)> {
+    pub(super) fn pools_of<'a>(&self, route: &'a Route) -> impl Iterator<Item = (PoolId, &Pool, &'a HandlerOffer)> {
         route.offers().filter_map(|(id, offer)| Some((id, self.pools.get(id)?, offer)))
     }
 
@@ -196,84 +203,85 @@ impl Workers {
         self.pools_of(&route).flat_map(|(_, pool, _)| pool.members()).any(|member| member != worker)
     }
 
-    /// Returns whether workers run, but none has a handler for a type, and its events should not wait in memory for one.
-    pub(super) fn leave_unserved<M>(&self, kind: &Arc<str>, flow: &Flow<M>, beat: Beat) -> bool {
-        let has_waited = || beat - self.last_departure >= RESTART || flow.is_full();
+    /// Returns whether workers run, but none has a handler for a type, and its events should not wait in memory for
+    /// one.
+    pub(super) fn is_unserved<M>(&self, kind: &Arc<str>, lanes: &Flow<M>, tick: Tick) -> bool {
+        let has_waited = || tick - self.last_departure >= RESTART_GRACE_TICKS || lanes.is_full();
         // Without any worker, the stream is the better place to wait.
         self.route(kind).is_none() && has_waited() && self.any_runs()
     }
 }
 
-/// How busy they are.
+/// Load and capacity.
 impl Workers {
-    /// A worker gets a task.
-    pub(super) fn note_start(&mut self, address: &WorkerAddress, suspicion: Suspicion, clock: Clock) {
-        self.update(address, clock, |worker| worker.note_start(suspicion, clock.beat));
+    /// Records that a worker has been assigned a task.
+    pub(super) fn note_start(&mut self, address: &WorkerAddress, crash_count: CrashCount, clock: Clock) {
+        self.update_worker(address, clock, |worker| worker.note_start(crash_count, clock.tick));
     }
 
-    /// A task of a worker has ended.
-    pub(super) fn note_end(&mut self, address: &WorkerAddress, suspicion: Suspicion, clock: Clock) {
-        self.update(address, clock, |worker| worker.note_end(suspicion));
+    /// Records that a worker's task has ended.
+    pub(super) fn note_end(&mut self, address: &WorkerAddress, crash_count: CrashCount, clock: Clock) {
+        self.update_worker(address, clock, |worker| worker.note_end(crash_count));
     }
 
-    /// A worker says that it has committed a task, which shows its speed.
+    /// Records that a worker has reported a commit, to measure its throughput.
     pub(super) fn note_finished(&mut self, address: &WorkerAddress, clock: Clock) {
-        self.update(address, clock, |worker| worker.note_finished(clock.now));
+        self.update_worker(address, clock, |worker| worker.note_finished(clock.now));
     }
 
-    /// The database has said whether a worker's task is done.
+    /// Updates a worker's health with the result of a commit check.
     pub(super) fn note_result(&mut self, address: &WorkerAddress, is_done: bool, is_failure: bool, clock: Clock) {
         if is_done {
-            self.update(address, clock, Worker::note_success);
+            self.update_worker(address, clock, WorkerState::note_success);
         } else if is_failure {
-            self.update(address, clock, Worker::note_failure);
+            self.update_worker(address, clock, WorkerState::note_failure);
         }
     }
 
-    /// A worker has listed so many tasks, of which `others` are no open tasks of this owner. Returns whether that
-    /// changes [`Workers::inherited_calls`].
+    /// Records that a worker has listed `listed` tasks, of which `others` are not open tasks of this owner. Returns
+    /// whether that changes [`Workers::inherited_calls`].
     pub(super) fn note_listed(
         &mut self,
         address: &WorkerAddress,
         listed: usize,
-        others: &[Listed],
+        others: &[ListedTask],
         clock: Clock,
     ) -> bool {
         let Some(worker) = self.all.get_mut(address) else { return false };
         let has_changed = worker.note_listed(listed, others);
-        self.pools.update(address, worker.standing(clock));
+        self.pools.update_status(address, worker.status(clock));
         if worker.has_inherited_task() {
-            self.heirs.insert(address.clone());
+            self.with_inherited_tasks.insert(address.clone());
         } else {
-            self.heirs.remove(address);
+            self.with_inherited_tasks.remove(address);
         }
         has_changed
     }
 
     /// Returns the labels of the limited calls that workers run, but that are no open tasks of this owner.
     pub(super) fn inherited_calls(&self) -> impl Iterator<Item = Label> {
-        self.all.values().flat_map(Worker::inherited_calls).copied()
+        self.all.values().flat_map(WorkerState::inherited_calls).copied()
     }
 
     /// Returns whether a living worker still runs a task of a former owner that is no long job.
     pub(super) fn have_inherited_tasks(&self) -> bool {
-        !self.heirs.is_empty()
+        !self.with_inherited_tasks.is_empty()
     }
 
     /// Returns whether a living worker still runs an event of this aggregate that a former owner has sent, alone or
     /// with other aggregates of its handler.
-    pub(super) fn still_run(&self, key: &str, gate: GateId) -> bool {
-        let mut heirs = self.heirs.iter().filter_map(|address| self.all.get(address));
-        heirs.any(|worker| worker.still_runs(gate) || worker.still_runs(stable_hash(key)))
+    pub(super) fn still_run(&self, key: &str, handler_id: HandlerId) -> bool {
+        let mut with_inherited_tasks = self.with_inherited_tasks.iter().filter_map(|address| self.all.get(address));
+        with_inherited_tasks.any(|worker| worker.still_runs(handler_id) || worker.still_runs(stable_hash(key)))
     }
 
     /// Notes whether any worker could take more than it was given.
     pub(super) fn note_demand(&mut self) {
-        let are_all_busy = self.pools.iter().all(|pool| pool.vacancies().next().is_none());
+        let are_all_busy = self.pools.iter().all(|pool| pool.available_workers().next().is_none());
         self.are_all_busy = are_all_busy;
     }
 
-    /// Nothing may wait for the workers any more, however busy they are.
+    /// Clears the "all busy" state, so that nothing is deferred any more on account of busy workers.
     pub(super) fn forget_demand(&mut self) {
         self.are_all_busy = false;
     }
@@ -283,7 +291,7 @@ impl Workers {
         self.are_all_busy
     }
 
-    /// These workers have to return the tasks in their queues.
+    /// Marks these workers for a recall: they have to return the tasks in their queues.
     pub(super) fn recall<'a>(&mut self, addresses: impl Iterator<Item = &'a WorkerAddress>) {
         self.recalled.extend(addresses.cloned());
     }
@@ -295,22 +303,25 @@ impl Workers {
 
 #[cfg(any(test, feature = "fuzzing"))]
 impl Workers {
-    /// Panics unless the counters of the workers fit the open tasks, and the pools fit the workers. A task is
-    /// given by its worker, and by how suspect its event is.
-    pub(super) fn check_invariants(&self, open: &[(&WorkerAddress, Suspicion)], clock: Clock) {
+    /// Panics unless the workers' counters match the open tasks, and the pools match the workers. `open` has the worker
+    /// and the crash count of each task.
+    pub(super) fn check_invariants(&self, open: &[(&WorkerAddress, CrashCount)], clock: Clock) {
         assert!(open.iter().all(|(address, _)| self.all.contains_key(*address)), "the worker of a task is forgotten");
         for (address, worker) in &self.all {
             let own = open.iter().filter(|(other, _)| *other == address);
-            worker.check_invariants(&own.map(|(_, suspicion)| *suspicion).collect::<Vec<_>>());
+            worker.check_invariants(&own.map(|(_, crash_count)| *crash_count).collect::<Vec<_>>());
         }
-        let heirs = self.all.iter().filter(|(_, worker)| worker.has_inherited_task());
-        assert!(heirs.map(|(address, _)| address).eq(&self.heirs), "the workers with inherited tasks");
+        let with_inherited_tasks = self.all.iter().filter(|(_, worker)| worker.has_inherited_task());
+        assert!(
+            with_inherited_tasks.map(|(address, _)| address).eq(&self.with_inherited_tasks),
+            "the workers with inherited tasks"
+        );
         let running = self.all.iter().filter(|(_, worker)| worker.is_running());
         self.pools.check_invariants(running.map(|(address, worker)| {
-            let now = worker.standing(clock);
-            // Only the room in a worker's queue depends on the time between two beats.
-            let fits = move |known: pool::Standing| {
-                known == pool::Standing { load: if now.free_capacity > 0 { now.load } else { known.load }, ..now }
+            let now = worker.status(clock);
+            // Only the capacity of a worker's queue depends on the time between two ticks.
+            let fits = move |known: pool::WorkerStatus| {
+                known == pool::WorkerStatus { load: if now.free_capacity > 0 { now.load } else { known.load }, ..now }
             };
             (address, worker.options(), fits)
         }));
@@ -323,13 +334,13 @@ mod tests {
 
     use super::*;
 
-    fn at(beat: Beat) -> Clock {
-        Clock { beat, ..Clock::default() }
+    fn at(tick: Tick) -> Clock {
+        Clock { tick, ..Clock::default() }
     }
 
-    fn hear(workers: &mut Workers, address: &str, concurrency: usize, beat: Beat) -> News {
-        let handler = Handler::new(vec!["order.*".to_owned()], Duration::from_secs(5), 1);
-        workers.hear(&address.into(), &Request::idle(concurrency, &[handler]), at(beat))
+    fn handle_request(workers: &mut Workers, address: &str, concurrency: usize, tick: Tick) -> RequestChanges {
+        let handler = HandlerSpec::new(vec!["order.*".to_owned()], Duration::from_secs(5), 1);
+        workers.handle_request(&address.into(), &WorkerRequest::idle(concurrency, &[handler]), at(tick))
     }
 
     fn offers(workers: &Workers) -> Vec<String> {
@@ -341,24 +352,24 @@ mod tests {
     #[test]
     fn a_route_follows_workers_that_start_stop_and_become_silent() {
         let mut workers = Workers::default();
-        assert!(hear(&mut workers, "a", 1, 0).adds_a_type);
+        assert!(handle_request(&mut workers, "a", 1, 0).adds_a_type);
         assert_eq!(offers(&workers), ["a"]);
-        assert!(!hear(&mut workers, "b", 1, 5).adds_a_type);
+        assert!(!handle_request(&mut workers, "b", 1, 5).adds_a_type);
         assert_eq!(offers(&workers), ["a", "b"]);
         workers.notice_silence(at(7));
         assert_eq!(offers(&workers), ["b"]);
-        assert!(hear(&mut workers, "b", 0, 7).starts_or_stops);
+        assert!(handle_request(&mut workers, "b", 0, 7).starts_or_stops);
         assert!(offers(&workers).is_empty());
     }
 
     #[test]
     fn a_silent_worker_is_remembered_only_while_it_has_a_task() {
         let mut workers = Workers::default();
-        hear(&mut workers, "a", 1, 0);
-        workers.note_start(&"a".into(), Suspicion::None, at(0));
+        handle_request(&mut workers, "a", 1, 0);
+        workers.note_start(&"a".into(), CrashCount::None, at(0));
         workers.notice_silence(at(7));
         assert!(workers.get("a").is_some() && workers.running().next().is_none());
-        workers.note_end(&"a".into(), Suspicion::None, at(7));
+        workers.note_end(&"a".into(), CrashCount::None, at(7));
         workers.notice_silence(at(8));
         assert!(workers.get("a").is_none());
     }
@@ -366,10 +377,10 @@ mod tests {
     #[test]
     fn the_tasks_of_a_former_owner_take_room() {
         let mut workers = Workers::default();
-        hear(&mut workers, "a", 1, 0);
+        handle_request(&mut workers, "a", 1, 0);
         workers.note_demand();
         assert!(!workers.are_all_busy());
-        assert!(workers.note_listed(&"a".into(), 1, &[Listed { label: Some(7), ..Listed::default() }], at(0)));
+        assert!(workers.note_listed(&"a".into(), 1, &[ListedTask { label: Some(7), ..ListedTask::default() }], at(0)));
         workers.note_demand();
         assert!(workers.are_all_busy());
         assert_eq!(workers.inherited_calls().collect::<Vec<_>>(), [7]);

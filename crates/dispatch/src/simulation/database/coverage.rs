@@ -1,4 +1,4 @@
-//! The record of what the types have covered, as its triggers and statements keep it.
+//! Models the record of which events the declared types cover, as the real triggers and statements maintain it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use waljet_engine::database::{
 use waljet_engine::rules::{EventLocation, Record};
 use waljet_event::matches_pattern;
 
-use super::super::stream::{Message, Stream};
-use super::{Database, Row};
+use super::super::stream::{SimMessage, SimStream};
+use super::{EventRow, SimDatabase};
 
-impl Database {
+impl SimDatabase {
     pub(in super::super) fn subscription(&self) -> Subscription {
         let (types, former_types, skips) = (self.types.clone(), self.former_types.clone(), self.skips.clone());
         Subscription { types, former_types, skips, has_record: true, ..Subscription::default() }
     }
 
-    /// Returns whether the position has passed an event that has no row, also none of a skipped event.
-    pub(in super::super) fn has_no_trace_of(&self, message: &Message) -> bool {
+    /// Returns whether the position has passed an event that has no row, not even as a skipped event.
+    pub(in super::super) fn has_no_trace_of(&self, message: &SimMessage) -> bool {
         message.position.sequence <= self.position.sequence
             && self.rows.values().all(|row| row.message.event != message.event)
             && self.skipped.iter().all(|event| Some(*event) != message.event)
@@ -40,8 +40,8 @@ impl Database {
         }
     }
 
-    /// An operator gives up all events of a type that the stream has.
-    pub(in super::super) fn skip(&mut self, pattern: &str, stream: &Stream) {
+    /// Models an operator who skips all events of a type that are in the stream.
+    pub(in super::super) fn skip(&mut self, pattern: &str, stream: &SimStream) {
         let (skip_id, to, history) = (stream.clock, stream.last.sequence, String::new());
         let skip = Skip {
             skip_id,
@@ -61,12 +61,12 @@ impl Database {
         self.finish_skip();
     }
 
-    pub(in super::super) fn drop_type(&mut self, pattern: &str, stream: &Stream) {
+    pub(in super::super) fn drop_type(&mut self, pattern: &str, stream: &SimStream) {
         let rows = BackfilledRows::of(&self.subscription(), &[pattern.to_owned()]);
         let Some(own) = self.types.extract_if(.., |own| own.range.pattern == pattern).next() else { return };
         let ahead = stream.messages.iter().filter(|message| message.position.sequence > self.position.sequence);
         let counts =
-            |message: &&Message| message.event.is_some() && own.range.since <= Some(message.position.stored_at);
+            |message: &&SimMessage| message.event.is_some() && own.range.since <= Some(message.position.stored_at);
         let unread: Vec<_> = ahead.filter(counts).filter(|one| is_among(&rows, one)).map(|one| one.position).collect();
         if !unread.is_empty() {
             self.take_over();
@@ -90,7 +90,7 @@ impl Database {
     pub(in super::super) fn change_coverage(
         &mut self,
         epoch: u64,
-        change: CoverageChange<Message>,
+        change: CoverageChange<SimMessage>,
         now: i64,
     ) -> Declaration {
         match change {
@@ -123,7 +123,7 @@ impl Database {
                     self.last_row += 1;
                     self.index.insert((event.key.clone(), self.last_row));
                     let (key, message, record) = (event.key, event.message, Record::default());
-                    let row = Row { key, message, record, due: None, dead: false, reason: None, told: epoch };
+                    let row = EventRow { key, message, record, due: None, dead: false, reason: None, told: epoch };
                     self.rows.insert(self.last_row, row);
                 }
             }
@@ -133,7 +133,7 @@ impl Database {
     }
 
     fn shelve(&mut self, rows: &BackfilledRows) -> Vec<Arc<str>> {
-        let is_misplaced = |(number, row): &(&i64, &Row)| {
+        let is_misplaced = |(number, row): &(&i64, &EventRow)| {
             row.key.contains(SHELVED) != is_among(rows, &row.message)
                 && !self.is_claimed(EventLocation::Stored(**number))
         };
@@ -154,7 +154,7 @@ impl Database {
     }
 }
 
-fn is_among(rows: &BackfilledRows, Message { kind, position, .. }: &Message) -> bool {
+fn is_among(rows: &BackfilledRows, SimMessage { kind, position, .. }: &SimMessage) -> bool {
     rows.types.iter().any(|(pattern, declared_at)| matches_pattern(pattern, kind) && position.stored_at < *declared_at)
         && !rows.except.iter().any(|pattern| matches_pattern(pattern, kind))
 }

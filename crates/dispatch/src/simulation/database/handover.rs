@@ -1,4 +1,4 @@
-//! The column `handover`, and the log `waljet.consumer_wait`.
+//! Models the `handover` column and the log table `waljet.consumer_wait`, in which an owner saves its limits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub(in super::super) struct StoredHandover {
     /// The JSON of the column and of each row, and when it was written.
     column: Option<(String, Time)>,
     log: BTreeMap<usize, (String, Time)>,
-    /// As with an older schema, or without the grant.
+    /// Whether the log table is unusable, as with an older schema or without the grant.
     pub(in super::super) lacks_log: bool,
     pub(in super::super) written_bytes: usize,
 }
@@ -57,8 +57,8 @@ impl StoredHandover {
             }
         }
         let mut handover: Value = serde_json::from_str(column).unwrap();
-        for gate in handover["gates"].as_array_mut().unwrap() {
-            gate["waits"] = json!(limits.remove(&gate["id"].as_u64().unwrap()).unwrap_or_default());
+        for saved in handover["gates"].as_array_mut().unwrap() {
+            saved["waits"] = json!(limits.remove(&saved["id"].as_u64().unwrap()).unwrap_or_default());
         }
         *column = handover.to_string();
     }

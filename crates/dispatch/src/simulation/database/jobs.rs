@@ -1,9 +1,9 @@
-//! The table `waljet.consumer_job`. The epoch of an owner stands for its random number.
+//! Models the table of long jobs, `waljet.consumer_job`. An owner's epoch stands in for its random number.
 
 use waljet_engine::database::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};
 use waljet_engine::rules::EventLocation;
 
-use super::{Database, Transaction};
+use super::{SimDatabase, SimTransaction};
 
 #[derive(Debug)]
 pub(super) struct JobRow {
@@ -17,14 +17,14 @@ pub(in super::super) fn ticket(epoch: u64, task: u64) -> TicketId {
     TicketId { owner_lock: epoch.cast_signed(), task }
 }
 
-impl Database {
-    /// Returns whether a claim is exempt from the fence.
-    pub(super) fn is_job(&self, Transaction { epoch, task, location }: Transaction) -> bool {
+impl SimDatabase {
+    /// Returns whether a claim belongs to a long job, and is therefore exempt from fencing.
+    pub(super) fn is_job(&self, SimTransaction { epoch, task, location }: SimTransaction) -> bool {
         let valid = self.jobs.get(&ticket(epoch, task)).filter(|row| !row.is_revoked);
         valid.is_some_and(|row| row.job.events.iter().any(|number| location == EventLocation::Stored(*number)))
     }
 
-    /// Returns `None` to a former owner.
+    /// Applies the changes, and returns the table. Returns `None` to a former owner.
     pub(in super::super) fn sync_jobs(&mut self, epoch: u64, changes: JobChanges) -> Option<JobTable> {
         if epoch != self.epoch {
             return None;

@@ -1,15 +1,17 @@
-//! Events that share a transaction, while their handler is called for each of them.
+//! Scenarios with groups: events that share a transaction, while their handler is called once per event.
 
 use std::time::Duration;
 
 use waljet_engine::rules::Failure;
 
 use super::{Scene, events, failure, handler};
-use crate::dispatcher::rules::{Answer, Answered, Assignment, Handler, Quota, Request, WorkerOptions};
-use crate::simulation::stream::Message;
+use crate::dispatcher::rules::{
+    Assignment, HandlerSpec, Quota, TaskResponse, WorkerOptions, WorkerRequest, WorkerResponse,
+};
+use crate::simulation::stream::SimMessage;
 
-fn grouping(size: usize) -> Handler {
-    Handler { has_groups: true, ..handler("*", size, 30) }
+fn grouping(size: usize) -> HandlerSpec {
+    HandlerSpec { has_groups: true, ..handler("*", size, 30) }
 }
 
 fn scene(concurrency: usize, size: usize) -> Scene {
@@ -22,19 +24,19 @@ impl Scene {
     }
 
     /// The first worker says that a task has failed at the event with this index.
-    fn fail_at(&mut self, task: &Assignment<Message>, event: usize, answer: Answer) {
-        self.unanswered.retain(|(_, number)| *number != task.task);
+    fn fail_at(&mut self, task: &Assignment<SimMessage>, event: usize, response: TaskResponse) {
+        self.pending.retain(|(_, number)| *number != task.task);
         let (address, concurrency, handler) = self.workers[0].clone();
         let options = WorkerOptions { handlers: vec![handler].into(), ..WorkerOptions::default() };
-        let answers = vec![Answered { task: task.task, answer, event: Some(event), stack: None }];
-        let request = Request { concurrency, options, answers, ..Request::default() };
-        self.rules.hear(&mut self.flow, &address.into(), request, self.now);
+        let responses = vec![WorkerResponse { task: task.task, response, event: Some(event), stack: None }];
+        let request = WorkerRequest { concurrency, options, responses, ..WorkerRequest::default() };
+        self.rules.handle_request(&mut self.lanes, &address.into(), request, self.now);
     }
 
-    /// Lets so many tasks succeed, and returns their events.
+    /// Lets this many tasks succeed, and returns their events.
     fn work(&mut self, tasks: usize) -> Vec<Vec<(usize, u32)>> {
         let next = |_| {
-            let task = self.take();
+            let task = self.next_task();
             assert!(task.events.iter().all(|work| work.attempt == 1));
             self.succeed(&task);
             events(&task)
@@ -45,12 +47,12 @@ impl Scene {
 
 #[test]
 fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
-    for answer in [failure(), Answer::Failed(Failure::Rejected, "no".to_owned())] {
+    for response in [failure(), TaskResponse::Failed(Failure::Rejected, "no".to_owned())] {
         let mut scene = scene(1, 20);
         scene.publish_for_one_tenant([0, 1, 1, 1, 2]);
-        let group = scene.take();
+        let group = scene.next_task();
         assert_eq!(events(&group), [(0, 1), (1, 1), (1, 2), (1, 3), (2, 1)]);
-        scene.fail_at(&group, 2, answer);
+        scene.fail_at(&group, 2, response);
         let mut tasks = scene.work(3);
         tasks[0].sort_unstable();
         assert_eq!(tasks, [vec![(0, 1), (1, 1), (2, 1)], vec![(1, 2)], vec![(1, 3)]]);
@@ -61,7 +63,7 @@ fn only_the_event_that_has_failed_comes_singly_and_that_was_no_attempt() {
 fn all_events_come_singly_if_the_answer_names_none_of_them() {
     let mut scene = scene(1, 20);
     scene.publish_for_one_tenant(0..3);
-    let group = scene.take();
+    let group = scene.next_task();
     scene.fail_at(&group, 3, failure());
     assert!(scene.work(3).iter().all(|task| task.len() == 1));
 }
@@ -72,7 +74,7 @@ fn an_event_that_makes_the_next_one_fail_comes_singly_in_the_end() {
     scene.publish_for_one_tenant(0..10);
     let mut sizes = Vec::new();
     for _ in 0..4 {
-        let task = scene.take();
+        let task = scene.next_task();
         assert_eq!(events(&task)[0], (0, 1));
         sizes.push(task.events.len());
         scene.fail_at(&task, 1, failure());
@@ -85,13 +87,13 @@ fn a_wish_for_a_later_try_holds_back_only_its_event_and_those_behind_it() {
     for before in [0, 1] {
         let mut scene = scene(1, 20);
         scene.publish_for_one_tenant([0, 0, 0, 1]);
-        let group = scene.take();
+        let group = scene.next_task();
         let wish = Failure::RetryLater { after: Duration::from_secs(30), pause: false };
-        scene.fail_at(&group, before, Answer::Failed(wish, "later".to_owned()));
+        scene.fail_at(&group, before, TaskResponse::Failed(wish, "later".to_owned()));
         let mut others = scene.work(1).concat();
         others.sort_unstable();
         assert_eq!(others, [(0, 1), (1, 1)][1 - before..]);
-        scene.pass(28);
+        scene.advance(28);
         assert!(scene.given.is_empty(), "{:?}", scene.given);
         assert_eq!(scene.work(1)[0][0], (0, before as u32 + 1));
     }
@@ -111,7 +113,7 @@ fn aggregates_share_a_transaction_only_if_there_is_no_free_capacity_for_each() {
     for (aggregates, sizes) in [(4, [1, 1, 1, 1]), (10, [3, 3, 2, 2]), (40, [5, 5, 5, 5])] {
         let mut scene = scene(4, 5);
         scene.publish_for_one_tenant(0..aggregates);
-        scene.pass(1);
+        scene.advance(1);
         assert_eq!(scene.given.iter().map(|task| task.events.len()).collect::<Vec<_>>(), sizes);
     }
 }
@@ -120,18 +122,18 @@ fn aggregates_share_a_transaction_only_if_there_is_no_free_capacity_for_each() {
 fn each_event_of_a_group_has_the_whole_time_of_its_handler() {
     let mut scene = scene(1, 20);
     scene.publish_for_one_tenant(0..10);
-    let group = scene.take();
-    scene.pass(10 * 30);
+    let group = scene.next_task();
+    scene.advance(10 * 30);
     assert!(scene.given.is_empty(), "the group was given up");
-    scene.pass(2 * 30);
+    scene.advance(2 * 30);
     // The worker has free capacity again.
-    scene.unanswered.clear();
-    assert_eq!((group.events.len(), scene.take().events.len()), (10, 1));
+    scene.pending.clear();
+    assert_eq!((group.events.len(), scene.next_task().events.len()), (10, 1));
 }
 
 #[test]
 fn there_are_no_groups_while_another_worker_limits_the_handler() {
-    let limited = Handler { quota: Quota { max_running: Some(2), ..Quota::default() }, ..handler("*", 1, 30) };
+    let limited = HandlerSpec { quota: Quota { max_running: Some(2), ..Quota::default() }, ..handler("*", 1, 30) };
     let mut scene = Scene::new(2, &[("old", 1, grouping(20)), ("new", 1, limited)]);
     scene.publish_for_one_tenant(0..10);
     assert!(scene.work(10).iter().all(|task| task.len() == 1));

@@ -1,19 +1,19 @@
-//! Workers that send no requests for a while, because they have died or are blocked.
+//! Scenarios with workers that miss their heartbeats, because they have crashed or are blocked.
 
 use std::mem::take;
 use std::time::Duration;
 
 use super::{Scene, events, handler};
 use crate::dispatcher::rules::Assignment;
-use crate::simulation::stream::Message;
+use crate::simulation::stream::SimMessage;
 
 impl Scene {
-    /// Starts a worker that may be silent for so many seconds, gives it a task, and lets it become silent.
-    fn with_silent_worker(max_silence: u64) -> (Self, Assignment<Message>) {
+    /// Starts a worker that may be silent for this many seconds, gives it a task, and lets it become silent.
+    fn with_silent_worker(max_silence: u64) -> (Self, Assignment<SimMessage>) {
         let mut scene = Self::new(1, &[("blocked", 8, handler("*", 1, 5))]);
         scene.max_silence = Duration::from_secs(max_silence);
         scene.publish([0]);
-        let task = scene.take();
+        let task = scene.next_task();
         scene.workers.clear();
         (scene, task)
     }
@@ -28,10 +28,10 @@ fn a_silent_worker_keeps_its_task_for_the_time_that_it_has_asked_for() {
     for max_silence in [6, 7, 60] {
         let (mut scene, task) = Scene::with_silent_worker(max_silence);
         scene.start("other");
-        scene.pass(max_silence as u32);
+        scene.advance(max_silence as u32);
         assert!(scene.given.is_empty(), "{max_silence}");
-        assert_eq!(scene.rules.open_tasks(&scene.flow), None, "no transaction is ended");
-        scene.pass(2);
+        assert_eq!(scene.rules.open_tasks(&scene.lanes), None, "no transaction is ended");
+        scene.advance(2);
         let again = scene.given.pop().unwrap();
         assert_eq!((&*again.address, events(&again), again.events[0].attempt), ("other", events(&task), 1));
     }
@@ -41,14 +41,14 @@ fn a_silent_worker_keeps_its_task_for_the_time_that_it_has_asked_for() {
 fn a_silent_worker_gets_no_tasks_and_does_not_count_until_it_is_back() {
     let (mut scene, task) = Scene::with_silent_worker(60);
     scene.workers.push(("other", 1, handler("other", 1, 5)));
-    scene.pass(4);
+    scene.advance(4);
     scene.publish([1]);
-    scene.pass(40);
+    scene.advance(40);
     let status = scene.rules.status();
     assert_eq!((scene.given.len(), status.workers, status.tasks), (0, 1, 1));
     assert_eq!(status.unserved_types, ["*"]);
     scene.start("blocked");
-    assert_eq!(events(&scene.take()), [(1, 1)]);
+    assert_eq!(events(&scene.next_task()), [(1, 1)]);
     scene.succeed(&task);
 }
 
@@ -57,13 +57,13 @@ fn tasks_that_lie_in_the_socket_of_a_blocked_worker_are_not_lost() {
     for max_silence in [6, 30] {
         let (mut scene, first) = Scene::with_silent_worker(max_silence);
         scene.publish([1]);
-        let second = scene.take();
-        scene.pass(max_silence as u32 - 2);
-        let unread = scene.unanswered.split_off(1);
+        let second = scene.next_task();
+        scene.advance(max_silence as u32 - 2);
+        let unread = scene.pending.split_off(1);
         scene.start("blocked");
-        scene.pass(2);
-        scene.unanswered.extend(unread);
-        scene.pass(5);
+        scene.advance(2);
+        scene.pending.extend(unread);
+        scene.advance(5);
         assert!(scene.given.is_empty(), "{max_silence}");
         [first, second].iter().for_each(|task| scene.succeed(task));
     }
@@ -72,10 +72,10 @@ fn tasks_that_lie_in_the_socket_of_a_blocked_worker_are_not_lost() {
 #[test]
 fn a_task_that_a_worker_does_not_list_after_its_silence_either_is_given_out_again() {
     let (mut scene, task) = Scene::with_silent_worker(60);
-    scene.pass(20);
-    scene.unanswered.clear();
+    scene.advance(20);
+    scene.pending.clear();
     scene.start("blocked");
-    scene.pass(6);
+    scene.advance(6);
     assert_eq!(take(&mut scene.given).iter().map(events).collect::<Vec<_>>(), [events(&task)]);
 }
 
@@ -84,8 +84,8 @@ fn short_outages_of_the_broker_do_not_leave_a_task_with_a_dead_worker_for_ever()
     let (mut scene, _) = Scene::with_silent_worker(60);
     scene.start("other");
     for _ in 0..7 {
-        scene.pass(10);
-        scene.rules.outage_is_over();
+        scene.advance(10);
+        scene.rules.note_nats_recovered();
     }
     assert_eq!(scene.given.len(), 1);
     assert_eq!(scene.given[0].events[0].attempt, 1, "it was given up for its silence, and has not timed out");
@@ -94,7 +94,7 @@ fn short_outages_of_the_broker_do_not_leave_a_task_with_a_dead_worker_for_ever()
 #[test]
 fn the_position_passes_an_event_whose_worker_may_be_silent_for_long() {
     let (mut scene, task) = Scene::with_silent_worker(3600);
-    scene.pass(100);
+    scene.advance(100);
     assert_eq!(scene.database.position.sequence, 1);
     scene.succeed(&task);
 }

@@ -1,29 +1,29 @@
-//! Long jobs in a deployment, and workers that die together with their dispatcher.
+//! Tests long jobs during deployments, and workers that crash together with their dispatcher.
 
 use waljet_engine::rules::{Failure, OnDead};
 
-use super::{Call, Service, handler, limited, ms, options, seconds};
-use crate::dispatcher::rules::{Handler, RetryPolicy, Stop, WorkerOptions};
+use super::{Call, TimedService, handler, limited, ms, options, seconds};
+use crate::dispatcher::rules::{HandlerSpec, RetryPolicy, Stop, WorkerOptions};
 
 /// The built-in NATS server, and a shared one.
 const STOPS: [Stop; 2] = [Stop::WithWorkers, Stop::Alone];
 
 fn shop() -> WorkerOptions {
-    options(&[handler("order"), Handler { timeout: seconds(600), ..limited("export", None, Some(1), false) }])
+    options(&[handler("order"), HandlerSpec { timeout: seconds(600), ..limited("export", None, Some(1), false) }])
 }
 
-/// Returns a service in which an export of aggregate 0 has begun. That takes a minute, and then ends in this way.
-fn exporting(options: &WorkerOptions, mut failure: Option<Failure>) -> Service {
+/// Returns a service in which an export of aggregate 0 has started. The export takes a minute, and ends with `failure`.
+fn exporting(options: &WorkerOptions, mut failure: Option<Failure>) -> TimedService {
     let provider =
         move |call: &Call| if call.message.kind == "export" { (seconds(60), failure.take()) } else { (ms(10), None) };
-    let mut service = Service::new(options, provider);
+    let mut service = TimedService::new(options, provider);
     service.without_transaction = Some("export");
     service.publish("export", None, [0]);
     service.until_called(0);
     service
 }
 
-impl Service {
+impl TimedService {
     /// Replaces the dispatcher. With the built-in NATS server, the next one has another server and another worker.
     fn deploy(&mut self, stop: Stop, options: &WorkerOptions) {
         self.until(|service| service.owner.is_some());
@@ -70,7 +70,7 @@ fn a_long_job_outlives_several_dispatchers_and_delays_only_its_aggregate_and_its
             service.publish("order", None, [aggregate]);
             service.until_called(aggregate);
             assert!(service.now - began < seconds(3), "{stop:?}: {:?}", service.now - began);
-            service.pass(seconds(12));
+            service.advance(seconds(12));
         }
         service.finish();
         assert_eq!(service.exports().iter().map(|call| call.running).collect::<Vec<_>>(), [1, 1], "{stop:?}");
@@ -96,7 +96,7 @@ fn the_next_dispatcher_follows_the_answer_of_a_long_job() {
 
 #[test]
 fn the_next_dispatcher_follows_backoff_and_on_dead_of_a_long_job() {
-    let options = options(&[Handler {
+    let options = options(&[HandlerSpec {
         timeout: seconds(600),
         backoff: Some(seconds(30)),
         on_dead: OnDead::Pass,
@@ -118,7 +118,7 @@ fn the_next_dispatcher_follows_backoff_and_on_dead_of_a_long_job() {
 fn a_long_job_loses_its_ticket_in_a_crash_of_the_dispatcher_but_not_in_a_deployment() {
     for is_crash in [false, true] {
         let mut service = exporting(&shop(), None);
-        let is_revoked = |service: &mut Service| {
+        let is_revoked = |service: &mut TimedService| {
             let owner = service.owner.as_ref().unwrap();
             let worker = service.workers.iter_mut().find(|worker| !worker.running.is_empty()).unwrap();
             owner.rules.is_revoked(&worker.request(Some(owner.epoch), worker.next_request).unwrap().working[0])
@@ -129,14 +129,14 @@ fn a_long_job_loses_its_ticket_in_a_crash_of_the_dispatcher_but_not_in_a_deploym
         } else {
             service.deploy(Stop::Alone, &shop());
         }
-        service.pass(seconds(20));
+        service.advance(seconds(20));
         assert_eq!(is_revoked(&mut service), is_crash);
     }
 }
 
 #[test]
 fn a_dispatcher_waits_for_the_open_transaction_of_a_long_handler() {
-    let mut service = Service::new(&shop(), |_| (seconds(60), None));
+    let mut service = TimedService::new(&shop(), |_| (seconds(60), None));
     service.publish("export", None, [0]);
     service.until_called(0);
     service.deploy(Stop::WithWorkers, &shop());
@@ -149,17 +149,17 @@ fn deployments_that_kill_a_healthy_job_are_not_held_against_it() {
     for has_own_dispatcher in [true, false] {
         let mut service = exporting(&options, None);
         // After this crash, the job is watched.
-        service.pass(seconds(1));
+        service.advance(seconds(1));
         service.restart_container(&options);
         for _ in 0..6 {
             service.until_called(0);
             service.workers[0].concurrency = 0;
             if has_own_dispatcher {
                 service.stop_dispatcher(Stop::WithWorkers);
-                service.pass(seconds(3));
+                service.advance(seconds(3));
                 service.restart_container(&options);
             } else {
-                service.pass(seconds(3));
+                service.advance(seconds(3));
                 service.kill_workers();
                 service.start_worker(8, &options);
             }
@@ -171,12 +171,12 @@ fn deployments_that_kill_a_healthy_job_are_not_held_against_it() {
 
 #[test]
 fn only_the_event_that_ends_each_container_becomes_a_dead_letter() {
-    let handlers = [handler("export"), Handler::new(vec!["export".to_owned()], seconds(600), 1)];
+    let handlers = [handler("export"), HandlerSpec::new(vec!["export".to_owned()], seconds(600), 1)];
     for (export, kills_after) in handlers.into_iter().zip([ms(10), seconds(20)]) {
-        for (sees_exit, orders, most_deaths) in [(true, 0, 3), (false, 0, 4), (true, 400, 5), (false, 400, 6)] {
+        for (sees_exit, orders, max_deaths) in [(true, 0, 3), (false, 0, 4), (true, 400, 5), (false, 400, 6)] {
             let options = options(&[handler("order"), export.clone()]);
             let takes = |call: &Call| (if call.message.kind == "export" { seconds(25) } else { ms(900) }, None);
-            let mut service = Service::new(&options, takes);
+            let mut service = TimedService::new(&options, takes);
             service.publish("export", None, [0]);
             service.publish("order", None, 1..=orders);
             for deaths in 0.. {
@@ -185,12 +185,12 @@ fn only_the_event_that_ends_each_container_becomes_a_dead_letter() {
                 if service.exports().len() == deaths {
                     break;
                 }
-                assert!(deaths < most_deaths, "{sees_exit}, {orders}, {kills_after:?}");
-                service.pass(kills_after);
+                assert!(deaths < max_deaths, "{sees_exit}, {orders}, {kills_after:?}");
+                service.advance(kills_after);
                 if sees_exit {
                     service.kill_workers();
                     service.stop_dispatcher(Stop::AfterWorkerExit);
-                    service.pass(seconds(4));
+                    service.advance(seconds(4));
                 }
                 service.restart_container(&options);
             }
@@ -202,13 +202,13 @@ fn only_the_event_that_ends_each_container_becomes_a_dead_letter() {
 
 #[test]
 fn tasks_wait_for_the_handover_only_just_after_a_crash_with_a_worker() {
-    let mut service = Service::new(&shop(), |_| (ms(900), None));
-    let is_watched = |service: &mut Service| {
+    let mut service = TimedService::new(&shop(), |_| (ms(900), None));
+    let is_watched = |service: &mut TimedService| {
         service.publish("order", None, [0]);
         service.until_called(0);
         let mut tasks = service.workers.iter().flat_map(|worker| &worker.running);
         let is_watched = tasks.any(|task| task.assignment.is_watched);
-        service.pass(seconds(12));
+        service.advance(seconds(12));
         is_watched
     };
     assert!(!is_watched(&mut service));

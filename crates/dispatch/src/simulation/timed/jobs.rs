@@ -1,33 +1,37 @@
-//! The options `on_dead` and `backoff`.
+//! Tests the handler options `on_dead` and `backoff`.
 
 use std::time::Duration;
 
 use waljet_engine::rules::{Failure, OnDead};
 
 use super::outages::{fails_if, is_down};
-use super::{Call, Service, handler, ms, options, seconds};
-use crate::dispatcher::rules::{Handler, Quota, RetryPolicy, WorkerOptions};
+use super::{Call, TimedService, handler, ms, options, seconds};
+use crate::dispatcher::rules::{HandlerSpec, Quota, RetryPolicy, WorkerOptions};
 
-fn passing(attempts: u32) -> Handler {
-    Handler { on_dead: OnDead::Pass, retry_policy: Some(RetryPolicy { retry_for: None, attempts }), ..handler("job") }
+fn passing(attempts: u32) -> HandlerSpec {
+    HandlerSpec {
+        on_dead: OnDead::Pass,
+        retry_policy: Some(RetryPolicy { retry_for: None, attempts }),
+        ..handler("job")
+    }
 }
 
-/// The second handler matches the type of the first one, too.
+/// Returns a handler with a backoff of a minute, and a second handler whose pattern also matches its type.
 fn patient() -> WorkerOptions {
-    options(&[Handler { backoff: Some(seconds(60)), ..handler("job") }, handler("*")])
+    options(&[HandlerSpec { backoff: Some(seconds(60)), ..handler("job") }, handler("*")])
 }
 
 /// Returns the times between the calls for an aggregate.
-fn pauses(service: &Service, aggregate: usize) -> Vec<Duration> {
+fn pauses(service: &TimedService, aggregate: usize) -> Vec<Duration> {
     let calls: Vec<_> = service.calls.iter().filter(|call| call.aggregates == [aggregate]).collect();
     calls.windows(2).map(|calls| calls[1].at - calls[0].at).collect()
 }
 
 #[test]
 fn later_events_pass_a_dead_letter_but_no_event_that_is_still_tried() {
-    let group = Handler { batch: 10, has_groups: true, ..passing(3) };
-    for handler in [passing(1), passing(3), group, Handler { timeout: seconds(600), ..passing(1) }] {
-        let mut service = Service::new(&options(&[handler]), |call| fails_if(call.message.event == Some((0, 1))));
+    let group = HandlerSpec { batch: 10, has_groups: true, ..passing(3) };
+    for handler in [passing(1), passing(3), group, HandlerSpec { timeout: seconds(600), ..passing(1) }] {
+        let mut service = TimedService::new(&options(&[handler]), |call| fails_if(call.message.event == Some((0, 1))));
         service.publish("job", None, [0; 3]);
         service.until(|service| !service.database.dead_letters().is_empty());
         assert_eq!(service.database.effects, []);
@@ -37,12 +41,12 @@ fn later_events_pass_a_dead_letter_but_no_event_that_is_still_tried() {
 
 #[test]
 fn a_dead_letter_stays_passed_after_a_takeover_and_without_the_option() {
-    let mut service = Service::new(&options(&[passing(1)]), |call| fails_if(call.message.event == Some((0, 1))));
+    let mut service = TimedService::new(&options(&[passing(1)]), |call| fails_if(call.message.event == Some((0, 1))));
     service.publish("job", None, [0]);
     service.until(|service| !service.database.dead_letters().is_empty());
     service.kill_dispatcher();
     service.workers.clear();
-    service.start_worker(8, &options(&[Handler { on_dead: OnDead::Park, ..passing(1) }]));
+    service.start_worker(8, &options(&[HandlerSpec { on_dead: OnDead::Park, ..passing(1) }]));
     service.database.retry_dead_letters(service.now);
     service.until(|service| !service.database.dead_letters().is_empty());
     service.publish("job", None, [0]);
@@ -53,9 +57,9 @@ fn a_dead_letter_stays_passed_after_a_takeover_and_without_the_option() {
 fn retried_dead_letters_run_neither_beside_each_other_nor_beside_their_aggregate() {
     let provider = |call: &Call| if call.at < seconds(10) { fails_if(true) } else { (seconds(2), None) };
     for batch in [1, 2] {
-        let mut service = Service::new(&options(&[Handler { batch, ..passing(1) }]), provider);
+        let mut service = TimedService::new(&options(&[HandlerSpec { batch, ..passing(1) }]), provider);
         service.publish("job", None, [0; 3]);
-        service.pass(seconds(10));
+        service.advance(seconds(10));
         service.publish("job", None, [0; 6]);
         service.until_called(0);
         assert_eq!(service.database.retry_dead_letters(service.now), 3);
@@ -66,26 +70,26 @@ fn retried_dead_letters_run_neither_beside_each_other_nor_beside_their_aggregate
 
 #[test]
 fn only_an_operator_shortens_a_backoff() {
-    let mut service = Service::new(&patient(), |_| fails_if(true));
+    let mut service = TimedService::new(&patient(), |_| fails_if(true));
     service.publish("job", None, [0]);
-    service.pass(seconds(5));
+    service.advance(seconds(5));
     service.start_worker(8, &patient());
-    service.pass(seconds(5));
+    service.advance(seconds(5));
     service.kill_dispatcher();
     service.start_worker(8, &patient());
     service.until(|service| service.calls.len() == 3);
     let pauses: Vec<_> = pauses(&service, 0).iter().map(Duration::as_secs).collect();
     assert!(matches!(pauses[..], [60..75, 120..147]), "{pauses:?}");
-    service.pass(seconds(5));
+    service.advance(seconds(5));
     service.database.resume("job");
     assert!(service.until_called(0) < seconds(5));
 }
 
 #[test]
 fn neither_the_probes_of_an_outage_nor_its_end_shorten_a_backoff() {
-    // With few events, the probes run out of untried ones. With many, one of them ends the outage early.
+    // With few events, the probes run out of untried ones. With many, one of them closes the breaker early.
     for events in [12, 100] {
-        let mut service = Service::new(&patient(), |call| fails_if(call.at < seconds(20)));
+        let mut service = TimedService::new(&patient(), |call| fails_if(call.at < seconds(20)));
         service.publish("job", None, 0..events);
         service.until(is_down);
         assert!(service.finish() < seconds(100));
@@ -97,13 +101,13 @@ fn neither_the_probes_of_an_outage_nor_its_end_shorten_a_backoff() {
 #[test]
 fn the_time_of_retry_later_counts_instead_of_the_backoff() {
     let mut failure = Some(Failure::RetryLater { after: seconds(2), pause: false });
-    let mut service = Service::new(&patient(), move |_| (ms(10), failure.take()));
+    let mut service = TimedService::new(&patient(), move |_| (ms(10), failure.take()));
     service.publish("job", None, [0]);
     assert!(service.finish() < seconds(5));
 }
 
-fn independent(attempts: u32) -> Handler {
-    Handler { backoff: Some(seconds(60)), ..passing(attempts) }
+fn independent(attempts: u32) -> HandlerSpec {
+    HandlerSpec { backoff: Some(seconds(60)), ..passing(attempts) }
 }
 
 #[test]
@@ -112,21 +116,21 @@ fn a_good_job_runs_among_any_number_of_bad_ones() {
         (independent(4), 200),
         // More retries wait than the memory holds.
         (independent(4), 6000),
-        (Handler { retry_policy: None, ..independent(4) }, 200),
-        (Handler { timeout: seconds(600), ..independent(4) }, 200),
-        (Handler { quota: Quota { is_per_tenant: true, ..Quota::default() }, ..independent(4) }, 200),
-        (Handler { quota: Quota { max_running: Some(2), ..Quota::default() }, ..independent(4) }, 200),
+        (HandlerSpec { retry_policy: None, ..independent(4) }, 200),
+        (HandlerSpec { timeout: seconds(600), ..independent(4) }, 200),
+        (HandlerSpec { quota: Quota { is_per_tenant: true, ..Quota::default() }, ..independent(4) }, 200),
+        (HandlerSpec { quota: Quota { max_running: Some(2), ..Quota::default() }, ..independent(4) }, 200),
     ];
     for (case, (handler, bad)) in cases.into_iter().enumerate() {
         let options = options(&[handler]);
         for has_takeover in [false, true] {
             let good = bad + 100;
-            let mut service = Service::new(&options, move |call| fails_if(call.aggregates != [good]));
+            let mut service = TimedService::new(&options, move |call| fails_if(call.aggregates != [good]));
             service.publish("job", Some(1), 0..bad);
-            service.pass(seconds(100));
+            service.advance(seconds(100));
             if has_takeover {
                 service.kill_dispatcher();
-                service.pass(seconds(10));
+                service.advance(seconds(10));
             }
             let retries = service.calls.iter().filter(|call| call.attempt > 1).count();
             assert!(is_down(&service) && (1..20).contains(&retries), "case {case}: {retries} retries");
@@ -142,14 +146,14 @@ fn a_good_job_runs_among_any_number_of_bad_ones() {
 fn first_attempts_wait_in_an_outage_unless_all_workers_have_independent_jobs() {
     let once_by_worker = WorkerOptions {
         retry_policy: passing(1).retry_policy,
-        ..options(&[Handler { retry_policy: None, ..independent(4) }])
+        ..options(&[HandlerSpec { retry_policy: None, ..independent(4) }])
     };
-    let others = [independent(1), passing(4), Handler { on_dead: OnDead::Park, ..independent(4) }];
+    let others = [independent(1), passing(4), HandlerSpec { on_dead: OnDead::Park, ..independent(4) }];
     for other in others.map(|handler| options(&[handler])).into_iter().chain([once_by_worker]) {
-        let mut service = Service::new(&other, |_| fails_if(true));
+        let mut service = TimedService::new(&other, |_| fails_if(true));
         service.start_worker(1, &options(&[independent(4)]));
         service.publish("job", None, 0..500);
-        service.pass(seconds(30));
+        service.advance(seconds(30));
         assert!(service.calls.len() < 100, "{} calls with {other:?}", service.calls.len());
     }
 }
@@ -157,25 +161,25 @@ fn first_attempts_wait_in_an_outage_unless_all_workers_have_independent_jobs() {
 #[test]
 fn an_outage_does_not_use_up_the_attempts_of_independent_jobs() {
     // Either all jobs are there at once, and retries are the probes, or new jobs keep coming and spare them that.
-    for (at_once, each_round, most_retries) in [(200, 0, 75), (10, 1, 10)] {
-        let mut service = Service::new(&options(&[independent(3)]), |call| fails_if(call.at < seconds(600)));
+    for (at_once, each_round, max_retries) in [(200, 0, 75), (10, 1, 10)] {
+        let mut service = TimedService::new(&options(&[independent(3)]), |call| fails_if(call.at < seconds(600)));
         service.publish("job", None, 0..at_once);
         for round in 0..118 {
             service.publish("job", None, 1000 + round..1000 + round + each_round);
-            service.pass(seconds(5));
+            service.advance(seconds(5));
         }
         let retries = service.calls.iter().filter(|call| call.attempt > 1).count();
-        assert!(retries <= most_retries && service.database.dead_letters().is_empty(), "{retries} retries");
+        assert!(retries <= max_retries && service.database.dead_letters().is_empty(), "{retries} retries");
         service.finish();
     }
 }
 
 #[test]
 fn a_flow_of_jobs_that_all_fail_at_first_does_not_keep_their_retries_waiting() {
-    let mut service = Service::new(&options(&[independent(2)]), |call| fails_if(call.attempt == 1));
+    let mut service = TimedService::new(&options(&[independent(2)]), |call| fails_if(call.attempt == 1));
     for job in 0..200 {
         service.publish("job", None, [job]);
-        service.pass(seconds(1));
+        service.advance(seconds(1));
     }
     assert!(service.database.effects.len() > 120, "{} effects", service.database.effects.len());
 }

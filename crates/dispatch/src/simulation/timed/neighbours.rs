@@ -1,4 +1,4 @@
-//! No event, tenant or handler pays for another one.
+//! Tests isolation from noisy neighbours: a failing event, tenant or handler does not harm the others.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -7,9 +7,9 @@ use fastrand::Rng;
 use waljet_engine::rules::{Failure, Time};
 
 use super::outages::{fails_if, is_down};
-use super::{Call, Service, handler, limited, ms, options, seconds};
-use crate::dispatcher::rules::{Handler, RetryPolicy, WorkerOptions};
-use crate::simulation::{Named, seeds};
+use super::{Call, TimedService, handler, limited, ms, options, seconds};
+use crate::dispatcher::rules::{HandlerSpec, RetryPolicy, WorkerOptions};
+use crate::simulation::{SeedReporter, seeds};
 
 const LATER: Option<Failure> = Some(Failure::RetryLater { after: Duration::from_secs(2), pause: false });
 
@@ -17,11 +17,11 @@ const LATER: Option<Failure> = Some(Failure::RetryLater { after: Duration::from_
 fn a_tenant_whose_calls_fail_does_not_keep_the_others_waiting() {
     for (is_per_tenant, bound) in [(true, 1), (false, 20)] {
         let handlers = [limited("sync", None, Some(4), is_per_tenant)];
-        let mut service = Service::new(&options(&handlers), |call| fails_if(call.message.tenant == Some(0)));
+        let mut service = TimedService::new(&options(&handlers), |call| fails_if(call.message.tenant == Some(0)));
         for round in 1..=4 {
             for second in 0..40 {
                 service.publish("sync", Some(0), (0..5).map(|n| 1000 * round + 5 * second + n));
-                service.pass(seconds(1));
+                service.advance(seconds(1));
             }
             assert!(is_down(&service));
             service.publish("sync", Some(round), [round]);
@@ -42,32 +42,32 @@ fn a_wish_for_a_later_try_ends_an_outage_and_so_does_an_operator() {
         true => fails_if(true),
         false => (ms(10), if ordered.insert(call.aggregates[0]) { LATER } else { None }),
     };
-    let mut service = Service::new(&options(&[handler("export")]), provider);
+    let mut service = TimedService::new(&options(&[handler("export")]), provider);
     service.publish("export", None, 0..500);
-    service.pass(seconds(97));
+    service.advance(seconds(97));
     assert!(service.finish() < seconds(20));
 
     service.provider = Box::new(|_| fails_if(true));
     service.publish("export", None, 0..10);
-    service.pass(seconds(30));
+    service.advance(seconds(30));
     assert!(is_down(&service));
     service.database.resume("export");
-    service.pass(seconds(2));
+    service.advance(seconds(2));
     assert!(!is_down(&service));
 }
 
 #[test]
 fn an_event_is_judged_by_its_own_handler_which_is_told_of_the_last_attempt() {
     let policy = |retry_for, attempts| Some(RetryPolicy { retry_for, attempts });
-    let once = Handler { retry_policy: policy(None, 1), ..handler("sms") };
-    let mut service = Service::new(&options(&[handler("mail"), once]), |_| (ms(700), Some(Failure::Event)));
+    let once = HandlerSpec { retry_policy: policy(None, 1), ..handler("sms") };
+    let mut service = TimedService::new(&options(&[handler("mail"), once]), |_| (ms(700), Some(Failure::Event)));
     service
         .start_worker(8, &WorkerOptions { retry_policy: policy(Some(seconds(3)), 99), ..options(&[handler("pay")]) });
-    service.pass(seconds(3));
+    service.advance(seconds(3));
     for (aggregate, kind) in ["mail", "sms", "pay"].into_iter().enumerate() {
         service.publish(kind, None, [aggregate]);
     }
-    service.pass(seconds(120));
+    service.advance(seconds(120));
     let told = |kind: &str| -> Vec<_> {
         service.calls.iter().filter(|call| call.message.kind == kind).map(|call| call.is_last_attempt).collect()
     };
@@ -76,12 +76,12 @@ fn an_event_is_judged_by_its_own_handler_which_is_told_of_the_last_attempt() {
     assert!(told("mail").len() > 9 && !told("mail").contains(&true));
 }
 
-/// Lets time pass. Each worker that runs one of these aggregates is replaced by a new one. Returns how many were.
-fn pass_with_killers(service: &mut Service, time: Duration, is_killer: impl Fn(usize) -> bool) -> usize {
+/// Advances the time. Each worker that runs a killer aggregate crashes and is replaced. Returns the number of crashes.
+fn pass_with_killers(service: &mut TimedService, time: Duration, is_killer: impl Fn(usize) -> bool) -> usize {
     let (end, mut deaths) = (service.now + time, 0);
     while service.now < end {
         service.step();
-        let has_killer = |task: &super::Task| task.message().event.is_some_and(|event| is_killer(event.0));
+        let has_killer = |task: &super::TimedTask| task.message().event.is_some_and(|event| is_killer(event.0));
         if let Some(index) = service.workers.iter().position(|worker| worker.running.iter().any(has_killer)) {
             let dead = service.kill_worker(index);
             service.start_worker(dead.concurrency, &dead.options);
@@ -93,9 +93,9 @@ fn pass_with_killers(service: &mut Service, time: Duration, is_killer: impl Fn(u
 
 #[test]
 fn an_event_that_kills_its_workers_is_a_dead_letter_soon_also_if_waljet_restarts() {
-    let mut service = Service::new(&options(&[handler("image")]), |_| (seconds(3), None));
+    let mut service = TimedService::new(&options(&[handler("image")]), |_| (seconds(3), None));
     service.kill_worker(0);
-    service.pass(seconds(10));
+    service.advance(seconds(10));
     service.publish("image", None, 0..21);
     let mut deaths = 0;
     for _ in 0..10 {
@@ -109,16 +109,16 @@ fn an_event_that_kills_its_workers_is_a_dead_letter_soon_also_if_waljet_restarts
 #[test]
 fn after_a_takeover_no_job_starts_beside_itself() {
     for batch in [1, 5] {
-        let handlers = [Handler::new(vec!["export".to_owned()], seconds(600), batch), handler("mail")];
-        let mut service = Service::new(&options(&handlers), |call| {
+        let handlers = [HandlerSpec::new(vec!["export".to_owned()], seconds(600), batch), handler("mail")];
+        let mut service = TimedService::new(&options(&handlers), |call| {
             (if call.message.kind == "export" { seconds(25) } else { ms(10) }, None)
         });
         service.publish("export", None, 0..3);
-        service.pass(seconds(5));
+        service.advance(seconds(5));
         let calls = service.calls.len();
         service.kill_dispatcher();
         service.publish("mail", None, [3]);
-        service.pass(seconds(19));
+        service.advance(seconds(19));
         assert_eq!((service.calls.len(), &service.database.effects[..]), (calls + 1, &[(3, 1)][..]));
         service.finish();
     }
@@ -127,11 +127,11 @@ fn after_a_takeover_no_job_starts_beside_itself() {
 #[test]
 fn an_event_that_is_not_ready_does_not_take_its_batch_with_it() {
     let retry_policy = Some(RetryPolicy { retry_for: Some(seconds(10)), attempts: 9 });
-    let handlers = [Handler { batch: 100, retry_policy, ..handler("index") }];
+    let handlers = [HandlerSpec { batch: 100, retry_policy, ..handler("index") }];
     let provider = |call: &Call| (ms(10), LATER.filter(|_| call.aggregates.contains(&7)));
-    let mut service = Service::new(&options(&handlers), provider);
+    let mut service = TimedService::new(&options(&handlers), provider);
     service.publish("index", None, 0..50);
-    service.pass(seconds(30));
+    service.advance(seconds(30));
     assert_eq!((service.database.effects.len(), service.database.stored()), (49, 1));
 }
 
@@ -139,10 +139,10 @@ fn an_event_that_is_not_ready_does_not_take_its_batch_with_it() {
 fn neither_a_second_worker_nor_a_new_one_adds_a_call_to_the_attempts_that_the_user_has_set() {
     for attempts in [1, 7] {
         let retry_policy = Some(RetryPolicy { retry_for: None, attempts });
-        let options = options(&[Handler { retry_policy, ..handler("payment") }]);
-        let mut service = Service::new(&options, |_| (ms(10), Some(Failure::Event)));
+        let options = options(&[HandlerSpec { retry_policy, ..handler("payment") }]);
+        let mut service = TimedService::new(&options, |_| (ms(10), Some(Failure::Event)));
         service.publish("payment", None, [0]);
-        service.pass(seconds(2));
+        service.advance(seconds(2));
         service.start_worker(8, &options);
         service.until(|service| !service.database.dead_letters().is_empty());
         assert_eq!(service.calls.len(), attempts as usize);
@@ -151,21 +151,27 @@ fn neither_a_second_worker_nor_a_new_one_adds_a_call_to_the_attempts_that_the_us
 
 /// The aggregates below this number kill their workers.
 const KILLERS: usize = 2;
-/// A healthy event may wait for workers that a killer has ended, for a takeover, and for its own polling.
-const BOUND: Duration = Duration::from_secs(90);
+/// A healthy event may have to wait for crashed workers to time out, for a takeover, and for its own polling.
+const MAX_LATENCY: Duration = Duration::from_secs(90);
 
 /// Returns the handlers of a release. Each may give the first one another type.
 fn release(random: &mut Rng) -> WorkerOptions {
     let types = ["sync", "sync.old", "sync.new"].into_iter().filter(|kind| *kind == "sync" || random.bool());
     let quota = limited("sync", Some("50/s"), Some(4), true).quota;
-    let sync = Handler { quota, ..Handler::new(types.map(str::to_owned).collect(), seconds(30), 1) };
-    options(&[sync, handler("export"), handler("broken"), Handler { batch: 10, ..handler("index") }, handler("image")])
+    let sync = HandlerSpec { quota, ..HandlerSpec::new(types.map(str::to_owned).collect(), seconds(30), 1) };
+    options(&[
+        sync,
+        handler("export"),
+        handler("broken"),
+        HandlerSpec { batch: 10, ..handler("index") },
+        handler("image"),
+    ])
 }
 
 #[test]
 fn each_event_whose_handler_and_aggregate_are_healthy_takes_effect_within_a_bound() {
     for seed in seeds(6) {
-        let (_named, mut random) = (Named(seed), Rng::with_seed(seed));
+        let (_named, mut random) = (SeedReporter(seed), Rng::with_seed(seed));
         // Tenant 0 fails, exports are polled, and one event in seven is never ready for the index.
         let mut ordered = BTreeMap::<usize, Time>::new();
         let provider = move |call: &Call| match call.message.kind {
@@ -177,7 +183,7 @@ fn each_event_whose_handler_and_aggregate_are_healthy_takes_effect_within_a_boun
             "index" => (ms(10), LATER.filter(|_| call.aggregates.iter().any(|aggregate| aggregate % 7 == 0))),
             kind => fails_if(kind == "broken"),
         };
-        let mut service = Service::new(&release(&mut random), provider);
+        let mut service = TimedService::new(&release(&mut random), provider);
         let (mut healthy, mut next, mut seen) = (BTreeMap::<usize, Time>::new(), KILLERS, 0);
         for second in 0..300 {
             for _ in 0..if second < 200 { random.usize(..12) } else { 0 } {
@@ -203,7 +209,7 @@ fn each_event_whose_handler_and_aggregate_are_healthy_takes_effect_within_a_boun
             {
                 assert!(healthy.remove(aggregate).is_some(), "aggregate {aggregate} has an effect too many");
             }
-            let late = healthy.iter().find(|(_, published)| service.now > **published + BOUND);
+            let late = healthy.iter().find(|(_, published)| service.now > **published + MAX_LATENCY);
             assert_eq!(
                 late,
                 None,

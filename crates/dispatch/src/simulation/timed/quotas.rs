@@ -1,18 +1,18 @@
-//! What many tenants have used of their quotas is cheap to store, and outlasts each takeover.
+//! Tests that the used quotas of many tenants are cheap to store, and survive each takeover.
 
 use waljet_engine::rules::Failure;
 
-use super::{Call, Service, handler, limited, ms, options, seconds};
-use crate::dispatcher::rules::{Handler, Quota, Stop, WorkerOptions};
-use crate::simulation::{Named, seeds};
+use super::{Call, TimedService, handler, limited, ms, options, seconds};
+use crate::dispatcher::rules::{HandlerSpec, Quota, Stop, WorkerOptions};
+use crate::simulation::{SeedReporter, seeds};
 
 fn daily(burst: u32) -> WorkerOptions {
     let quota = Quota { rate: "10/d".parse().ok(), burst: Some(burst), is_per_tenant: true, ..Quota::default() };
-    options(&[Handler { quota, ..handler("mail") }])
+    options(&[HandlerSpec { quota, ..handler("mail") }])
 }
 
 /// Publishes an event of a new aggregate for each of these tenants.
-fn publish_for(service: &mut Service, tenants: impl IntoIterator<Item = usize>) {
+fn publish_for(service: &mut TimedService, tenants: impl IntoIterator<Item = usize>) {
     for tenant in tenants {
         service.publish("mail", Some(tenant), [service.stream.messages.len()]);
     }
@@ -21,13 +21,13 @@ fn publish_for(service: &mut Service, tenants: impl IntoIterator<Item = usize>) 
 #[test]
 fn what_is_written_for_a_call_does_not_grow_with_the_tenants_and_the_log_stays_short() {
     for tenants in [20, 200] {
-        let mut service = Service::new(&daily(100), |_| (ms(10), None));
+        let mut service = TimedService::new(&daily(100), |_| (ms(10), None));
         publish_for(&mut service, 0..tenants);
-        service.pass(seconds(2));
+        service.advance(seconds(2));
         let before = service.database.handover.written_bytes;
         for call in 0..500 {
             publish_for(&mut service, [call % tenants]);
-            service.pass(ms(50));
+            service.advance(ms(50));
             assert!(service.database.handover.rows_in_log() <= 2 * tenants);
         }
         service.finish();
@@ -39,17 +39,17 @@ fn what_is_written_for_a_call_does_not_grow_with_the_tenants_and_the_log_stays_s
 #[test]
 fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() {
     for seed in seeds(4) {
-        let (_named, mut random) = (Named(seed), fastrand::Rng::with_seed(seed));
-        let mut service = Service::new(&daily(4), |_| (ms(10), None));
+        let (_named, mut random) = (SeedReporter(seed), fastrand::Rng::with_seed(seed));
+        let mut service = TimedService::new(&daily(4), |_| (ms(10), None));
         let mut published = vec![0; random.usize(5..60)];
         for _ in 0..10 {
             for _ in 0..random.usize(..60) {
                 let tenant = random.usize(..published.len());
                 published[tenant] += 1;
                 publish_for(&mut service, [tenant]);
-                service.pass(ms(random.u64(..100)));
+                service.advance(ms(random.u64(..100)));
             }
-            service.pass(seconds(4));
+            service.advance(seconds(4));
             match random.u8(..4) {
                 0 => {
                     service.stop_dispatcher(Stop::Alone);
@@ -63,7 +63,7 @@ fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() 
                 }
             }
         }
-        service.pass(seconds(5));
+        service.advance(seconds(5));
         for (tenant, events) in published.into_iter().enumerate() {
             let calls = service.calls.iter().filter(|call| call.message.tenant == Some(tenant)).count();
             assert_eq!(calls, events.min(4), "tenant {tenant}");
@@ -75,18 +75,18 @@ fn each_tenant_gets_exactly_its_burst_whichever_dispatchers_follow_each_other() 
 fn the_pauses_of_many_tenants_outlast_a_crash_and_so_does_their_end() {
     let pause = Some(Failure::RetryLater { after: seconds(600), pause: true });
     let provider = move |call: &Call| (ms(10), pause.filter(|_| call.aggregates[0] < 40));
-    let mut service = Service::new(&options(&[limited("mail", None, None, true)]), provider);
+    let mut service = TimedService::new(&options(&[limited("mail", None, None, true)]), provider);
     publish_for(&mut service, 0..40);
-    service.pass(seconds(2));
+    service.advance(seconds(2));
     service.kill_dispatcher();
     publish_for(&mut service, 0..40);
-    service.pass(seconds(5));
+    service.advance(seconds(5));
     assert_eq!(service.calls.len(), 40);
 
     service.database.resume("mail");
-    service.pass(seconds(2));
+    service.advance(seconds(2));
     service.kill_dispatcher();
     publish_for(&mut service, 0..40);
-    service.pass(seconds(5));
+    service.advance(seconds(5));
     assert_eq!(service.database.effects.len(), 80);
 }

@@ -1,6 +1,6 @@
-//! A release that is withdrawn in the middle of its backfill, and comes again.
+//! Tests a release that is rolled back in the middle of its backfill, and then deployed again.
 
-use super::{Service, handler, ms, options, seconds};
+use super::{TimedService, handler, ms, options, seconds};
 
 const AGGREGATES: usize = 500;
 const PAYMENTS: usize = 5 * AGGREGATES;
@@ -9,19 +9,19 @@ const PAYMENTS: usize = 5 * AGGREGATES;
 fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
     for (is_dropped, has_new_owner) in [(false, false), (false, true), (true, false), (true, true)] {
         let (old, new) = (options(&[handler("order")]), options(&[handler("order"), handler("paid")]));
-        let mut service = Service::new(&old, |_| (ms(10), None));
+        let mut service = TimedService::new(&old, |_| (ms(10), None));
         service.database.types.clear();
         service.database.declare("order", None, false);
-        service.pass(seconds(2));
+        service.advance(seconds(2));
         service.publish("paid", None, (0..AGGREGATES).cycle().take(PAYMENTS));
         // An owner passes over events only after it has asked for the declaration.
         for _ in 0..10 {
             let owner = service.owner.as_mut().unwrap();
-            owner.rules.needs_declaration(&owner.flow, 1, true);
-            service.pass(seconds(1));
+            owner.rules.needs_declaration(&owner.lanes, 1, true);
+            service.advance(seconds(1));
         }
         assert_eq!(service.database.position.sequence, PAYMENTS as u64);
-        let deploy = |service: &mut Service| {
+        let deploy = |service: &mut TimedService| {
             service.stream.clock += 1;
             service.database.declare("paid", Some(service.stream.clock), true);
             service.start_worker(8, &new);
@@ -33,7 +33,7 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
         let paid = service.database.effects.len();
         service.publish("order", None, 0..AGGREGATES);
         service.until(|service| service.database.effects.len() == paid + AGGREGATES);
-        service.pass(seconds(10));
+        service.advance(seconds(10));
         assert!((1..PAYMENTS - 1000).contains(&service.database.stored()), "{}", service.database.stored());
         if is_dropped {
             service.database.drop_type("paid", &service.stream);
@@ -45,7 +45,7 @@ fn a_withdrawn_backfill_holds_nothing_back_and_later_gives_the_rest_in_order() {
 
         deploy(&mut service);
         service.until(|service| service.database.effects.len() >= PAYMENTS + AGGREGATES);
-        service.pass(seconds(5));
+        service.advance(seconds(5));
         for aggregate in 0..AGGREGATES {
             let payments = service.database.effects.iter().filter(|(of, number)| *of == aggregate && *number <= 5);
             assert_eq!(payments.map(|(_, number)| *number).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);

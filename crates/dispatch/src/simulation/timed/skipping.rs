@@ -1,23 +1,23 @@
-//! `waljet consumers skip`.
+//! Tests `waljet consumers skip` with a large backlog.
 
 use waljet_engine::database::Skip;
 
-use super::{STEPS_IN_A_SECOND, Service, handler, limited, ms, options, seconds};
+use super::{STEPS_IN_A_SECOND, TimedService, handler, limited, ms, options, seconds};
 
 #[test]
 fn a_skip_gives_up_a_backlog_wherever_it_waits_and_no_other_type_tenant_or_later_event() {
     let handlers = [limited("news", Some("1/h"), None, true), handler("other")];
-    let mut service = Service::new(&options(&handlers), |_| (ms(10), None));
+    let mut service = TimedService::new(&options(&handlers), |_| (ms(10), None));
     // The second event moves those before it into the database, and the first one waits behind one of them.
     service.publish("news", Some(1), 0..5000);
     service.publish("other", None, [7, 200_000]);
     service.until(|service| service.database.effects.len() == 2);
     service.publish("news", Some(1), 5000..100_001);
-    service.pass(seconds(3));
+    service.advance(seconds(3));
     let stored = service.database.stored();
     assert!((1000..10_000).contains(&stored), "{stored}");
 
-    // The next event moves the backlog until the next beat finds the skip. In a whole second, it would move all of it.
+    // The next event moves the backlog until the next tick finds the skip. In a whole second, it would move all of it.
     service.until(|service| (service.steps + 30).is_multiple_of(STEPS_IN_A_SECOND));
     service.publish("news", Some(2), [300_000]);
     let (pattern, tenant, to) = ("news".to_owned(), Some("1".to_owned()), service.stream.messages.len() as u64);
@@ -33,15 +33,15 @@ fn a_skip_gives_up_a_backlog_wherever_it_waits_and_no_other_type_tenant_or_later
     });
     service.publish("news", Some(1), [400_000]);
     service.until(|service| service.status().report.last_skip == Some(1));
-    let stored = service.most_stored;
+    let stored = service.max_stored;
     assert!(stored < 50_000, "{stored}");
     service.database.finish_skip();
     service.until(|service| service.database.skipped.len() == 100_000 && service.database.effects.len() == 4);
-    assert_eq!(service.most_stored, stored, "skipped events have waited in the database");
+    assert_eq!(service.max_stored, stored, "skipped events have waited in the database");
 
     service.kill_dispatcher();
     service.workers.iter_mut().for_each(|worker| worker.options = options(&[handler("news"), handler("other")]));
-    service.pass(seconds(10));
+    service.advance(seconds(10));
     service.database.effects.sort_unstable();
     assert_eq!(service.database.effects, [(0, 1), (7, 2), (200_000, 1), (300_000, 1), (400_000, 1)]);
 }

@@ -1,48 +1,48 @@
-//! Keeps the events of a backfill from holding back their aggregates while no worker has their handler, as after a
-//! release was withdrawn.
+//! Prevents head-of-line blocking by backfilled events whose handler no worker has, for example after a release was
+//! rolled back.
 //!
-//! Their rows are *shelved*: they get other keys. When the handler is back, they get their own keys again, and so their
-//! old places. No event starts in between, since it might overtake them.
+//! The rows of these events are *shelved*: they get a different key, which takes them out of their aggregate's lane.
+//! When the handler returns, they get their original keys back, and with them their positions in the lanes. No event
+//! starts during that change, because it might overtake them.
 //!
-//! `drop-type` deletes these rows, and notes their sequences and the rest of the search in the former type. An older
-//! program ignores that note, so its backfill leaves these events out, and repeats none.
+//! `drop-type` deletes shelved rows, and records their sequences and the unfinished part of the search in the former
+//! type. An older version of waljet ignores that record, so its backfill omits these events, and repeats none.
 
 use std::sync::Arc;
 
 use waljet_engine::database::{BackfilledRows, SHELVED, Subscription};
 use waljet_engine::rules::Flow;
 
-use super::super::clock::Beat;
+use super::super::clock::Tick;
 use super::super::workers::Workers;
 
-/// While types have no handler, the rows that were stored meanwhile are shelved after so many beats.
-const BETWEEN_SWEEPS: Beat = 3;
+/// While types have no handler, newly stored rows are shelved at this interval.
+const SWEEP_INTERVAL_TICKS: Tick = 3;
 
 #[derive(Debug, Default)]
 pub(in super::super) struct Shelf {
     /// The declared patterns without a handler, if one of them has had a backfill.
     pub(super) unserved: Vec<String>,
-    /// Those whose rows may be shelved.
+    /// The patterns whose rows may currently be shelved.
     shelved: Vec<String>,
-    /// Those that the database is shelving now.
+    /// The patterns whose rows the database is shelving now.
     asked: Option<Vec<String>>,
-    next_sweep: Beat,
+    next_sweep: Tick,
 }
 
 impl Shelf {
-    /// A new owner does not know for which types the last one has shelved rows.
-    pub(super) fn inherit<M>(flow: &Flow<M>, subscription: &Subscription) -> Self {
-        let is_used = subscription.has_record && flow.stored_keys().any(|key| key.ends_with(SHELVED));
+    /// Starts with all patterns if any row is shelved: a new owner does not know which types the previous one shelved.
+    pub(super) fn inherit<M>(lanes: &Flow<M>, subscription: &Subscription) -> Self {
+        let is_used = subscription.has_record && lanes.stored_keys().any(|key| key.ends_with(SHELVED));
         let shelved: Vec<_> = subscription.patterns().filter(|_| is_used).cloned().collect();
         Self { unserved: shelved.clone(), shelved, ..Self::default() }
     }
 
     /// Finds the types without a handler. A restart of workers changes nothing.
-    pub(super) fn review<M>(&mut self, flow: &Flow<M>, subscription: &Subscription, workers: &Workers, beat: Beat) {
+    pub(super) fn review<M>(&mut self, lanes: &Flow<M>, subscription: &Subscription, workers: &Workers, tick: Tick) {
         let is_unserved = |pattern: &String| {
             let kind = Arc::from(pattern.as_str());
-            workers.leave_unserved(&kind, flow, beat)
-                || self.unserved.contains(pattern) && workers.route(&kind).is_none()
+            workers.is_unserved(&kind, lanes, tick) || self.unserved.contains(pattern) && workers.route(&kind).is_none()
         };
         let is_needed =
             subscription.types.iter().any(|own| own.original_since.is_some() && is_unserved(&own.range.pattern));
@@ -54,9 +54,9 @@ impl Shelf {
         self.shelved != self.unserved && self.shelved.iter().any(|pattern| !self.unserved.contains(pattern))
     }
 
-    /// Returns the rows that belong on the shelf, if it is time to tell the database. Answer with [`Shelf::finish`].
-    pub(super) fn begin(&mut self, subscription: &Subscription, beat: Beat) -> Option<BackfilledRows> {
-        if self.shelved == self.unserved && (self.shelved.is_empty() || beat < self.next_sweep) {
+    /// Returns the rows to shelve, if it is time to update the database. Pass the result to [`Shelf::finish`].
+    pub(super) fn begin(&mut self, subscription: &Subscription, tick: Tick) -> Option<BackfilledRows> {
+        if self.shelved == self.unserved && (self.shelved.is_empty() || tick < self.next_sweep) {
             return None;
         }
         self.shelved.retain(|pattern| !self.unserved.contains(pattern));
@@ -64,15 +64,15 @@ impl Shelf {
         Some(BackfilledRows::of(subscription, &self.unserved))
     }
 
-    /// Takes the keys whose rows have changed. The database changes only some rows at once, so it is asked again until
-    /// there are none.
-    pub(super) fn finish<M>(&mut self, flow: &mut Flow<M>, moved_keys: &[Arc<str>], beat: Beat) {
+    /// Accepts the keys whose rows were changed. The database changes a limited number of rows per statement, so the
+    /// statement is repeated until it changes none.
+    pub(super) fn finish<M>(&mut self, lanes: &mut Flow<M>, moved_keys: &[Arc<str>], tick: Tick) {
         let Some(asked) = self.asked.take() else { return };
         if moved_keys.is_empty() {
-            (self.shelved, self.next_sweep) = (asked, beat + BETWEEN_SWEEPS);
+            (self.shelved, self.next_sweep) = (asked, tick + SWEEP_INTERVAL_TICKS);
         } else {
-            self.next_sweep = beat;
-            flow.reload(|kind| self.shelved.iter().any(|pattern| waljet_event::matches_pattern(pattern, kind)));
+            self.next_sweep = tick;
+            lanes.reload(|kind| self.shelved.iter().any(|pattern| waljet_event::matches_pattern(pattern, kind)));
         }
     }
 }

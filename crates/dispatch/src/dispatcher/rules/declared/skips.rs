@@ -1,8 +1,8 @@
-//! Follows `waljet consumers skip`.
+//! The dispatcher's side of `waljet consumers skip`.
 //!
-//! The command adds a [`Skip`] to the declaration, and waits until the report names it. From then on, none of its
-//! events gets into the table of waiting events any more. The command discards those that are there, and marks it as
-//! finished.
+//! The command adds a [`Skip`] to the declaration, and waits until the dispatcher's report acknowledges its id. From
+//! then on, no event that the skip covers is added to the table of waiting events. The command then discards the
+//! covered events that are already in the table, and marks the skip as finished.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use waljet_event::matches_pattern;
 #[derive(Debug)]
 pub(super) struct Skips {
     all: Vec<Skip>,
-    /// The ids of those that are not finished, and whose events this owner may have read before it knew them.
+    /// The ids of unfinished skips whose events this owner may have read before it knew of the skip.
     late: BTreeSet<i64>,
-    /// The id that the report names.
+    /// The id of the last skip that the report acknowledges.
     followed: i64,
 }
 
@@ -24,29 +24,29 @@ impl Skips {
         Self { followed: last_of(&all), all, late: BTreeSet::new() }
     }
 
-    /// Takes those of the declaration. Until one is finished, each call also gives up the events that ran at the last
-    /// call, and have failed since.
-    pub(super) fn follow<M>(&mut self, flow: &mut Flow<M>, all: Vec<Skip>) {
+    /// Applies the skips of the declaration. Until a skip is finished, each call also discards covered events that were
+    /// running at the previous call and have failed since.
+    pub(super) fn follow<M>(&mut self, lanes: &mut Flow<M>, all: Vec<Skip>) {
         for skip in &all {
             if self.all.iter().all(|known| known.skip_id != skip.skip_id) {
                 self.late.insert(skip.skip_id);
             }
             if self.late.contains(&skip.skip_id) {
-                flow.skip_waiting(&skip.history, |sequence, item| {
+                lanes.skip_waiting(&skip.history, |sequence, item| {
                     skip.includes(sequence, &item.kind, item.tenant.as_deref())
                 });
             }
             if skip.is_finished && !self.all.contains(skip) {
                 self.late.remove(&skip.skip_id);
-                flow.reload(|kind| matches_pattern(&skip.pattern, kind));
+                lanes.reload(|kind| matches_pattern(&skip.pattern, kind));
             }
         }
         self.all = all;
     }
 
-    /// Lets the report name the last one, once the events that were on their way into the database have arrived.
-    pub(super) fn confirm<M>(&mut self, flow: &Flow<M>) {
-        if self.followed < last_of(&self.all) && !flow.is_storing() {
+    /// Acknowledges the last skip, once all pending writes of events to the database have completed.
+    pub(super) fn confirm<M>(&mut self, lanes: &Flow<M>) {
+        if self.followed < last_of(&self.all) && !lanes.is_storing() {
             self.followed = last_of(&self.all);
         }
     }

@@ -1,13 +1,13 @@
-//! Finds out whether the stream has an event that could start, behind all those that cannot.
+//! Detects head-of-line blocking: an unread event in the stream that could start, behind many events that cannot.
 //!
-//! The flow reads the stream in order, and has room for a few thousand events. If those are slow, limited or paused,
+//! The stream is read in order, and only a few thousand events fit into memory. If those are slow, limited or paused,
 //! they keep all later events from being read. Moving them into the database helps, but only if a later event could
-//! start: a plain backlog is better off in the stream. So a second reader, the *scout*, runs ahead and notes a few
-//! events of each type and tenant.
+//! start: an ordinary backlog is better left in the stream. So a second reader, the *lookahead scan*, runs ahead and
+//! notes a few events of each type and tenant.
 //!
-//! A noted event is *held back* if its handler could take it soon and has nothing else to do. With `fair` or `per`,
-//! it is enough that its tenant has nothing else. The same must hold for its unread [`Predecessors`]. For as long as
-//! one is held back, [`Prefetch`](super::Prefetch) reads on, and moves the events in its way.
+//! A noted event is *blocked* if its handler could take it soon and has nothing else to do. With `fair` or `per`, it is
+//! enough that its tenant has nothing else. The same must be true of its unread [`Predecessors`]. While any event is
+//! blocked, [`Prefetch`](super::Prefetch) keeps reading, and moves the events ahead of it into the database.
 
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -15,50 +15,51 @@ use std::sync::Arc;
 
 use waljet_engine::rules::{Flow, Tenant};
 
-use super::super::clock::{Beat, Clock};
-use super::super::workers::{Worker, Workers};
+use super::super::clock::{Clock, Tick};
+use super::super::workers::{WorkerState, Workers};
 use super::predecessors::{Aggregates, Kinds, Predecessors};
 
 /// How many events are noted for a type and tenant.
 const NOTED: usize = 4;
-/// For how many sets of predecessors it is noted that there are more.
+/// The maximum number of predecessor sets that are kept for events beyond the `NOTED` ones.
 const DROPPED: usize = 16;
-/// For how many types and tenants events are noted. Beyond that, further tenants count as one, and beyond twice that,
-/// further types are not noticed.
-const MOST_NOTED: usize = 20_000;
-/// Busy workers are slow if they finish fewer events than this in a beat, in all and for each call that they can run.
-/// The events of faster workers are a plain backlog, however long it is.
+/// The maximum number of type and tenant pairs that are tracked. Beyond it, further tenants share one entry. Beyond
+/// twice as many, further types are ignored.
+const MAX_TRACKED: usize = 20_000;
+/// Busy workers count as slow if they finish fewer events per tick than both of these limits: in total, and per unit of
+/// concurrency. The events of faster workers are an ordinary backlog, however long it is.
 const SLOW_IN_ALL: u64 = 500;
 const SLOW_FOR_EACH_CALL: u64 = 25;
-/// Moving events is not much faster than this many in a beat, so it does not pay then even if a worker is idle.
+/// Moving events achieves little more than this many per tick, so above it moving does not pay even if a worker is
+/// idle.
 const FAST: u64 = 2_000;
-/// For how many beats the flow has to stand still before the scout starts, unless a limit explains it.
-const STALLED_FOR: Beat = 3;
-/// For how many beats the scout goes on after that, since it is mostly needed again soon.
-const LINGER: Beat = 10;
-/// After so many failures of servers or workers in a row, no event could start anywhere.
+/// For how many ticks reading has to stall before the scan starts, unless a limit explains the stall.
+const STALLED_FOR: Tick = 3;
+/// For how many ticks the scan continues after the stall has ended, since it is usually needed again soon.
+const LINGER: Tick = 10;
+/// After this many failures of servers or workers in a row, no event could start anywhere.
 const UNAVAILABLE: u32 = 3;
 
-/// An event that the scout has seen.
+/// An event that the lookahead scan has seen.
 #[derive(Debug)]
-pub(crate) struct Sighting {
+pub(crate) struct LookaheadEntry {
     pub(crate) sequence: u64,
     pub(crate) key: Arc<str>,
     pub(crate) kind: Arc<str>,
     pub(crate) tenant: Tenant,
-    /// The time of its commit.
+    /// The event's commit time.
     pub(crate) committed: i64,
 }
 
-/// What explains the speed of the flow, at one beat.
+/// The throughput at one tick, with the conditions that can explain it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ThroughputSample {
     /// How many events have succeeded so far.
     pub(crate) succeeded: u64,
     /// How many tasks in a row have failed because of a server or a worker.
     pub(crate) unavailable_in_a_row: u32,
-    /// Whether a pause, a limit or an outage holds events back.
-    pub(crate) is_held_back_by_gates: bool,
+    /// Whether a pause, a limit or an open circuit breaker delays events.
+    pub(crate) is_throttled: bool,
     /// Whether a worker has asked for `fair`.
     pub(crate) is_fair: bool,
 }
@@ -71,156 +72,162 @@ struct Note {
     predecessors: Predecessors,
 }
 
-/// What the scout has seen of one type and tenant.
+/// What the lookahead scan has seen of one type and tenant.
 #[derive(Debug, Default)]
 struct Notes {
     /// The last events.
     events: Vec<Note>,
-    /// The events that had no room there, and no earlier event in the flow: the types of their predecessors, each set
-    /// with the sequence of the last such event.
+    /// A summary of the events that did not fit into `events` and had no earlier event in memory: each set of
+    /// predecessor types, with the sequence of the last event that had it.
     dropped: Vec<(Kinds, u64)>,
 }
 
 impl Notes {
-    fn add<M>(&mut self, flow: &Flow<M>, new: Note) {
-        let kinds = |note: &Note| note.predecessors.unread_kinds(flow.last_read());
+    fn add<M>(&mut self, lanes: &Flow<M>, new: Note) {
+        let kinds = |note: &Note| note.predecessors.unread_kinds(lanes.last_read());
         // An event stands for the earlier ones of its aggregate that wait for the same types.
-        self.events.retain(|old| old.sequence > flow.last_read() && (old.key != new.key || kinds(old) != kinds(&new)));
+        self.events.retain(|old| old.sequence > lanes.last_read() && (old.key != new.key || kinds(old) != kinds(&new)));
         self.events.push(new);
         if self.events.len() <= NOTED {
             return;
         }
         // The newest note always stays, since its aggregate may be free when all others are read.
-        if let Some(has_to_wait) = self.events.iter().take(NOTED).position(|note| flow.has_events_of(&note.key)) {
+        if let Some(has_to_wait) = self.events.iter().take(NOTED).position(|note| lanes.has_events_of(&note.key)) {
             self.events.remove(has_to_wait);
             return;
         }
         let oldest = self.events.remove(0);
-        self.dropped.retain(|(others, sequence)| *sequence > flow.last_read() && *others != kinds(&oldest));
+        self.dropped.retain(|(others, sequence)| *sequence > lanes.last_read() && *others != kinds(&oldest));
         self.dropped.insert(0, (kinds(&oldest), oldest.sequence));
         // The fewer types an event waits for, the more likely it can start.
         self.dropped.sort_by_key(|(kinds, _)| kinds.count_ones());
         self.dropped.truncate(DROPPED);
     }
 
-    fn has_unread<M>(&self, flow: &Flow<M>) -> bool {
-        self.events.last().is_some_and(|note| note.sequence > flow.last_read())
+    fn has_unread<M>(&self, lanes: &Flow<M>) -> bool {
+        self.events.last().is_some_and(|note| note.sequence > lanes.last_read())
     }
 
-    /// Returns the unread events that wait for no event in the flow, each as the types of its predecessors.
-    fn candidates<M>(&self, flow: &Flow<M>) -> impl Iterator<Item = Kinds> {
-        let last_read = flow.last_read();
+    /// Returns the unread events that wait for no event in the keyed scheduler, each as the types of its predecessors.
+    fn candidates<M>(&self, lanes: &Flow<M>) -> impl Iterator<Item = Kinds> {
+        let last_read = lanes.last_read();
         let dropped = self.dropped.iter().filter(move |(_, sequence)| *sequence > last_read);
-        let noted = self.events.iter().filter(move |note| note.sequence > last_read && !flow.has_events_of(&note.key));
+        let noted = self.events.iter().filter(move |note| note.sequence > last_read && !lanes.has_events_of(&note.key));
         dropped.map(|(kinds, _)| *kinds).chain(noted.map(move |note| note.predecessors.unread_kinds(last_read)))
     }
 }
 
-/// What the scout has seen, and whether it is needed.
+/// The results of the lookahead scan, and whether the scan is needed.
 #[derive(Debug, Default)]
 pub(super) struct Lookahead {
     notes: BTreeMap<(Arc<str>, Tenant), Notes>,
     aggregates: Aggregates,
-    /// The last message that the scout has seen.
+    /// The last message that the lookahead scan has seen.
     seen_to: u64,
-    /// Whether a limit has kept the stream from being read since the last beat.
+    /// Whether backpressure has kept the stream from being read since the last tick.
     could_not_read: bool,
-    /// For how many beats the flow has stood still although it should not.
-    stalled_for: Beat,
-    /// Whether that is long enough to act, and until which beat the scout runs.
+    /// For how many ticks reading has been stalled although an event might be able to start.
+    stalled_for: Tick,
+    /// Whether the stall has lasted long enough to act, and until which tick the scan runs.
     is_needed: bool,
-    scouts_until: Beat,
-    /// How many events had succeeded at the last beat.
+    scans_until: Tick,
+    /// How many events had succeeded at the last tick.
     succeeded: u64,
-    /// Whether a noted event was held back at the last look.
-    holds_back: bool,
+    /// Whether the last search found a blocked event.
+    has_blocked_event: bool,
 }
 
 impl Lookahead {
-    /// Forgets what the scout has seen.
-    pub(super) fn begin_again(&mut self) {
+    /// Forgets what the lookahead scan has seen.
+    pub(super) fn reset(&mut self) {
         *self = Self { succeeded: self.succeeded, ..Self::default() };
     }
 
-    /// Returns how many types and tenants a look has to go through.
+    /// Returns how many type and tenant pairs a search for blocked events has to visit.
     pub(super) fn work(&self) -> usize {
         if self.is_needed { self.notes.len() } else { 0 }
     }
 
-    /// Returns whether a noted event was held back at the last look.
-    pub(super) fn holds_back(&self) -> bool {
-        self.holds_back
+    /// Returns whether the last search found a blocked event.
+    pub(super) fn has_blocked_event(&self) -> bool {
+        self.has_blocked_event
     }
 
-    pub(super) fn note_blocked_reading(&mut self) {
+    pub(super) fn note_backpressure(&mut self) {
         self.could_not_read = true;
     }
 
-    /// Returns the sequence after which a scout should begin, if one should run.
-    pub(super) fn scout_after<M>(&self, flow: &Flow<M>, beat: Beat) -> Option<u64> {
-        (beat < self.scouts_until).then(|| self.seen_to.max(flow.last_read()))
+    /// Returns the sequence after which the scan should start, or `None` if no scan is needed.
+    pub(super) fn lookahead_start<M>(&self, lanes: &Flow<M>, tick: Tick) -> Option<u64> {
+        (tick < self.scans_until).then(|| self.seen_to.max(lanes.last_read()))
     }
 
-    /// Takes what the scout has seen. It is noted only if the event is unread, and the consumer wants it.
-    pub(super) fn sight<M>(&mut self, flow: &Flow<M>, sighting: Sighting, is_wanted: bool) {
-        let Sighting { sequence, key, kind, tenant, .. } = sighting;
+    /// Records an event that the scan has found. It is noted only if it is unread and the consumer wants it.
+    pub(super) fn add_lookahead_entry<M>(&mut self, lanes: &Flow<M>, lookahead_entry: LookaheadEntry, is_wanted: bool) {
+        let LookaheadEntry { sequence, key, kind, tenant, .. } = lookahead_entry;
         self.seen_to = sequence;
         if !is_wanted {
             return;
         }
-        let predecessors = self.aggregates.add(&key, &kind, sequence, flow.last_read());
-        let mut name = (kind, tenant.filter(|_| flow.is_by_tenant()));
-        if self.notes.len() >= MOST_NOTED && !self.notes.contains_key(&name) {
+        let predecessors = self.aggregates.add(&key, &kind, sequence, lanes.last_read());
+        let mut name = (kind, tenant.filter(|_| lanes.is_by_tenant()));
+        if self.notes.len() >= MAX_TRACKED && !self.notes.contains_key(&name) {
             name.1 = None;
-            if self.notes.len() >= 2 * MOST_NOTED && !self.notes.contains_key(&name) {
+            if self.notes.len() >= 2 * MAX_TRACKED && !self.notes.contains_key(&name) {
                 return;
             }
         }
-        self.notes.entry(name).or_default().add(flow, Note { sequence, key, predecessors });
+        self.notes.entry(name).or_default().add(lanes, Note { sequence, key, predecessors });
     }
 
-    /// Decides whether the scout is needed. Call it at each beat.
-    pub(super) fn watch_progress<M>(&mut self, flow: &Flow<M>, progress: Progress, workers: &Workers, clock: Clock) {
+    /// Decides whether the lookahead scan is needed. Call it at each tick.
+    pub(super) fn watch_progress<M>(
+        &mut self,
+        lanes: &Flow<M>,
+        progress: ThroughputSample,
+        workers: &Workers,
+        clock: Clock,
+    ) {
         let finished = progress.succeeded - replace(&mut self.succeeded, progress.succeeded);
-        let capacity: usize = workers.running().map(Worker::concurrency).sum();
+        let capacity: usize = workers.running().map(WorkerState::concurrency).sum();
         let has_free_capacity = workers.running().any(|worker| worker.free_capacity(clock) > 0);
         let is_slow =
             finished < if has_free_capacity { FAST } else { SLOW_IN_ALL.min(SLOW_FOR_EACH_CALL * capacity as u64) };
-        let cannot_read = take(&mut self.could_not_read) || self.holds_back;
+        let cannot_read = take(&mut self.could_not_read) || self.has_blocked_event;
         let could_start = capacity > 0 && progress.unavailable_in_a_row < UNAVAILABLE;
         let is_stalled = cannot_read && could_start && (is_slow || progress.is_fair);
-        let has_reason = progress.is_fair || progress.is_held_back_by_gates;
+        let has_reason = progress.is_fair || progress.is_throttled;
 
         self.stalled_for = if is_stalled { self.stalled_for + 1 } else { 0 };
         self.is_needed = self.stalled_for >= if has_reason { 1 } else { STALLED_FOR };
-        self.holds_back &= self.is_needed;
+        self.has_blocked_event &= self.is_needed;
         if self.is_needed {
-            self.scouts_until = clock.beat + LINGER;
+            self.scans_until = clock.tick + LINGER;
         }
-        self.notes.retain(|_, notes| notes.has_unread(flow));
+        self.notes.retain(|_, notes| notes.has_unread(lanes));
         if self.notes.is_empty() {
             self.aggregates = Aggregates::default();
         }
     }
 
-    /// Finds out whether a noted event is held back. `would_start_soon` says whether an event of a type and tenant
-    /// would, if it was in memory. Returns whether one of them has a type that `may_overtake` accepts.
-    pub(super) fn look<M>(
+    /// Searches for a blocked event. `would_start_soon` says whether an event of a type and tenant would start soon if
+    /// it were in memory. Returns whether a blocked event has a type that `may_overtake` accepts.
+    pub(super) fn find_blocked_event<M>(
         &mut self,
-        flow: &Flow<M>,
+        lanes: &Flow<M>,
         mut would_start_soon: impl FnMut(&Arc<str>, &Tenant) -> bool,
         may_overtake: impl Fn(&Arc<str>) -> bool,
     ) -> bool {
-        self.holds_back = false;
+        self.has_blocked_event = false;
         if !self.is_needed {
             return false;
         }
         self.notes.iter().any(|((kind, tenant), notes)| {
-            let mut candidates = notes.candidates(flow).peekable();
+            let mut candidates = notes.candidates(lanes).peekable();
             let is_held_back = candidates.peek().is_some()
                 && would_start_soon(kind, tenant)
                 && candidates.any(|kinds| self.aggregates.names(kinds).all(|other| would_start_soon(other, tenant)));
-            self.holds_back |= is_held_back;
+            self.has_blocked_event |= is_held_back;
             is_held_back && may_overtake(kind)
         })
     }

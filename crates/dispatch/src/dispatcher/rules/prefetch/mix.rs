@@ -1,8 +1,8 @@
-//! Which handlers have a *share* in the backlog that is read next.
+//! Finds the handlers whose events are interleaved in the unread backlog. These handlers have a *share* in it.
 //!
-//! Handlers take equal turns at the workers, so the one with less work soon has no events in memory. But if its events
-//! are mixed with the others, it gets more as those start. Moving the backlog would then only change the order in which
-//! the same workers do the same work.
+//! Handlers are scheduled fairly, so the one with less work soon has no events in memory. But if its events are
+//! interleaved with the others, it gets more as those start. Moving the backlog into the database would then only
+//! change the order in which the same workers do the same work.
 //!
 //! Shares do not count with `fair` or `per`, for a handler that is down, or while a moved backlog waits in the table.
 
@@ -10,23 +10,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::gates::{Gates, LimitId};
-use super::super::handler::GateId;
+use super::super::admission::{AdmissionController, LimitId};
+use super::super::handler::HandlerId;
 use super::super::workers::Workers;
 
-/// The events of a type are mixed with the others for as long as each comes within so many events of the last one.
-const NEAR: u64 = 250;
-/// A handler has a share unless another one has more than so many times its work. A handler with less work costs the
+/// The events of a type count as interleaved as long as each comes within this many events of the previous one.
+const MAX_DISTANCE: u64 = 250;
+/// A handler has a share unless another one has more than this many times its work. A handler with less work costs the
 /// others little time if it goes first.
-const MOST_UNEQUAL: u32 = 20;
-/// A handler that has finished no event yet counts as this slow.
-const UNKNOWN_TIME: Duration = Duration::from_secs(1);
+const MAX_WORK_RATIO: u32 = 20;
+/// The assumed duration per event of a handler that has not finished any event yet.
+const DEFAULT_CALL_DURATION: Duration = Duration::from_secs(1);
 
-/// The events of one type from the flow's place in the stream on, up to their first wide gap.
+/// The events of one type from the current read position up to the first distance above [`MAX_DISTANCE`].
 #[derive(Debug)]
 struct Series {
     events: u32,
-    /// The last of them: its sequence, and its number among the events that the scout has seen.
+    /// The last of them: its sequence, and its number among the events that the lookahead scan has seen.
     last_sequence: u64,
     last_number: u64,
 }
@@ -34,13 +34,13 @@ struct Series {
 #[derive(Debug, Default)]
 pub(super) struct Mix {
     series: BTreeMap<Arc<str>, Series>,
-    /// The last event that the scout has seen, and how many it has seen since it was level with the flow.
+    /// The last event that the scan has seen, and how many it has seen since it was level with the main reader.
     last_sequence: u64,
     last_number: u64,
 }
 
 impl Mix {
-    /// Takes the next unread event that the consumer wants.
+    /// Records the next unread event that the consumer wants.
     pub(super) fn add(&mut self, kind: &Arc<str>, sequence: u64, last_read: u64) {
         if self.last_sequence <= last_read {
             *self = Self::default();
@@ -51,36 +51,38 @@ impl Mix {
             Some(series) => (series.events, self.last_number - series.last_number),
             None => (0, self.last_number.min(sequence - last_read)),
         };
-        if gap <= NEAR {
+        if gap <= MAX_DISTANCE {
             let events = events.saturating_add(1);
             self.series.insert(kind.clone(), Series { events, last_sequence: sequence, last_number: self.last_number });
         }
     }
 
-    /// Returns the handlers that have a share, and compete with the others for their workers or for one of these limits.
+    /// Returns the handlers that have a share, and compete with the others for their workers or for one of these
+    /// limits.
     pub(super) fn competitors(
         &mut self,
         last_read: u64,
-        gates: &Gates,
+        admissions: &AdmissionController,
         workers: &Workers,
         exhausted: &BTreeSet<LimitId>,
-    ) -> BTreeSet<GateId> {
+    ) -> BTreeSet<HandlerId> {
         self.series.retain(|_, series| series.last_sequence > last_read);
-        let mut work = BTreeMap::<GateId, Duration>::new();
+        let mut work = BTreeMap::<HandlerId, Duration>::new();
         let mut competitors = BTreeSet::new();
         for (kind, series) in &self.series {
             let Some(route) = workers.route(kind) else { continue };
-            let Some(gate) = gates.get(route.gate) else { continue };
-            *work.entry(route.gate).or_default() += gate.time_for_event().unwrap_or(UNKNOWN_TIME) * series.events;
-            let has_room = workers.pools_of(&route).any(|(_, pool, _)| pool.free_capacity() > 0);
-            // Tenants and trials need certain events, and not just any.
-            let takes_any = !gate.quota().is_per_tenant && !gate.is_down();
-            if takes_any && (!has_room || exhausted.contains(&gate.limit())) {
-                competitors.insert(route.gate);
+            let Some(admission) = admissions.get(route.handler_id) else { continue };
+            *work.entry(route.handler_id).or_default() +=
+                admission.time_for_event().unwrap_or(DEFAULT_CALL_DURATION) * series.events;
+            let has_capacity = workers.pools_of(&route).any(|(_, pool, _)| pool.free_capacity() > 0);
+            // Per-tenant limits and half-open probes need specific events, and not just any.
+            let takes_any = !admission.quota().is_per_tenant && !admission.is_down();
+            if takes_any && (!has_capacity || exhausted.contains(&admission.limit())) {
+                competitors.insert(route.handler_id);
             }
         }
-        let least = work.values().max().map(|most| *most / MOST_UNEQUAL);
-        competitors.retain(|gate| work.get(gate).copied() >= least);
+        let least = work.values().max().map(|max| *max / MAX_WORK_RATIO);
+        competitors.retain(|handler_id| work.get(handler_id).copied() >= least);
         competitors
     }
 }

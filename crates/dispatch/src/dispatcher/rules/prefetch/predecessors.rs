@@ -1,7 +1,8 @@
-//! Which unread events of its aggregate come before an event that the scout sees.
+//! Tracks, for each event that the lookahead scan finds, the earlier unread events of the same aggregate.
 //!
-//! The flow does not know them, and yet the event cannot start before they are done. Whatever is forgotten here counts
-//! as absent. That can move events without need, but it holds none back.
+//! The keyed scheduler does not know these events yet, but the later event cannot start before they are done. Anything
+//! that this bounded cache has evicted counts as absent. That can move events into the database needlessly, but never
+//! blocks one.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -9,10 +10,10 @@ use std::sync::Arc;
 
 use super::super::handler::stable_hash;
 
-/// The last so many aggregates are remembered, and at most twice as many. That takes about 5 MiB.
+/// The cache keeps between this many and twice as many aggregates, in two generations. That takes about 5 MiB.
 const REMEMBERED: usize = 50_000;
 
-/// A set of types, with a bit for each of the first 64 that the scout has seen.
+/// A set of types, with a bit for each of the first 64 that the lookahead scan has seen.
 pub(super) type Kinds = u64;
 
 /// The earlier events of an aggregate that have other types than the event itself.
@@ -23,13 +24,13 @@ pub(super) struct Predecessors {
 }
 
 impl Predecessors {
-    /// Returns their types, unless the flow has read them all.
+    /// Returns the types of the predecessors, or the empty set if all of them have been read.
     pub(super) fn unread_kinds(self, last_read: u64) -> Kinds {
         if self.last_sequence > last_read { self.kinds } else { 0 }
     }
 }
 
-/// The last event that the scout has seen of an aggregate.
+/// The last event that the lookahead scan has seen of an aggregate.
 #[derive(Clone, Copy, Debug)]
 struct LastEvent {
     sequence: u64,
@@ -37,7 +38,7 @@ struct LastEvent {
     predecessors: Predecessors,
 }
 
-/// The aggregates that the scout has seen, by the hashes of their keys.
+/// The aggregates that the lookahead scan has seen, by the hashes of their keys.
 #[derive(Debug, Default)]
 pub(super) struct Aggregates {
     kinds: Vec<Arc<str>>,
@@ -46,7 +47,7 @@ pub(super) struct Aggregates {
 }
 
 impl Aggregates {
-    /// Takes the next event, and returns its predecessors.
+    /// Records the next event, and returns its predecessors.
     pub(super) fn add(&mut self, key: &str, kind: &Arc<str>, sequence: u64, last_read: u64) -> Predecessors {
         let (key, kind) = (stable_hash(key), self.bit_of(kind));
         let predecessors = match self.newer.get(&key).or_else(|| self.older.get(&key)) {

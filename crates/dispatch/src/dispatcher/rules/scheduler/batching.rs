@@ -1,4 +1,4 @@
-//! Which events share a transaction with the one that starts next.
+//! Batching: selects the events that share a transaction with the event that starts next.
 //!
 //! A *batch* goes to its handler as a list. In a *group*, the handler is called for one event after the other. Neither
 //! waits to be filled. Both take the next events of the same aggregate first, and then those of other aggregates.
@@ -8,55 +8,60 @@ use std::sync::Arc;
 use waljet_engine::rules::{Item, Queue, Schedule, Tenant, Work};
 
 use super::super::request::WorkerAddress;
-use super::super::workers::{Offer, Route};
-use super::Advisers;
-use super::agenda::Line;
+use super::super::workers::{HandlerOffer, Route};
+use super::SchedulerContext;
+use super::run_queue::HandlerQueues;
 
-/// For each event that a task may have, so many queues and lanes are searched. With many types or tenants, a search of
-/// all would cost more than it saves.
+/// The maximum number of queues and lanes searched per event that a task may have. With many types or tenants, a full
+/// search would cost more than it saves.
 const SEARCHED_FOR_EACH: usize = 32;
 
 /// A task whose worker and handler are chosen, but not yet its events.
 pub(super) struct Batching<'a> {
     pub(super) route: &'a Route,
-    pub(super) worker: &'a (WorkerAddress, Offer),
+    pub(super) worker: &'a (WorkerAddress, HandlerOffer),
     /// The queues from which events can join.
-    pub(super) line: &'a Line,
-    /// The events have at most so many bytes, or there is only one.
+    pub(super) handler_queues: &'a HandlerQueues,
+    /// The maximum size of the task's events in bytes, unless the task has only one event.
     pub(super) bytes: usize,
-    pub(super) advisers: &'a Advisers<'a>,
+    pub(super) context: &'a SchedulerContext<'a>,
 }
 
 impl Batching<'_> {
     /// Starts the first event of a lane, and the events that join it. Returns them by their lanes.
     pub(super) fn start_runs<M>(&self, schedule: &mut Schedule<'_, M>, key: &Arc<str>) -> Vec<Vec<Work<M>>> {
-        let Self { route, worker: (address, offer), advisers: Advisers { workers, gates, .. }, .. } = *self;
-        let gate = gates.get(route.gate);
-        let (Some(gate), Some(worker), Some(first)) = (gate, workers.get(address), schedule.first(key)) else {
+        let Self { route, worker: (address, offer), context: SchedulerContext { workers, admissions, .. }, .. } = *self;
+        let admission = admissions.get(route.handler_id);
+        let (Some(admission), Some(worker), Some(first)) = (admission, workers.get(address), schedule.first(key))
+        else {
             return vec![schedule.start_run(key, 1)];
         };
         // During a deployment, another worker may have a limit for the handler. A group would count as one call.
-        let is_limited_group = offer.has_groups && gate.quota().is_limited();
-        if offer.batch == 1 || is_limited_group || gate.is_down_for(&first.tenant) || self.starts_singly(schedule, key)
+        let is_limited_group = offer.has_groups && admission.quota().is_limited();
+        if offer.batch == 1
+            || is_limited_group
+            || admission.is_down_for(&first.tenant)
+            || self.starts_singly(schedule, key)
         {
             return vec![schedule.start_run(key, 1)];
         }
         // A call counts for one tenant, and the events of a group share the settings of their transaction.
-        let has_one_tenant = gate.quota().is_per_tenant || offer.has_groups;
+        let has_one_tenant = admission.quota().is_per_tenant || offer.has_groups;
         let own_tenant = first.tenant.clone();
         let has_tenant = |tenant: &Tenant| !has_one_tenant || *tenant == own_tenant;
-        let has_type =
-            |kind: &str| worker.options().handlers.position_for(kind) == Some(offer.handler) && !gates.is_paused(kind);
+        let has_type = |kind: &str| {
+            worker.options().handlers.position_for(kind) == Some(offer.handler) && !admissions.is_paused(kind)
+        };
         let belongs = |item: &Item<M>| has_type(&item.kind) && has_tenant(&item.tenant);
-        let most_lanes = if offer.has_groups { self.share_of_lanes() } else { usize::MAX };
+        let max_lanes = if offer.has_groups { self.share_of_lanes() } else { usize::MAX };
         let only_tenant = (has_one_tenant && schedule.is_by_tenant()).then_some(&own_tenant);
         let mut searchable = SEARCHED_FOR_EACH * offer.batch;
 
-        let mut room = Room { events: offer.batch, bytes: self.bytes };
-        let own_events = room.take(schedule.events_of(key), belongs).max(1);
+        let mut capacity = BatchCapacity { events: offer.batch, bytes: self.bytes };
+        let own_events = capacity.take_events(schedule.events_of(key), belongs).max(1);
         let mut runs = vec![schedule.start_run(key, own_events)];
-        for queue in self.line.open_queues().filter(|queue| has_type(&queue.kind)) {
-            if room.events == 0 || runs.len() >= most_lanes || searchable == 0 {
+        for queue in self.handler_queues.open_queues().filter(|queue| has_type(&queue.kind)) {
+            if capacity.events == 0 || runs.len() >= max_lanes || searchable == 0 {
                 break;
             }
             searchable -= 1;
@@ -64,11 +69,11 @@ impl Batching<'_> {
                 .take(searchable)
                 .inspect(|_| searchable -= 1)
                 .filter(|key| schedule.first(key).is_some_and(|first| has_tenant(&first.tenant)))
-                .filter(|key| !self.starts_singly(schedule, key) && !workers.still_run(key, route.gate))
+                .filter(|key| !self.starts_singly(schedule, key) && !workers.still_run(key, route.handler_id))
                 .filter(|key| !schedule.is_aggregate_busy(key))
-                .take(most_lanes - runs.len())
+                .take(max_lanes - runs.len())
                 .take_while(|key| !route.must_store || schedule.first(key).is_some_and(Item::is_stored))
-                .map(|key| (key.clone(), room.take(schedule.events_of(key), belongs)))
+                .map(|key| (key.clone(), capacity.take_events(schedule.events_of(key), belongs)))
                 .take_while(|(_, events)| *events > 0)
                 .collect();
             runs.extend(joining.iter().map(|(key, events)| schedule.start_run(key, *events)));
@@ -77,7 +82,7 @@ impl Batching<'_> {
     }
 
     fn starts_singly<M>(&self, schedule: &Schedule<'_, M>, key: &str) -> bool {
-        self.advisers.blame.has_history(key) || schedule.first(key).is_none_or(|first| first.is_single)
+        self.context.failure_history.has_history(key) || schedule.first(key).is_none_or(|first| first.is_single)
     }
 
     /// Returns how many lanes one group may take.
@@ -85,8 +90,8 @@ impl Batching<'_> {
     /// The events of a group wait for each other. So the lanes are spread over the free capacity of the workers, and
     /// share a transaction only if they would have to wait anyway.
     fn share_of_lanes(&self) -> usize {
-        let capacity: usize = self.advisers.workers.pools_of(self.route).map(|(_, pool, _)| pool.free_capacity()).sum();
-        self.line.lanes().div_ceil(capacity.max(1))
+        let capacity: usize = self.context.workers.pools_of(self.route).map(|(_, pool, _)| pool.free_capacity()).sum();
+        self.handler_queues.lanes().div_ceil(capacity.max(1))
     }
 }
 
@@ -102,14 +107,14 @@ fn ready_lanes<'a, M>(
 }
 
 /// What still fits into a task.
-struct Room {
+struct BatchCapacity {
     events: usize,
     bytes: usize,
 }
 
-impl Room {
+impl BatchCapacity {
     /// Returns how many of the first events of a lane join the task.
-    fn take<'a, M: 'a>(
+    fn take_events<'a, M: 'a>(
         &mut self,
         events: impl Iterator<Item = &'a Item<M>>,
         belongs: impl Fn(&Item<M>) -> bool,

@@ -1,34 +1,35 @@
-//! Which lane of a queue can start now.
+//! Searches one queue for a lane whose first event can start now, and for a worker to run it.
 
 use std::sync::Arc;
 
 use waljet_engine::rules::{Queue, Schedule, Time};
 
-use super::super::gates::{Attempt, Inquiry};
+use super::super::admission::{AdmissionCheck, Attempt};
 use super::super::request::WorkerAddress;
-use super::super::workers::{Offer, PoolId, Route};
-use super::Advisers;
-use super::choice::{Choice, Chooser};
+use super::super::workers::{HandlerOffer, PoolId, Route};
+use super::SchedulerContext;
+use super::choice::{WorkerChoice, WorkerSelector};
 
 /// What the search in one queue has found.
-pub(super) enum Search {
+pub(super) enum SearchResult {
     /// The first event of this lane can start, at this worker.
-    Found(Arc<str>, (WorkerAddress, Offer)),
-    /// An event could start, but its workers are busy. It may need one that starts it at once.
+    Found(Arc<str>, (WorkerAddress, HandlerOffer)),
+    /// An event could start, but its workers are busy. `needs_free_capacity` says that it must not be queued at a
+    /// worker.
     AllBusy { needs_free_capacity: bool },
-    /// The gate lets no event of any queue pass, until this time or until a call ends.
-    GateIsClosed(Option<Time>),
+    /// Admission control blocks all queues of the handler, until this time or until a call ends.
+    HandlerIsBlocked(Option<Time>),
     /// Nothing can start in this queue.
-    QueueIsClosed(Obstacle),
+    QueueIsBlocked(QueueBlockReason),
 }
 
 /// Why nothing can start in a queue.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Obstacle {
-    /// How many tenants the gate has refused, and the earliest time at which it lets one of them pass.
+pub(super) struct QueueBlockReason {
+    /// How many tenants admission control has rejected, and the earliest time at which it admits one of them.
     pub(super) refusals: u32,
     pub(super) opening: Option<Time>,
-    /// An event has passed the gate, and waits for a certain worker.
+    /// An event was admitted, but waits for a specific worker.
     pub(super) waits_for_worker: bool,
     /// The next event has to be stored in the database first.
     pub(super) waits_for_storing: bool,
@@ -40,52 +41,59 @@ pub(super) fn search<M>(
     schedule: &Schedule<'_, M>,
     (queue, route): (&Queue, &Route),
     reserved: &[PoolId],
-    advisers: &mut Advisers<'_>,
-) -> Search {
-    let Advisers { clock, workers, gates, blame } = advisers;
-    let Some(mut inquiry) = gates.inquire(route.gate, Attempt::of(queue), clock.now) else {
-        return Search::GateIsClosed(None);
+    context: &mut SchedulerContext<'_>,
+) -> SearchResult {
+    let SchedulerContext { clock, workers, admissions, failure_history } = context;
+    let Some(mut check) = admissions.begin_check(route.handler_id, Attempt::of(queue), clock.now) else {
+        return SearchResult::HandlerIsBlocked(None);
     };
-    if !inquiry.is_open() {
-        if queue.is_retry && !inquiry.gate().outage_holds_back(Attempt::First) {
-            // The gate may still be open for first attempts.
-            return Search::QueueIsClosed(Obstacle { opening: inquiry.next_opening(), ..Obstacle::default() });
+    if !check.admits_any() {
+        if queue.is_retry && !check.admission().breaker_applies_to(Attempt::First) {
+            // The handler may still admit first attempts.
+            return SearchResult::QueueIsBlocked(QueueBlockReason {
+                opening: check.next_opening(),
+                ..QueueBlockReason::default()
+            });
         }
-        return Search::GateIsClosed(inquiry.next_opening());
+        return SearchResult::HandlerIsBlocked(check.next_opening());
     }
-    let needs_free_capacity = inquiry.gate().needs_free_capacity();
-    let chooser = Chooser { workers, route, beat: clock.beat, needs_free_capacity, reserved };
-    let mut obstacle = Obstacle::default();
-    for key in admitted_lanes(schedule, queue, &mut inquiry) {
-        if workers.still_run(key, route.gate) || schedule.is_aggregate_busy(key) {
-            obstacle.waits_for_worker = true;
+    let needs_free_capacity = check.admission().needs_free_capacity();
+    let selector = WorkerSelector { workers, route, tick: clock.tick, needs_free_capacity, reserved };
+    let mut reason = QueueBlockReason::default();
+    for key in admitted_lanes(schedule, queue, &mut check) {
+        if workers.still_run(key, route.handler_id) || schedule.is_aggregate_busy(key) {
+            reason.waits_for_worker = true;
             continue;
         }
         if route.must_store && schedule.first(key).is_some_and(|first| !first.is_stored()) {
-            obstacle.waits_for_storing = true;
+            reason.waits_for_storing = true;
             break;
         }
-        match chooser.choose(key, blame) {
-            Choice::Worker(address, offer) => return Search::Found(key.clone(), (address, offer)),
-            Choice::Later => obstacle.waits_for_worker = true,
-            Choice::AllBusy => return Search::AllBusy { needs_free_capacity },
+        match selector.choose(key, failure_history) {
+            WorkerChoice::Worker(address, offer) => return SearchResult::Found(key.clone(), (address, offer)),
+            WorkerChoice::Later => reason.waits_for_worker = true,
+            WorkerChoice::AllBusy => return SearchResult::AllBusy { needs_free_capacity },
         }
     }
-    Search::QueueIsClosed(Obstacle { refusals: inquiry.refusals(), opening: inquiry.next_opening(), ..obstacle })
+    SearchResult::QueueIsBlocked(QueueBlockReason {
+        refusals: check.refusals(),
+        opening: check.next_opening(),
+        ..reason
+    })
 }
 
-/// Returns the lanes of a queue that its open gate lets pass, in the order of their turns.
+/// Returns the lanes of a queue that admission control lets start, in scheduling order.
 ///
-/// Of those that an outage holds back, that is at most the lane of its next trial.
+/// Of the lanes that an open circuit breaker blocks, only the one chosen for its next probe is included.
 fn admitted_lanes<'a, M>(
     schedule: &'a Schedule<'_, M>,
     queue: &'a Queue,
-    inquiry: &mut Inquiry<'_>,
+    check: &mut AdmissionCheck<'_>,
 ) -> impl Iterator<Item = &'a Arc<str>> {
-    let mut trials: Vec<_> = inquiry.gate().trial_lanes(queue).cloned().collect();
-    trials.retain(|position| inquiry.is_open_for(&position.tenant));
-    let trials = trials.into_iter().filter_map(|position| schedule.ready_lane_at(queue, &position));
-    let is_usual = !(inquiry.gate().is_down() && inquiry.gate().outage_holds_back(Attempt::of(queue)));
-    let usual = is_usual.then(move || schedule.ready_lanes_of(queue, move |tenant| inquiry.works_for(tenant)));
-    trials.chain(usual.into_iter().flatten())
+    let mut probes: Vec<_> = check.admission().probe_lanes(queue).cloned().collect();
+    probes.retain(|position| check.admits_tenant(&position.tenant));
+    let probes = probes.into_iter().filter_map(|position| schedule.ready_lane_at(queue, &position));
+    let is_usual = !(check.admission().is_down() && check.admission().breaker_applies_to(Attempt::of(queue)));
+    let usual = is_usual.then(move || schedule.ready_lanes_of(queue, move |tenant| check.admits_regular_call(tenant)));
+    probes.chain(usual.into_iter().flatten())
 }

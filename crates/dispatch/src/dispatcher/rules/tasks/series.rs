@@ -1,8 +1,8 @@
-//! When the rows of [`Tasks::rows_to_keep`] can be deleted.
+//! Garbage collection of the rows that [`Tasks::rows_to_keep`] retains in `waljet.consumer_done`.
 //!
-//! They are few, but far apart, so each keeps a whole page of the table's index in use. They may go when all tickets
-//! from their time are invalid. For that, [tickets come in series](waljet_engine::database::Issuer). Two series are
-//! valid at a time, so that no running task loses its ticket.
+//! These rows are few but far apart, so each one keeps a whole index page in use. They can be deleted once all tickets
+//! from their time are invalid. For that purpose, [tickets are issued in series](waljet_engine::database::Issuer), or
+//! generations. Two series are valid at a time, so that no running task loses its ticket.
 
 use waljet_engine::database::FormerSeries;
 use waljet_engine::rules::EventLocation;
@@ -12,15 +12,15 @@ use super::Tasks;
 /// The sequences that the position has passed, and whose rows are kept.
 #[derive(Debug, Default)]
 pub(super) struct KeptRows {
-    /// Those that it has passed during the present series.
+    /// The sequences that the position has passed during the current series.
     pub(super) present: Vec<u64>,
-    /// Those that it had passed before, so that no later task than `last_former_task` has a ticket for them.
+    /// The sequences passed before the current series. No task after `last_former_task` has a ticket for them.
     former: Vec<u64>,
     last_former_task: u64,
 }
 
 impl Tasks {
-    /// Returns the former series, if it can end, and the present one has kept at least so many rows.
+    /// Returns the previous series if it can end and the current series has kept at least `least_rows` rows.
     pub(in super::super) fn series_to_end(&self, least_rows: usize) -> Option<FormerSeries> {
         let last_task = self.kept.last_former_task;
         let mut events = self.open.range(..=last_task).flat_map(|(_, task)| task.locations());
@@ -30,7 +30,7 @@ impl Tasks {
         Some(FormerSeries { last_task, open: self.open.keys().copied().collect(), kept: self.kept.former.clone() })
     }
 
-    /// All further tickets are of a new series. Rows that were not deleted wait for the end of the next one.
+    /// Starts a new series of tickets. Rows that were not deleted wait for the end of the next series.
     pub(in super::super) fn begin_series(&mut self, has_deleted: bool) {
         if has_deleted {
             self.kept.former.clear();

@@ -4,31 +4,35 @@ use waljet_engine::rules::{EventLocation, Retries};
 
 use super::super::clock::Clock;
 use super::super::handler::stable_hash;
-use super::super::long_jobs::{EndedJob, JobTerms};
-use super::super::request::{Answer, JobOutcome};
-use super::super::workers::{SLOW, Workers};
-use super::{Run, Task, Tasks};
+use super::super::long_jobs::{EndedJob, LongJobOptions};
+use super::super::request::{JobOutcome, TaskResponse};
+use super::super::workers::{LONG_JOB_THRESHOLD, Workers};
+use super::{LaneRun, Tasks, WorkerTask};
 
 impl Tasks {
-    /// Lets the handover name all open tasks.
+    /// Marks all open tasks as watched, so that the handover lists them.
     pub(in super::super) fn watch_all(&mut self) {
         self.open.values_mut().for_each(|task| task.is_watched = true);
     }
 
     /// Returns the open tasks that can outlive this owner, each with the rows of its events.
-    pub(in super::super) fn long_jobs(&self, workers: &Workers, clock: Clock) -> Vec<(&Task, Vec<i64>, JobTerms)> {
+    pub(in super::super) fn long_jobs(
+        &self,
+        workers: &Workers,
+        clock: Clock,
+    ) -> Vec<(&WorkerTask, Vec<i64>, LongJobOptions)> {
         let row = |location| if let EventLocation::Stored(row) = location { Some(row) } else { None };
-        let slow = self.open.values().filter(|task| task.timeout > SLOW);
+        let slow = self.open.values().filter(|task| task.timeout > LONG_JOB_THRESHOLD);
         slow.filter_map(|task| {
             let rows: Vec<_> = task.locations().map(row).collect::<Option<_>>()?;
             let worker = workers.get(&task.address)?;
-            let mut pass = task.pass;
-            // The next owner has trials of its own.
-            pass.is_trial = false;
-            let terms = JobTerms {
+            let mut permit = task.permit;
+            // The next owner runs its own half-open probes.
+            permit.is_probe = false;
+            let options = LongJobOptions {
                 worker: stable_hash(&task.address),
                 events: rows.len(),
-                pass,
+                permit,
                 attempts: task.retries.attempts,
                 retry_for: task.retries.retry_for,
                 backoff: task.retries.backoff,
@@ -36,32 +40,32 @@ impl Tasks {
                 is_last_attempt: task.is_last_attempt,
                 timeout: task.timeout,
                 took: clock.now.saturating_sub(task.started),
-                beats_left: task.last_beat(worker).saturating_sub(clock.beat),
+                ticks_left: task.last_tick(worker).saturating_sub(clock.tick),
                 max_silence: worker.options().max_silence,
             };
-            Some((task, rows, terms))
+            Some((task, rows, options))
         })
         .collect()
     }
 
-    /// Makes an ended task of a former owner's job, so that the database is asked about its events.
+    /// Converts a former owner's job into an ended task, so that its events get a commit check.
     pub(in super::super) fn adopt(&mut self, job: EndedJob, declared: Retries) {
-        let EndedJob { terms, address, runs, outcome: JobOutcome { answer, stack }, .. } = job;
-        let JobTerms { attempts, retry_for, backoff, on_dead, .. } = terms;
-        let task = Task {
+        let EndedJob { options, address, runs, outcome: JobOutcome { response, stack }, .. } = job;
+        let LongJobOptions { attempts, retry_for, backoff, on_dead, .. } = options;
+        let task = WorkerTask {
             address,
-            pass: terms.pass,
+            permit: options.permit,
             retries: Retries { attempts, retry_for, backoff, on_dead, ..declared },
-            is_last_attempt: terms.is_last_attempt,
-            runs: runs.into_iter().map(|(key, locations)| Run { key, locations, done: 0 }).collect(),
+            is_last_attempt: options.is_last_attempt,
+            runs: runs.into_iter().map(|(key, locations)| LaneRun { key, locations, done: 0 }).collect(),
             stack,
-            took: terms.took,
-            ..Task::default()
+            took: options.took,
+            ..WorkerTask::default()
         };
         // The failure of a batch must not count against the only one of its events that is loaded.
-        let answer = if task.locations().count() == terms.events { answer } else { Answer::Lost };
+        let response = if task.locations().count() == options.events { response } else { TaskResponse::Lost };
         if !task.runs.is_empty() {
-            self.ended.push((task, answer));
+            self.ended.push((task, response));
         }
     }
 }

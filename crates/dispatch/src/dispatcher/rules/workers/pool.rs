@@ -1,47 +1,47 @@
-//! The running workers that have the same options, as the processes of one program do.
+//! A worker pool: the running workers that have identical options, such as the replicas of one service.
 //!
 //! Any of them can take the same tasks. So a pool keeps them sorted by how busy they are, and finding a worker for an
 //! event takes no longer with a thousand of them than with two.
 
 use std::collections::BTreeSet;
 
-use super::super::clock::Beat;
+use super::super::clock::Tick;
 use super::super::request::{WorkerAddress, WorkerOptions};
 
-/// Names a pool for as long as it has workers.
+/// Identifies a pool for as long as it has workers.
 pub(crate) type PoolId = u64;
 
-/// How busy a worker is, in thousandths of its concurrency. From here on, a task has to wait in its queue.
+/// The load of a fully busy worker, in thousandths of its concurrency. From this load on, a new task is queued.
 pub(super) const FULL: usize = 1000;
 
 /// What a pool knows about one of its workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Standing {
-    /// How busy it is. `None` if it can take no task.
+pub(super) struct WorkerStatus {
+    /// The worker's load, in thousandths of its concurrency. `None` if it can take no task.
     pub(super) load: Option<usize>,
-    /// How many further tasks it would start at once.
+    /// How many more tasks the worker would start at once.
     pub(super) free_capacity: usize,
-    /// The beat of its last task.
-    pub(super) last_served: Option<Beat>,
-    pub(super) is_ailing: bool,
+    /// The tick of its last task.
+    pub(super) last_served: Option<Tick>,
+    pub(super) is_unhealthy: bool,
 }
 
-/// A worker that can take a task. The one that should get it is the lowest.
+/// A worker that can take a task. The lowest in sort order should get the next task.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Vacancy {
+pub(crate) struct AvailableWorker {
     load: usize,
-    pub(crate) last_served: Option<Beat>,
+    pub(crate) last_served: Option<Tick>,
     pub(crate) address: WorkerAddress,
 }
 
-impl Vacancy {
+impl AvailableWorker {
     /// Returns whether a task would start at once, and not wait in the worker's queue.
     pub(crate) fn has_free_capacity(&self) -> bool {
         self.load < FULL
     }
 
-    fn of(address: &WorkerAddress, standing: Standing) -> Option<Self> {
-        Some(Self { load: standing.load?, last_served: standing.last_served, address: address.clone() })
+    fn of(address: &WorkerAddress, status: WorkerStatus) -> Option<Self> {
+        Some(Self { load: status.load?, last_served: status.last_served, address: address.clone() })
     }
 }
 
@@ -50,19 +50,19 @@ pub(crate) struct Pool {
     options: WorkerOptions,
     has_batches: bool,
     members: BTreeSet<WorkerAddress>,
-    vacancies: BTreeSet<Vacancy>,
-    /// How many members are not ailing, and their free capacity.
+    available_workers: BTreeSet<AvailableWorker>,
+    /// How many members are healthy, and their total free capacity.
     healthy: usize,
     free_capacity: usize,
 }
 
-/// What the other parts can ask.
+/// Queries for the other components.
 impl Pool {
     pub(crate) fn options(&self) -> &WorkerOptions {
         &self.options
     }
 
-    /// Returns whether one of its handlers takes several events at once.
+    /// Returns whether a handler of the pool takes several events at once.
     pub(crate) fn has_batches(&self) -> bool {
         self.has_batches
     }
@@ -72,8 +72,8 @@ impl Pool {
     }
 
     /// Returns the workers that can take a task, beginning with the least busy one.
-    pub(crate) fn vacancies(&self) -> impl Iterator<Item = &Vacancy> {
-        self.vacancies.iter()
+    pub(crate) fn available_workers(&self) -> impl Iterator<Item = &AvailableWorker> {
+        self.available_workers.iter()
     }
 
     pub(crate) fn has_healthy_worker(&self) -> bool {
@@ -86,7 +86,7 @@ impl Pool {
     }
 }
 
-/// What [`Workers`](super::Workers) records.
+/// Updates by [`Workers`](super::Workers).
 impl Pool {
     pub(super) fn new(options: WorkerOptions) -> Self {
         let has_batches = options.handlers.iter().any(|handler| handler.batch > 1);
@@ -94,44 +94,44 @@ impl Pool {
             options,
             has_batches,
             members: BTreeSet::new(),
-            vacancies: BTreeSet::new(),
+            available_workers: BTreeSet::new(),
             healthy: 0,
             free_capacity: 0,
         }
     }
 
-    pub(super) fn join(&mut self, address: &WorkerAddress, standing: Standing) {
+    pub(super) fn join(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         self.members.insert(address.clone());
-        self.count(address, standing);
+        self.count(address, status);
     }
 
-    pub(super) fn leave(&mut self, address: &WorkerAddress, standing: Standing) {
+    pub(super) fn leave(&mut self, address: &WorkerAddress, status: WorkerStatus) {
         self.members.remove(address);
-        self.discount(address, standing);
+        self.discount(address, status);
     }
 
-    pub(super) fn change(&mut self, address: &WorkerAddress, before: Standing, now: Standing) {
+    pub(super) fn change(&mut self, address: &WorkerAddress, before: WorkerStatus, now: WorkerStatus) {
         if before != now {
             self.discount(address, before);
             self.count(address, now);
         }
     }
 
-    fn count(&mut self, address: &WorkerAddress, standing: Standing) {
-        self.vacancies.extend(Vacancy::of(address, standing));
-        if !standing.is_ailing {
+    fn count(&mut self, address: &WorkerAddress, status: WorkerStatus) {
+        self.available_workers.extend(AvailableWorker::of(address, status));
+        if !status.is_unhealthy {
             self.healthy += 1;
-            self.free_capacity += standing.free_capacity;
+            self.free_capacity += status.free_capacity;
         }
     }
 
-    fn discount(&mut self, address: &WorkerAddress, standing: Standing) {
-        if let Some(vacancy) = Vacancy::of(address, standing) {
-            self.vacancies.remove(&vacancy);
+    fn discount(&mut self, address: &WorkerAddress, status: WorkerStatus) {
+        if let Some(available) = AvailableWorker::of(address, status) {
+            self.available_workers.remove(&available);
         }
-        if !standing.is_ailing {
+        if !status.is_unhealthy {
             self.healthy -= 1;
-            self.free_capacity -= standing.free_capacity;
+            self.free_capacity -= status.free_capacity;
         }
     }
 }

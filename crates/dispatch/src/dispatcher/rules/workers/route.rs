@@ -1,4 +1,4 @@
-//! Which workers have a handler for a type.
+//! Routing: finds the worker pools that have a handler for an event type.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,45 +8,47 @@ use std::time::Duration;
 use waljet_engine::rules::OnDead;
 use waljet_event::Rate;
 
-use super::super::handler::{GateId, Handler, RetryPolicy};
+use super::super::handler::{HandlerId, HandlerSpec, RetryPolicy};
 use super::pool::{Pool, PoolId};
 
-/// An event that a worker may keep for longer is stored first. In the stream, it would hold back the position.
-pub(crate) const SLOW: Duration = Duration::from_secs(30);
+/// An event that a worker may keep for longer than this is first stored in the database. In the stream, it would keep
+/// the consumer's position from advancing.
+pub(crate) const LONG_JOB_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Who processes a type.
+/// The worker pools that handle one event type.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     /// The pools that have a handler for it, busy or not, and what each offers. There is at least one.
     pub(crate) pools: Arc<[PoolId]>,
-    offers: Vec<Offer>,
-    pub(crate) gate: GateId,
-    /// Whether its events are stored before they start.
+    offers: Vec<HandlerOffer>,
+    pub(crate) handler_id: HandlerId,
+    /// Whether events of the type are stored in the database before they start.
     pub(crate) must_store: bool,
 }
 
 /// The handler with which a worker would process a type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Offer {
+pub(crate) struct HandlerOffer {
     pub(crate) handler: usize,
     pub(crate) timeout: Duration,
     pub(crate) batch: usize,
     pub(crate) has_groups: bool,
-    /// Without it, the attempts of the declaration count.
+    /// The handler's or the worker's retry policy. If `None`, the declaration's number of attempts applies.
     pub(crate) retry_policy: Option<RetryPolicy>,
     pub(crate) backoff: Option<Duration>,
     pub(crate) on_dead: OnDead,
 }
 
-impl Offer {
-    /// Returns whether the user has set `attempts`. Each call may move money then, so no failure is forgiven.
+impl HandlerOffer {
+    /// Returns whether the user has set `attempts`. Each call may then move money, so every failure counts as an
+    /// attempt.
     pub(crate) fn has_fixed_attempts(self) -> bool {
         self.retry_policy.is_some_and(|policy| policy.attempts < u32::MAX)
     }
 }
 
 impl Route {
-    pub(crate) fn offers(&self) -> impl Iterator<Item = (PoolId, &Offer)> {
+    pub(crate) fn offers(&self) -> impl Iterator<Item = (PoolId, &HandlerOffer)> {
         self.pools.iter().copied().zip(&self.offers)
     }
 
@@ -60,7 +62,7 @@ impl Route {
             let Some(index) = options.handlers.position_for(kind) else { continue };
             let handler = &options.handlers[index];
             pools.push(id);
-            offers.push(Offer {
+            offers.push(HandlerOffer {
                 handler: index,
                 timeout: handler.timeout,
                 batch: handler.batch,
@@ -69,13 +71,18 @@ impl Route {
                 backoff: handler.backoff,
                 on_dead: handler.on_dead,
             });
-            must_store |= handler.timeout.max(options.max_silence) > SLOW;
+            must_store |= handler.timeout.max(options.max_silence) > LONG_JOB_THRESHOLD;
             handlers.push(handler);
         }
         // During a deployment, the workers may have different handlers for the type. The strictest one decides.
-        let strictness = |Handler { quota, gate, .. }: &&Handler| {
-            (quota.rate.map(Rate::interval), quota.max_running.map(Reverse), *gate)
+        let strictness = |HandlerSpec { quota, handler_id, .. }: &&HandlerSpec| {
+            (quota.rate.map(Rate::interval), quota.max_running.map(Reverse), *handler_id)
         };
-        Some(Self { pools: pools.into(), offers, gate: handlers.into_iter().max_by_key(strictness)?.gate, must_store })
+        Some(Self {
+            pools: pools.into(),
+            offers,
+            handler_id: handlers.into_iter().max_by_key(strictness)?.handler_id,
+            must_store,
+        })
     }
 }

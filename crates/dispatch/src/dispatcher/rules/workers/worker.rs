@@ -1,61 +1,63 @@
-//! One worker: how long it has been silent, and how many further tasks it can take.
+//! The state of one worker: its liveness, its health, and how many more tasks it can take.
 
 use std::time::Duration;
 
 use waljet_engine::protocol::DEFAULT_SILENCE;
 use waljet_engine::rules::Time;
 
-use super::super::blame::Suspicion;
-use super::super::clock::{Beat, Clock};
+use super::super::clock::{Clock, Tick};
+use super::super::failure_history::CrashCount;
 use super::super::handler::Label;
-use super::super::request::{Listed, Topic, WorkerOptions};
-use super::pool::{FULL, Standing};
+use super::super::request::{ListedTask, Topic, WorkerOptions};
+use super::pool::{FULL, WorkerStatus};
 
-/// After so many beats without a request, a worker gets no tasks.
-const ABSENT: Beat = 3;
-/// After so many, it does not count as a worker. Its tasks go to others, unless it has asked for a longer silence.
-const SILENT: Beat = DEFAULT_SILENCE.as_secs();
-/// A worker may be broken after so many failures in a row.
-const AILING: u32 = 3;
+/// After this many ticks without a request, a worker gets no tasks.
+const ABSENT_AFTER_TICKS: Tick = 3;
+/// After this many ticks without a request, a worker no longer counts as running. Its tasks are reassigned, unless it
+/// has set a longer `max_silence`.
+const SILENT_AFTER_TICKS: Tick = DEFAULT_SILENCE.as_secs();
+/// A worker may be broken after this many failures in a row.
+const UNHEALTHY_AFTER_FAILURES: u32 = 3;
 /// A worker's speed is measured over this time.
-const PERIOD: Duration = Duration::from_millis(50);
-/// It gets ahead what it does in one of so many parts of that time, which hides the way to it and back, and
-/// lets many tasks share a message.
-const AHEAD: usize = 2;
-/// But at most so many tasks for each that it runs.
-const MOST_AHEAD: usize = 4;
+const SPEED_WINDOW: Duration = Duration::from_millis(50);
+/// A worker is sent 1/N of what it finishes in one [`SPEED_WINDOW`] in advance. This pipelining hides the network round
+/// trip, and lets many tasks share a message.
+const QUEUE_AHEAD_DIVISOR: usize = 2;
+/// The maximum number of tasks sent in advance, per unit of the worker's concurrency.
+const MAX_QUEUED_PER_SLOT: usize = 4;
 
 /// What the dispatcher knows about a worker. Only [`Workers`](super::Workers) can change it.
 #[derive(Debug, Default)]
-pub(crate) struct Worker {
+pub(crate) struct WorkerState {
     options: WorkerOptions,
     concurrency: usize,
-    last_request: Beat,
-    /// It has been silent for more than [`SILENT`], and is remembered only because it may keep its tasks for longer.
+    last_request: Tick,
+    /// Whether the worker has been silent for more than [`SILENT_AFTER_TICKS`]. It is then remembered only because its
+    /// `max_silence` may let it keep its tasks for longer.
     is_away: bool,
-    /// Nobody listens at its address.
+    /// Whether NATS has reported that nobody subscribes to the worker's address.
     is_unreachable: bool,
-    /// Its unanswered tasks.
+    /// The number of the worker's open tasks.
     tasks: usize,
-    /// How many of them have each [`Suspicion`].
-    by_suspicion: [usize; 3],
-    /// Tasks that it still works on, and that a former owner has sent or this one has given up.
+    /// The number of open tasks for each [`CrashCount`].
+    by_crash_count: [usize; 3],
+    /// The number of tasks that the worker still runs, but that a former owner sent or this owner has abandoned.
     other_tasks: usize,
-    /// The labels of those of them that have one.
+    /// The labels of those other tasks that count against `max_running`.
     inherited_calls: Vec<Label>,
-    /// What those of a former owner work on.
+    /// The topics of the tasks that a former owner sent.
     inherited_topics: Vec<Topic>,
-    /// How many tasks its last request has listed.
+    /// How many tasks the worker's last request listed.
     listed: usize,
-    /// Its failures in a row.
+    /// The number of consecutive failures.
     failures: u32,
-    /// The beat of its last task.
-    last_served: Option<Beat>,
+    /// The tick of its last task.
+    last_served: Option<Tick>,
     speed: Speed,
 }
 
-/// What the other parts can ask.
-impl Worker {
+/// Queries for the other components.
+impl WorkerState {
     pub(crate) fn options(&self) -> &WorkerOptions {
         &self.options
     }
@@ -64,21 +66,21 @@ impl Worker {
         self.concurrency
     }
 
-    pub(crate) fn last_request(&self) -> Beat {
+    pub(crate) fn last_request(&self) -> Tick {
         self.last_request
     }
 
-    /// Returns whether it has failed so often in a row that other workers are preferred.
-    pub(crate) fn is_ailing(&self) -> bool {
-        self.failures >= AILING
+    /// Returns whether the worker has failed so often in a row that other workers are preferred.
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        self.failures >= UNHEALTHY_AFTER_FAILURES
     }
 
-    /// Returns whether it has a task whose event is at least so suspect of having ended other workers.
-    pub(crate) fn has_suspect(&self, suspicion: Suspicion) -> bool {
-        self.by_suspicion[suspicion as usize..].iter().any(|tasks| *tasks > 0)
+    /// Returns whether the worker has a task with at least this crash count.
+    pub(crate) fn has_suspect(&self, crash_count: CrashCount) -> bool {
+        self.by_crash_count[crash_count as usize..].iter().any(|tasks| *tasks > 0)
     }
 
-    /// Returns whether it says that it still runs a task of a former owner with this topic.
+    /// Returns whether the worker reports that it still runs a former owner's task with this topic.
     pub(super) fn still_runs(&self, topic: Topic) -> bool {
         self.inherited_topics.contains(&topic)
     }
@@ -91,26 +93,26 @@ impl Worker {
         self.tasks + self.other_tasks == 0
     }
 
-    /// Returns whether it has stopped without a task, and has sent nothing since.
-    pub(crate) fn has_ended(&self, beat: Beat) -> bool {
-        self.concurrency == 0 && self.listed == 0 && beat - self.last_request > 1
+    /// Returns whether the worker has stopped without a task, and has sent nothing since.
+    pub(crate) fn has_ended(&self, tick: Tick) -> bool {
+        self.concurrency == 0 && self.listed == 0 && tick - self.last_request > 1
     }
 
-    /// Returns by how many beats it may be silent for longer than other workers.
-    pub(crate) fn extra_silence(&self) -> Beat {
-        (self.options.max_silence.as_millis().div_ceil(1000) as Beat).saturating_sub(SILENT)
+    /// Returns by how many ticks the worker's `max_silence` exceeds the default.
+    pub(crate) fn extra_silence(&self) -> Tick {
+        (self.options.max_silence.as_millis().div_ceil(1000) as Tick).saturating_sub(SILENT_AFTER_TICKS)
     }
 
-    /// Returns whether it has been silent for so long that it loses its tasks.
-    pub(crate) fn is_given_up(&self, beat: Beat) -> bool {
-        beat - self.last_request > SILENT + self.extra_silence()
+    /// Returns whether the worker has been silent for so long that it loses its tasks.
+    pub(crate) fn is_given_up(&self, tick: Tick) -> bool {
+        tick - self.last_request > SILENT_AFTER_TICKS + self.extra_silence()
     }
 
-    /// Returns how busy it is, in thousandths of its concurrency. `None` if it can take no task.
+    /// Returns the worker's load, in thousandths of its concurrency. `None` if it can take no task.
     fn load(&self, clock: Clock) -> Option<usize> {
-        let ahead = (self.speed.at(clock.now).before / AHEAD).min(MOST_AHEAD * self.concurrency);
+        let ahead = (self.speed.at(clock.now).before / QUEUE_AHEAD_DIVISOR).min(MAX_QUEUED_PER_SLOT * self.concurrency);
         let tasks = self.tasks + self.other_tasks;
-        let is_present = !self.is_unreachable && clock.beat - self.last_request <= ABSENT;
+        let is_present = !self.is_unreachable && clock.tick - self.last_request <= ABSENT_AFTER_TICKS;
         (is_present && tasks < self.concurrency + ahead).then(|| FULL * tasks / self.concurrency)
     }
 
@@ -119,22 +121,22 @@ impl Worker {
         self.load(clock).map_or(0, |_| self.concurrency.saturating_sub(self.tasks + self.other_tasks))
     }
 
-    /// Returns what its pool has to know.
-    pub(super) fn standing(&self, clock: Clock) -> Standing {
-        Standing {
+    /// Returns the status by which the worker's pool sorts it.
+    pub(super) fn status(&self, clock: Clock) -> WorkerStatus {
+        WorkerStatus {
             load: self.load(clock),
             free_capacity: self.free_capacity(clock),
             last_served: self.last_served,
-            is_ailing: self.is_ailing(),
+            is_unhealthy: self.is_unhealthy(),
         }
     }
 }
 
-/// What [`Workers`](super::Workers) records.
-impl Worker {
-    pub(super) fn hear(&mut self, concurrency: usize, beat: Beat) {
+/// Updates by [`Workers`](super::Workers).
+impl WorkerState {
+    pub(super) fn handle_request(&mut self, concurrency: usize, tick: Tick) {
         self.concurrency = concurrency;
-        self.last_request = beat;
+        self.last_request = tick;
         self.is_away = false;
         self.is_unreachable = false;
     }
@@ -143,7 +145,7 @@ impl Worker {
         self.options = options;
     }
 
-    /// Returns whether its handlers count when the dispatcher asks who could take an event.
+    /// Returns whether the worker is neither stopping nor silent, so that its handlers count for routing.
     pub(super) fn is_running(&self) -> bool {
         self.concurrency > 0 && !self.is_away
     }
@@ -156,17 +158,18 @@ impl Worker {
         self.tasks > 0
     }
 
-    /// Returns whether it has just become silent.
-    pub(super) fn notice_silence(&mut self, beat: Beat) -> bool {
-        let has_just_left = !self.is_away && beat - self.last_request > SILENT;
+    /// Returns whether the worker has just exceeded the default heartbeat timeout.
+    pub(super) fn notice_silence(&mut self, tick: Tick) -> bool {
+        let has_just_left = !self.is_away && tick - self.last_request > SILENT_AFTER_TICKS;
         self.is_away |= has_just_left;
         has_just_left
     }
 
-    /// Gives it the usual time to connect after an outage of the broker.
-    pub(super) fn excuse(&mut self, beat: Beat) {
-        // A long silence does not begin anew. Short outages could otherwise leave tasks with a dead worker for ever.
-        let excused_until = if self.is_away { beat.saturating_sub(self.extra_silence()) } else { beat };
+    /// Restarts the heartbeat timeout, so that the worker has time to reconnect after a NATS outage.
+    pub(super) fn reset_silence(&mut self, tick: Tick) {
+        // A long `max_silence` does not restart. Otherwise repeated short outages could leave tasks with a dead worker
+        // forever.
+        let excused_until = if self.is_away { tick.saturating_sub(self.extra_silence()) } else { tick };
         self.last_request = self.last_request.max(excused_until);
     }
 
@@ -174,15 +177,15 @@ impl Worker {
         self.is_unreachable = true;
     }
 
-    pub(super) fn note_start(&mut self, suspicion: Suspicion, beat: Beat) {
+    pub(super) fn note_start(&mut self, crash_count: CrashCount, tick: Tick) {
         self.tasks += 1;
-        self.by_suspicion[suspicion as usize] += 1;
-        self.last_served = Some(beat);
+        self.by_crash_count[crash_count as usize] += 1;
+        self.last_served = Some(tick);
     }
 
-    pub(super) fn note_end(&mut self, suspicion: Suspicion) {
+    pub(super) fn note_end(&mut self, crash_count: CrashCount) {
         self.tasks -= 1;
-        self.by_suspicion[suspicion as usize] -= 1;
+        self.by_crash_count[crash_count as usize] -= 1;
     }
 
     pub(super) fn note_finished(&mut self, now: Time) {
@@ -198,8 +201,8 @@ impl Worker {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Returns whether its inherited calls have changed.
-    pub(super) fn note_listed(&mut self, listed: usize, others: &[Listed]) -> bool {
+    /// Records the tasks that the worker has listed. Returns whether its inherited calls have changed.
+    pub(super) fn note_listed(&mut self, listed: usize, others: &[ListedTask]) -> bool {
         let labels: Vec<_> = others.iter().filter_map(|task| task.label).collect();
         let has_changed = labels != self.inherited_calls;
         self.listed = listed;
@@ -214,16 +217,16 @@ impl Worker {
         &self.inherited_calls
     }
 
-    /// Panics unless it counts exactly one open task for each of these suspicions.
+    /// Panics unless the worker counts exactly one open task for each of these crash counts.
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(super) fn check_invariants(&self, tasks: &[Suspicion]) {
+    pub(super) fn check_invariants(&self, tasks: &[CrashCount]) {
         assert_eq!(self.tasks, tasks.len(), "the open tasks of a worker");
-        let count = |level: usize| tasks.iter().filter(|suspicion| **suspicion as usize == level).count();
-        assert_eq!(self.by_suspicion, std::array::from_fn(count), "the suspects of a worker");
+        let count = |level: usize| tasks.iter().filter(|crash_count| **crash_count as usize == level).count();
+        assert_eq!(self.by_crash_count, std::array::from_fn(count), "the suspects of a worker");
     }
 }
 
-/// How many tasks a worker has finished in one [`PERIOD`], and in the period before it.
+/// How many tasks a worker has finished in one [`SPEED_WINDOW`], and in the period before it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Speed {
     period: u128,
@@ -234,7 +237,7 @@ struct Speed {
 impl Speed {
     /// Returns the counts for the period of this time.
     fn at(self, now: Time) -> Self {
-        let period = now.as_millis() / PERIOD.as_millis();
+        let period = now.as_millis() / SPEED_WINDOW.as_millis();
         if period == self.period {
             self
         } else {

@@ -1,4 +1,5 @@
-//! The owner's messages to and from workers.
+//! The NATS transport between a consumer's owner and its workers: receives and parses requests, and sends tasks and
+//! replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,67 +24,68 @@ use waljet_stream::Event;
 
 use super::known_handlers::KnownHandlers;
 use super::rules::{
-    Answer, Answered, Assignment, Handler, Handlers, JobOutcome, Listed, Quota, Request, RetryPolicy, TaskId,
-    WorkerAddress, WorkerOptions, stable_hash,
+    Assignment, HandlerSpec, Handlers, JobOutcome, ListedTask, Quota, RetryPolicy, TaskId, TaskResponse, WorkerAddress,
+    WorkerOptions, WorkerRequest, WorkerResponse, stable_hash,
 };
 use super::size_limit::SizeLimit;
 
-/// The bytes of a reply around its tasks.
-const ENVELOPE: usize = 64;
-/// The end of the subject at which the owner hears itself.
+/// The size of a reply without its tasks.
+const ENVELOPE_BYTES: usize = 64;
+/// The last token of the subject on which the owner sends echoes to itself, to check that NATS delivers messages.
 const ECHO: &str = "echo";
-/// How a server marks the reply subject of a request that comes from another account. It is good for one reply only,
-/// and each request has another one. So the dispatcher could neither tell the workers apart nor send them tasks.
+/// The prefix that NATS gives the reply subject of a request from another account. Such a subject is valid for one
+/// reply only, and differs for each request. So the dispatcher could neither tell the workers apart nor send them
+/// tasks.
 const OTHER_ACCOUNT: &str = "_R_.";
 
-/// What has arrived.
+/// A message received from NATS.
 #[derive(Debug)]
-pub(super) enum Mail {
-    /// A request.
+pub(super) enum InboundMessage {
+    /// A valid request from a worker.
     Request {
         address: WorkerAddress,
-        names: Names,
-        request: Request,
-        /// Whether it was sent to a subject that the consumer had earlier.
+        names: RequestNames,
+        request: WorkerRequest,
+        /// Whether the request was sent to a former work subject of the consumer.
         has_former_subject: bool,
     },
-    /// A request that cannot be used, and why.
+    /// An invalid request, and the reason for rejecting it.
     Refused(WorkerAddress, String),
-    /// Nobody listens where this task was sent.
+    /// NATS reported "no responders" for the message that began with this task.
     Undelivered(u64),
-    /// The owner's own message: the broker works.
+    /// The owner's own echo, which proves that NATS delivers messages.
     Echo,
 }
 
-/// The texts of a request, which the rules do not need.
+/// The strings in a request that the rules do not need.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Names {
+pub(super) struct RequestNames {
     pub(super) worker: String,
-    /// The ids of the tasks in [`Request::working`].
+    /// The ids of the tasks in [`WorkerRequest::working`].
     pub(super) tasks: Vec<String>,
 }
 
-/// The subscriptions, which end when this is dropped.
-pub(super) struct Post {
+/// The owner's NATS subscriptions and publishing state. Dropping it unsubscribes.
+pub(super) struct WorkerTransport {
     client: Client,
     pub(super) issuer: Issuer,
     /// The revision of the protocol that the consumer's tables allow.
     revision: u32,
-    /// Tells this owner's tasks from those of others. The id of a task is `PREFIX-NUMBER-LABEL-TOPIC`, and its label
-    /// can be empty. Programs before 0.4.0 have left out the topic, and an empty label.
+    /// Distinguishes this owner's tasks from those of others. The id of a task is `PREFIX-NUMBER-LABEL-TOPIC`, and its
+    /// label can be empty. Versions before 0.4.0 omitted the topic, and an empty label.
     task_prefix: String,
     subject: String,
     requests: SelectAll<Subscriber>,
     known_handlers: KnownHandlers,
-    /// The beginning of the subjects of `signals`.
+    /// The inbox prefix of `signals`, which receives echoes and "no responders" notices.
     signal_prefix: String,
     signals: Subscriber,
-    /// The broker's limit for a message.
+    /// The NATS server's limit on the size of a message.
     max_payload: watch::Receiver<usize>,
     pub(super) size_limit: SizeLimit,
 }
 
-impl Post {
+impl WorkerTransport {
     pub(super) async fn open(
         client: Client,
         (subject, former_subjects): (String, Vec<String>),
@@ -121,131 +123,131 @@ impl Post {
     }
 
     /// Waits for the next message. Cancel safe. `None` if the connection is closed for good.
-    pub(super) async fn next(&mut self) -> Option<Mail> {
+    pub(super) async fn next(&mut self) -> Option<InboundMessage> {
         loop {
-            let mail = tokio::select! {
-                message = self.requests.next() => self.request(&message?),
-                message = self.signals.next() => signal(&message?),
+            let inbound = tokio::select! {
+                message = self.requests.next() => self.parse_request(&message?),
+                message = self.signals.next() => parse_signal(&message?),
             };
-            if mail.is_some() {
-                return mail;
+            if inbound.is_some() {
+                return inbound;
             }
         }
     }
 
-    fn request(&mut self, message: &Message) -> Option<Mail> {
+    fn parse_request(&mut self, message: &Message) -> Option<InboundMessage> {
         let address = WorkerAddress::from(message.reply.as_deref()?);
         if address.starts_with(OTHER_ACCOUNT) {
             let error = "the worker is in another NATS account than the dispatcher, expected the same account";
-            return Some(Mail::Refused(address, error.to_owned()));
+            return Some(InboundMessage::Refused(address, error.to_owned()));
         }
         let has_former_subject = *message.subject != self.subject;
         Some(match read_request(&message.payload, &mut self.known_handlers, &self.task_prefix, self.revision) {
-            Ok((names, request)) => Mail::Request { address, names, request, has_former_subject },
-            Err(error) => Mail::Refused(address, error),
+            Ok((names, request)) => InboundMessage::Request { address, names, request, has_former_subject },
+            Err(error) => InboundMessage::Refused(address, error),
         })
     }
 
-    /// Treats the tasks that it has sent like those of any former owner.
+    /// Treats the tasks sent so far like those of any former owner.
     pub(super) fn disown_tasks(&mut self) {
         // No id begins with this.
         "-".clone_into(&mut self.task_prefix);
     }
 
-    /// Sends a message to the owner itself.
+    /// Sends an echo through NATS to the owner itself.
     pub(super) fn echo(&self) {
-        at_once(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
+        try_publish(self.client.publish(format!("{}.{ECHO}", self.signal_prefix), Bytes::new()));
     }
 
     /// Sends a reply without tasks.
     pub(super) fn reply(&self, address: &str, declare: bool, error: Option<String>) {
-        self.tell(address, &Reply { declare, error, ..Reply::new(Vec::new(), self.revision) });
+        self.send_reply(address, &Reply { declare, error, ..Reply::new(Vec::new(), self.revision) });
     }
 
     /// Tells a worker to return the tasks that it has not started.
     pub(super) fn recall(&self, address: &str) {
-        self.tell(address, &Reply { recall: true, ..Reply::new(Vec::new(), self.revision) });
+        self.send_reply(address, &Reply { recall: true, ..Reply::new(Vec::new(), self.revision) });
     }
 
-    /// Tells a worker which of its tasks run in vain, if there are any.
+    /// Tells a worker which of its tasks have been fenced off and can no longer commit, if there are any.
     pub(super) fn revoke(&self, address: &str, revoked: Vec<String>) {
         if !revoked.is_empty() {
-            self.tell(address, &Reply { revoked, ..Reply::new(Vec::new(), self.revision) });
+            self.send_reply(address, &Reply { revoked, ..Reply::new(Vec::new(), self.revision) });
         }
     }
 
-    fn tell(&self, address: &str, reply: &Reply<()>) {
-        at_once(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
+    fn send_reply(&self, address: &str, reply: &Reply<()>) {
+        try_publish(self.client.publish(address.to_owned(), reply.encode(std::iter::empty())));
     }
 
-    /// Sends tasks, in as few messages as possible. Returns those that fit into none, with their sizes.
+    /// Sends tasks in as few messages as possible. Returns the tasks that exceed `max_payload` alone, with their sizes.
     pub(super) fn send(&mut self, assignments: &[Assignment<Event>]) -> Vec<(u64, usize)> {
         let max_payload = self.max_payload();
         let packed = self.size_limit.for_packing(max_payload);
-        let mut letters = BTreeMap::<&str, Letter<'_>>::new();
+        let mut messages = BTreeMap::<&str, TaskMessage<'_>>::new();
         let mut too_large = Vec::new();
         for assignment in assignments {
-            let Ok(task) = to_raw_value(&self.task(assignment)) else { continue };
+            let Ok(task) = to_raw_value(&self.to_wire_task(assignment)) else { continue };
             let payloads = assignment.events.iter().map(|work| work.message.payload());
             let size = task.get().len() + 1 + payloads.clone().map(<[u8]>::len).sum::<usize>();
-            if ENVELOPE + size > max_payload {
-                too_large.push((assignment.task, ENVELOPE + size));
+            if ENVELOPE_BYTES + size > max_payload {
+                too_large.push((assignment.task, ENVELOPE_BYTES + size));
                 continue;
             }
-            let letter = letters.entry(&assignment.address).or_default();
-            if letter.first.is_some() && ENVELOPE + letter.size + size > packed {
-                self.send_letter(&assignment.address, std::mem::take(letter));
+            let message = messages.entry(&assignment.address).or_default();
+            if message.first.is_some() && ENVELOPE_BYTES + message.size + size > packed {
+                self.send_message(&assignment.address, std::mem::take(message));
             }
-            letter.first.get_or_insert(assignment.task);
-            letter.size += size;
-            letter.tasks.push(task);
-            letter.payloads.extend(payloads);
+            message.first.get_or_insert(assignment.task);
+            message.size += size;
+            message.tasks.push(task);
+            message.payloads.extend(payloads);
         }
-        letters.into_iter().for_each(|(address, letter)| self.send_letter(address, letter));
+        messages.into_iter().for_each(|(address, message)| self.send_message(address, message));
         too_large
     }
 
-    fn send_letter(&mut self, address: &str, letter: Letter<'_>) {
-        let body = Reply::new(letter.tasks, self.revision).encode(letter.payloads.into_iter());
-        self.size_limit.sent(letter.first.unwrap_or_default(), body.len());
-        // The server says there if the worker is gone.
-        let reply = format!("{}.{}", self.signal_prefix, letter.first.unwrap_or_default());
-        at_once(self.client.publish_with_reply(address.to_owned(), reply, body));
+    fn send_message(&mut self, address: &str, message: TaskMessage<'_>) {
+        let body = Reply::new(message.tasks, self.revision).encode(message.payloads.into_iter());
+        self.size_limit.sent(message.first.unwrap_or_default(), body.len());
+        // NATS sends "no responders" to this subject if the worker is gone.
+        let reply = format!("{}.{}", self.signal_prefix, message.first.unwrap_or_default());
+        try_publish(self.client.publish_with_reply(address.to_owned(), reply, body));
     }
 
-    fn task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
+    fn to_wire_task<'a>(&self, assignment: &'a Assignment<Event>) -> Task<'a> {
         let label = assignment.label.map(|label| format!("{label:x}")).unwrap_or_default();
         Task {
             id: format!("{}{}-{label}-{:x}", self.task_prefix, assignment.task, assignment.topic),
             ticket: self.issuer.ticket(assignment.task, assignment.timeout, &assignment.events),
             handler: assignment.handler,
-            events: assignment.events.iter().map(head).collect(),
+            events: assignment.events.iter().map(event_head).collect(),
         }
     }
 }
 
 /// The tasks of one message.
 #[derive(Default)]
-struct Letter<'a> {
+struct TaskMessage<'a> {
     first: Option<u64>,
     tasks: Vec<Box<RawValue>>,
     payloads: Vec<&'a [u8]>,
     size: usize,
 }
 
-/// Publishes, unless the client's buffer is full. The owner must not wait for a broker that is away, and the rules
-/// expect messages to get lost.
-fn at_once<T>(publish: impl Future<Output = T>) {
+/// Publishes, unless the client's buffer is full. The owner must not block while NATS is down, and the rules tolerate
+/// lost messages.
+fn try_publish<T>(publish: impl Future<Output = T>) {
     tokio::task::unconstrained(publish).now_or_never();
 }
 
-/// Returns what a worker says, or why its request is refused.
+/// Parses a worker's request, or returns the reason for rejecting it.
 pub(super) fn read_request(
     body: &[u8],
     known: &mut KnownHandlers,
     task_prefix: &str,
     revision: u32,
-) -> Result<(Names, Request), String> {
+) -> Result<(RequestNames, WorkerRequest), String> {
     if let Some((rest, handlers)) = known.take_out(body)
         && let Ok(request) = parse(&rest, revision)
         && request.handlers.is_empty()
@@ -253,7 +255,7 @@ pub(super) fn read_request(
         return Ok(translate(request, handlers, task_prefix));
     }
     let mut request = parse(body, revision)?;
-    let handlers = Handlers::from(request.handlers.drain(..).map(handler).collect::<Vec<_>>());
+    let handlers = Handlers::from(request.handlers.drain(..).map(convert_handler).collect::<Vec<_>>());
     known.add(body, &handlers);
     Ok(translate(request, handlers, task_prefix))
 }
@@ -267,7 +269,11 @@ fn parse(body: &[u8], revision: u32) -> Result<protocol::Request<'_>, String> {
     Ok(request)
 }
 
-fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix: &str) -> (Names, Request) {
+fn translate(
+    mut request: protocol::Request<'_>,
+    handlers: Handlers,
+    task_prefix: &str,
+) -> (RequestNames, WorkerRequest) {
     let number = |task: &str| task.strip_prefix(task_prefix)?.split('-').next()?.parse().ok();
     let part = |task: &str, index| u64::from_str_radix(task.split('-').nth(index)?, 16).ok();
     let id = |task: &str| {
@@ -275,36 +281,41 @@ fn translate(mut request: protocol::Request<'_>, handlers: Handlers, task_prefix
     };
     let listed = |task: &String| {
         let number: Option<u64> = number(task);
-        Listed { number, id: number.is_none().then(|| id(task)).flatten(), label: part(task, 2), topic: part(task, 3) }
+        ListedTask {
+            number,
+            id: number.is_none().then(|| id(task)).flatten(),
+            label: part(task, 2),
+            topic: part(task, 3),
+        }
     };
-    let (mut answers, mut former_answers) = (Vec::new(), Vec::new());
+    let (mut responses, mut former_responses) = (Vec::new(), Vec::new());
     for mut sent in std::mem::take(&mut request.answers) {
         let stack = sent.stack.take();
         if let Some(task) = number(&sent.task) {
-            answers.push(Answered { task, event: sent.event, stack, answer: answer(sent) });
+            responses.push(WorkerResponse { task, event: sent.event, stack, response: convert_response(sent) });
         } else if let Some(id) = id(&sent.task) {
-            former_answers.push((id, JobOutcome { stack, answer: answer(sent) }));
+            former_responses.push((id, JobOutcome { stack, response: convert_response(sent) }));
         }
     }
     let retry_policy = retry_policy(request.retry_for_ms, request.attempts);
     let max_silence = request.max_silence();
     let is_fair = request.fair;
-    let heard = Request {
+    let translated = WorkerRequest {
         concurrency: request.concurrency,
         options: WorkerOptions { handlers, max_silence, is_fair, retry_policy },
         working: request.working.iter().map(listed).collect(),
-        answers,
-        former_answers,
+        responses,
+        former_responses,
     };
-    (Names { worker: request.worker.into_owned(), tasks: request.working }, heard)
+    (RequestNames { worker: request.worker.into_owned(), tasks: request.working }, translated)
 }
 
-fn handler(handler: protocol::Handler) -> Handler {
+fn convert_handler(handler: protocol::Handler) -> HandlerSpec {
     let protocol::Handler { types, timeout_ms, batch, group, name, rate, burst, max_running, per, limit, .. } = handler;
     let timeout = timeout_ms.map_or(Retries::default().quick_for, Duration::from_millis);
-    let plain = Handler::new(types, timeout, group.or(batch).unwrap_or(1));
-    Handler {
-        gate: name.map_or(plain.gate, |name| stable_hash(&name)),
+    let plain = HandlerSpec::new(types, timeout, group.or(batch).unwrap_or(1));
+    HandlerSpec {
+        handler_id: name.map_or(plain.handler_id, |name| stable_hash(&name)),
         quota: Quota { rate, burst, max_running, is_per_tenant: per.is_some() },
         limit,
         retry_policy: retry_policy(handler.retry_for_ms, handler.attempts),
@@ -321,15 +332,15 @@ fn retry_policy(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Option<Retr
         .then(|| RetryPolicy { retry_for, attempts: attempts.unwrap_or(u32::MAX) })
 }
 
-fn signal(message: &Message) -> Option<Mail> {
+fn parse_signal(message: &Message) -> Option<InboundMessage> {
     match message.subject.rsplit('.').next()? {
-        ECHO => Some(Mail::Echo),
-        task if message.status == Some(StatusCode::NO_RESPONDERS) => task.parse().ok().map(Mail::Undelivered),
+        ECHO => Some(InboundMessage::Echo),
+        task if message.status == Some(StatusCode::NO_RESPONDERS) => task.parse().ok().map(InboundMessage::Undelivered),
         _ => None,
     }
 }
 
-fn head(work: &Work<Event>) -> EventHead<'_> {
+fn event_head(work: &Work<Event>) -> EventHead<'_> {
     let event = &*work.message;
     EventHead {
         id: event.original_id().into(),
@@ -342,32 +353,32 @@ fn head(work: &Work<Event>) -> EventHead<'_> {
         attempt: work.attempt,
         is_last_attempt: work.is_last_attempt,
         subject: event.subject().into(),
-        // Of several with one name, the first one counts.
+        // If several headers have the same name, the first one wins.
         headers: event.sent_headers().rev().map(|(name, value)| (name.into(), headers::decoded(value))).collect(),
         size: event.payload().len(),
     }
 }
 
-fn answer(answer: protocol::Answer) -> Answer {
-    let failure = match answer.outcome {
-        Outcome::Done => return Answer::Done,
-        Outcome::Returned if answer.reason.is_none() => return Answer::Returned,
+fn convert_response(response: protocol::Answer) -> TaskResponse {
+    let failure = match response.outcome {
+        Outcome::Done => return TaskResponse::Done,
+        Outcome::Returned if response.reason.is_none() => return TaskResponse::Returned,
         Outcome::Returned => Failure::Worker,
         Outcome::Rejected => Failure::Rejected,
         Outcome::TimedOut => Failure::TimedOut,
         Outcome::Interrupted => Failure::Server,
         Outcome::RetryLater => {
-            let after = Duration::from_millis(answer.retry_after_ms.unwrap_or_default()).min(LONGEST_RETRY_AFTER);
-            Failure::RetryLater { after, pause: answer.pause }
+            let after = Duration::from_millis(response.retry_after_ms.unwrap_or_default()).min(LONGEST_RETRY_AFTER);
+            Failure::RetryLater { after, pause: response.pause }
         }
-        Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_conflict_state) => Failure::Conflict,
-        Outcome::Failed if answer.sqlstate.as_deref().is_some_and(is_temporary_state) => Failure::Server,
+        Outcome::Failed if response.sqlstate.as_deref().is_some_and(is_conflict_state) => Failure::Conflict,
+        Outcome::Failed if response.sqlstate.as_deref().is_some_and(is_temporary_state) => Failure::Server,
         Outcome::Failed => Failure::Event,
     };
-    let unsaid = match failure {
+    let default_reason = match failure {
         Failure::TimedOut => "the handler did not finish in time",
         Failure::RetryLater { .. } => "the handler has asked for a later try",
         _ => "the handler failed",
     };
-    Answer::Failed(failure, answer.reason.unwrap_or_else(|| unsaid.to_owned()))
+    TaskResponse::Failed(failure, response.reason.unwrap_or_else(|| default_reason.to_owned()))
 }

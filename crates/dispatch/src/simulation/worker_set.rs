@@ -1,4 +1,5 @@
-//! Workers that die, freeze, time out, answer falsely, or lack handlers, and a broker that loses their messages.
+//! Simulated workers that crash, freeze, time out, respond falsely or lack handlers, and a NATS server that loses their
+//! messages.
 
 use std::mem::take;
 use std::time::Duration;
@@ -6,15 +7,16 @@ use std::time::Duration;
 use fastrand::Rng;
 use waljet_engine::rules::{Failure, OnDead};
 
-use super::database::{Claim, Database, Transaction, ticket};
-use super::stream::Message;
+use super::database::{ClaimResult, SimDatabase, SimTransaction, ticket};
+use super::stream::SimMessage;
 use crate::dispatcher::rules::{
-    Answer, Answered, Assignment, Handler, Label, Listed, Quota, Request, RetryPolicy, WorkerAddress, WorkerOptions,
+    Assignment, HandlerSpec, Label, ListedTask, Quota, RetryPolicy, TaskResponse, WorkerAddress, WorkerOptions,
+    WorkerRequest, WorkerResponse,
 };
 
 const WORKERS: usize = 3;
 
-/// What has to happen in a run of all seeds.
+/// The situations that must each occur at least once across all seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Incident {
     Died,
@@ -42,34 +44,34 @@ impl Incident {
 }
 
 #[derive(Debug)]
-struct Task {
-    /// Its owner's epoch, and its number.
+struct SimTask {
+    /// The epoch of the task's owner, and the task's number.
     id: (u64, u64),
     label: Option<Label>,
     topic: u64,
-    claims: Vec<Transaction>,
+    claims: Vec<SimTransaction>,
     events: Vec<(usize, u32)>,
     is_group: bool,
     is_claimed: bool,
-    /// It has timed out and was answered, but its thread still runs.
+    /// Whether the task has timed out and was reported as failed, although its thread still runs.
     is_abandoned: bool,
 }
 
 #[derive(Debug)]
-struct Worker {
+struct SimWorker {
     address: WorkerAddress,
     concurrency: usize,
     options: WorkerOptions,
-    tasks: Vec<Task>,
-    /// The tasks that have arrived while it was frozen. It reads them after its next request.
-    unread: Vec<Task>,
-    answers: Vec<((u64, u64), Answer)>,
+    tasks: Vec<SimTask>,
+    /// The tasks that arrived while the worker was frozen. It reads them after its next request.
+    unread: Vec<SimTask>,
+    responses: Vec<((u64, u64), TaskResponse)>,
     is_frozen: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Crew {
-    workers: Vec<Worker>,
+pub(super) struct SimWorkerSet {
+    workers: Vec<SimWorker>,
     started: usize,
     pub(super) is_calm: bool,
     /// Whether all tasks are long jobs, and dispatchers stop again and again.
@@ -79,9 +81,9 @@ pub(super) struct Crew {
     pub(super) incidents: Vec<Incident>,
 }
 
-impl Crew {
+impl SimWorkerSet {
     pub(super) fn new(random: &mut Rng) -> Self {
-        let mut crew = Self {
+        let mut worker_set = Self {
             workers: Vec::new(),
             started: 0,
             is_calm: false,
@@ -89,8 +91,8 @@ impl Crew {
             has_jobs: false,
             incidents: Vec::new(),
         };
-        (0..WORKERS).for_each(|_| crew.start_any(random));
-        crew
+        (0..WORKERS).for_each(|_| worker_set.start_any(random));
+        worker_set
     }
 
     pub(super) fn begin_deployments(&mut self, random: &mut Rng) {
@@ -105,32 +107,33 @@ impl Crew {
         (0..WORKERS).for_each(|_| self.start_any(random));
     }
 
-    /// The faults end, and each type has a handler.
-    pub(super) fn calm_down(&mut self, database: &Database) {
+    /// Stops injecting faults, and starts a worker that has a handler for each type.
+    pub(super) fn end_faults(&mut self, database: &SimDatabase) {
         self.is_calm = true;
         self.workers.iter_mut().for_each(|worker| worker.is_frozen = false);
         self.start_for_all_types(database);
     }
 
     /// A step of a rolling deployment: a worker dies, and one with all declared types starts.
-    pub(super) fn replace_oldest(&mut self, database: &mut Database) {
+    pub(super) fn replace_oldest(&mut self, database: &mut SimDatabase) {
         let tasks = self.workers.remove(0).tasks;
         tasks.iter().flat_map(|task| &task.claims).for_each(|claim| _ = database.roll_back(*claim));
         self.start_for_all_types(database);
     }
 
-    /// A release is withdrawn: only workers with this type are left.
-    pub(super) fn roll_back_to(&mut self, pattern: &str, database: &mut Database) {
+    /// Rolls back a release: only workers with this type are left.
+    pub(super) fn roll_back_to(&mut self, pattern: &str, database: &mut SimDatabase) {
         for worker in take(&mut self.workers) {
             worker.tasks.iter().flat_map(|task| &task.claims).for_each(|claim| _ = database.roll_back(*claim));
-            let handlers = vec![Handler::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)].into();
+            let handlers = vec![HandlerSpec::new(vec![pattern.to_owned()], Duration::from_secs(30), 1)].into();
             self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
         }
     }
 
-    pub(super) fn start_for_all_types(&mut self, database: &Database) {
+    pub(super) fn start_for_all_types(&mut self, database: &SimDatabase) {
         let patterns = database.types.iter().map(|declared| vec![declared.range.pattern.clone()]);
-        let handlers = patterns.map(|types| Handler::new(types, Duration::from_secs(30), 1)).collect::<Vec<_>>().into();
+        let handlers =
+            patterns.map(|types| HandlerSpec::new(types, Duration::from_secs(30), 1)).collect::<Vec<_>>().into();
         self.start(2, WorkerOptions { handlers, ..WorkerOptions::default() });
     }
 
@@ -146,12 +149,12 @@ impl Crew {
             };
             // Each release may give a handler another type.
             let types = [pattern].into_iter().chain((random.u8(..4) == 0).then_some("user.created"));
-            let mut handler = Handler {
+            let mut handler = HandlerSpec {
                 quota,
                 has_groups: !quota.is_limited() && random.bool(),
                 limit: (random.u8(..5) == 0).then(|| "shared".to_owned()),
                 retry_policy: (random.u8(..6) == 0).then_some(RetryPolicy { retry_for: None, attempts: 3 }),
-                ..Handler::new(types.map(str::to_owned).collect(), timeout, random.usize(1..5))
+                ..HandlerSpec::new(types.map(str::to_owned).collect(), timeout, random.usize(1..5))
             };
             if self.has_jobs && random.u8(..4) > 0 {
                 handler.on_dead = OnDead::Pass;
@@ -173,22 +176,22 @@ impl Crew {
         let address = self.started.to_string().into();
         let tasks = Vec::new();
         let unread = Vec::new();
-        let answers = Vec::new();
-        self.workers.push(Worker { address, concurrency, options, tasks, unread, answers, is_frozen: false });
+        let responses = Vec::new();
+        self.workers.push(SimWorker { address, concurrency, options, tasks, unread, responses, is_frozen: false });
     }
 
     /// A worker returns the tasks that it has not started.
     pub(super) fn recall(&mut self, address: &WorkerAddress) {
         for worker in self.workers.iter_mut().filter(|worker| worker.address == *address && !worker.is_frozen) {
             for task in worker.tasks.extract_if(.., |task| !task.is_claimed && !task.is_abandoned) {
-                worker.answers.push((task.id, Answer::Returned));
+                worker.responses.push((task.id, TaskResponse::Returned));
                 self.incidents.push(Incident::Recalled);
             }
         }
     }
 
-    /// Something happens to a worker.
-    pub(super) fn happen(&mut self, database: &mut Database, random: &mut Rng) {
+    /// Kills, freezes, resizes or unfreezes a random worker.
+    pub(super) fn inject_random_event(&mut self, database: &mut SimDatabase, random: &mut Rng) {
         let index = random.usize(..self.workers.len());
         let worker = &mut self.workers[index];
         match random.u8(..10) {
@@ -200,7 +203,7 @@ impl Crew {
             }
             2..5 => {
                 worker.is_frozen = true;
-                let incident = |task: &Task| {
+                let incident = |task: &SimTask| {
                     if task.is_claimed { Incident::FrozeAfterClaim } else { Incident::FrozeBeforeClaim }
                 };
                 self.incidents.extend(worker.tasks.iter().map(incident));
@@ -211,10 +214,10 @@ impl Crew {
     }
 
     /// Returns the requests that reach the owner with this epoch.
-    pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, Request)> {
+    pub(super) fn requests(&mut self, epoch: u64, random: &mut Rng) -> Vec<(WorkerAddress, WorkerRequest)> {
         let number = |(owner, number): (u64, u64)| (owner == epoch).then_some(number);
         let former = |(owner, number): (u64, u64)| (owner != epoch).then(|| ticket(owner, number).into());
-        let listed = |task: &Task| Listed {
+        let listed = |task: &SimTask| ListedTask {
             number: number(task.id),
             id: former(task.id),
             label: task.label,
@@ -222,24 +225,27 @@ impl Crew {
         };
         let mut requests = Vec::new();
         for worker in self.workers.iter_mut().filter(|worker| !worker.is_frozen) {
-            // The event that an answer names may be the wrong one, or none of its task.
-            let answered = |(id, answer)| {
-                Some(Answered {
+            // The event that a response names may be the wrong one, or none of its task.
+            let worker_response = |(id, response)| {
+                Some(WorkerResponse {
                     task: number(id)?,
-                    answer,
+                    response,
                     event: random.bool().then(|| random.usize(..4)),
                     stack: None,
                 })
             };
-            let former_answers =
-                worker.answers.iter().filter_map(|(id, answer)| Some((former(*id)?, answer.clone().into()))).collect();
-            let answers = take(&mut worker.answers).into_iter().filter_map(answered);
-            let request = Request {
+            let former_responses = worker
+                .responses
+                .iter()
+                .filter_map(|(id, response)| Some((former(*id)?, response.clone().into())))
+                .collect();
+            let responses = take(&mut worker.responses).into_iter().filter_map(worker_response);
+            let request = WorkerRequest {
                 concurrency: worker.concurrency,
                 options: worker.options.clone(),
                 working: worker.tasks.iter().filter(|task| !task.is_abandoned).map(listed).collect(),
-                answers: answers.collect(),
-                former_answers,
+                responses: responses.collect(),
+                former_responses,
             };
             self.incidents.extend((!worker.unread.is_empty()).then_some(Incident::WokeUpWithUnreadTasks));
             worker.tasks.append(&mut worker.unread);
@@ -250,8 +256,8 @@ impl Crew {
         requests
     }
 
-    /// Takes a task. Returns false if the broker says that nobody listens.
-    pub(super) fn receive(&mut self, epoch: u64, assignment: &Assignment<Message>, random: &mut Rng) -> bool {
+    /// Delivers a task to its worker. Returns false if NATS reports "no responders".
+    pub(super) fn receive(&mut self, epoch: u64, assignment: &Assignment<SimMessage>, random: &mut Rng) -> bool {
         let Some(worker) = self.workers.iter_mut().find(|worker| worker.address == assignment.address) else {
             return random.bool();
         };
@@ -266,11 +272,11 @@ impl Crew {
             return true;
         }
         let tasks = if worker.is_frozen { &mut worker.unread } else { &mut worker.tasks };
-        tasks.push(Task {
+        tasks.push(SimTask {
             id: (epoch, *task),
             label: assignment.label,
             topic: assignment.topic,
-            claims: events.iter().map(|work| Transaction { epoch, task: *task, location: work.location }).collect(),
+            claims: events.iter().map(|work| SimTransaction { epoch, task: *task, location: work.location }).collect(),
             events: events.iter().filter_map(|work| work.message.event).collect(),
             is_group: handler.has_groups,
             is_claimed: false,
@@ -280,7 +286,7 @@ impl Crew {
     }
 
     /// Takes one task a step further.
-    pub(super) fn step(&mut self, database: &mut Database, random: &mut Rng) {
+    pub(super) fn step(&mut self, database: &mut SimDatabase, random: &mut Rng) {
         let index = random.usize(..self.workers.len());
         let worker = &mut self.workers[index];
         if worker.is_frozen || worker.tasks.is_empty() {
@@ -295,28 +301,28 @@ impl Crew {
         }
         if dice == 2 {
             task.is_abandoned = true;
-            return worker.answers.push((task.id, Answer::Failed(Failure::TimedOut, String::new())));
+            return worker.responses.push((task.id, TaskResponse::Failed(Failure::TimedOut, String::new())));
         }
-        let Some(answer) = task.step(database, dice, &mut self.incidents) else { return };
+        let Some(response) = task.step(database, dice, &mut self.incidents) else { return };
         let task = worker.tasks.swap_remove(index);
-        worker.answers.extend((!task.is_abandoned).then_some((task.id, answer)));
+        worker.responses.extend((!task.is_abandoned).then_some((task.id, response)));
     }
 }
 
-impl Task {
-    /// Claims, fails or commits. Returns the answer if it has ended.
-    fn step(&mut self, database: &mut Database, dice: u8, incidents: &mut Vec<Incident>) -> Option<Answer> {
-        let failed = |failure| Some(Answer::Failed(failure, String::new()));
+impl SimTask {
+    /// Claims, fails or commits. Returns the response if it has ended.
+    fn step(&mut self, database: &mut SimDatabase, dice: u8, incidents: &mut Vec<Incident>) -> Option<TaskResponse> {
+        let failed = |failure| Some(TaskResponse::Failed(failure, String::new()));
         if !self.is_claimed {
             if dice == 3 {
-                return Some(Answer::Returned);
+                return Some(TaskResponse::Returned);
             }
             let claim = database.claim(&self.claims);
-            self.is_claimed = claim == Claim::New;
+            self.is_claimed = claim == ClaimResult::New;
             incidents.push(match claim {
-                Claim::New | Claim::Waits => return None,
-                Claim::Done => Incident::RefusedAsDone,
-                Claim::TakenOver => Incident::RefusedAsStale,
+                ClaimResult::New | ClaimResult::Waits => return None,
+                ClaimResult::Done => Incident::RefusedAsDone,
+                ClaimResult::TakenOver => Incident::RefusedAsStale,
             });
             return failed(Failure::Worker);
         }
@@ -329,7 +335,7 @@ impl Task {
             incidents.extend((dice == 8).then_some(Incident::Conflict));
             incidents.extend((dice == 9).then_some(Incident::AskedForLaterTry));
             return match dice {
-                3 => Some(Answer::Done),
+                3 => Some(TaskResponse::Done),
                 4 => failed(Failure::Server),
                 5 => failed(Failure::Rejected),
                 8 => failed(Failure::Conflict),
@@ -346,6 +352,6 @@ impl Task {
         let kind = if self.is_group { Incident::CommittedGroup } else { Incident::CommittedBatch };
         incidents.extend((self.events.len() > 1).then_some(kind));
         incidents.extend((dice == 7).then_some(Incident::FalseFailure));
-        if dice == 7 { failed(Failure::Rejected) } else { Some(Answer::Done) }
+        if dice == 7 { failed(Failure::Rejected) } else { Some(TaskResponse::Done) }
     }
 }

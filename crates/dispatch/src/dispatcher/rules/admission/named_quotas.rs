@@ -1,15 +1,15 @@
-//! What each handler of a named `limit` has asked for.
+//! Remembers the quota that each handler has specified for a shared, named `limit`.
 //!
-//! Such handlers can run in different processes, and only one needs to state the quota. So that stays in force while its
-//! process is away, until a release changes the handler or an operator drops its types.
+//! Handlers that share a limit can run in different processes, and only one of them needs to specify the quota. That
+//! quota stays in force while its process is down, until a release changes the handler or an operator drops its types.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::super::handler::{Handler, Quota, stable_hash};
+use super::super::handler::{HandlerSpec, Quota, stable_hash};
 
-/// It is stored as JSON, which other versions of the program read.
+/// The remembered quotas of all named limits. Stored as JSON, which other versions of waljet read.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NamedQuotas(Vec<NamedQuota>);
 
@@ -24,11 +24,11 @@ struct NamedQuota {
 }
 
 impl NamedQuotas {
-    /// Takes the running handlers. Each replaces what is known of handlers with one of its patterns.
-    pub(super) fn follow(&mut self, handlers: &[&Handler]) {
+    /// Applies the running handlers. Each replaces the entries of handlers that share a pattern with it.
+    pub(super) fn follow(&mut self, handlers: &[&HandlerSpec]) {
         let running = hashes(handlers.iter().flat_map(|handler| &handler.types));
         self.0.retain(|known| known.patterns.is_disjoint(&running));
-        for Handler { types, quota, limit, .. } in handlers {
+        for HandlerSpec { types, quota, limit, .. } in handlers {
             if let Some(name) = limit.as_ref().filter(|_| quota.is_limited()) {
                 self.0.push(NamedQuota { limit: mark_of(name), patterns: hashes(types.iter()), quota: *quota });
             }
@@ -48,7 +48,7 @@ impl NamedQuotas {
     }
 }
 
-/// Returns the hash by which a limit's name is known. No pattern has a line break, so it is not taken for one.
+/// Returns the hash of a limit's name. The line break keeps it distinct from the hash of any pattern.
 pub(super) fn mark_of(name: &str) -> u64 {
     stable_hash(&format!("\n{name}"))
 }

@@ -1,4 +1,7 @@
-//! The rate, the running calls and the pauses of one handler, or of several that share them.
+//! The rate limiter, concurrency limit and pauses of one handler, or of several handlers that share them.
+//!
+//! The rate limiter stores the earliest time of the next call, and lets a burst run ahead of that time. This is the
+//! generic cell rate algorithm (GCRA), which behaves like a token bucket.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,16 +11,16 @@ use waljet_engine::rules::Time;
 use super::super::clock::HEARTBEAT;
 use super::super::handler::{Label, Quota};
 
-/// A timer is late by up to this time. The next start makes up for it, so that a high rate is reached.
+/// A timer can fire late by up to this delay. The next start compensates for it, so that high rates are reached.
 const TIMER_DELAY: Duration = Duration::from_millis(2);
-/// A limited handler waits so long after a takeover. By then, each worker has sent its limits and its running tasks,
-/// and a shorter interval of a rate has passed.
-pub(crate) const SETTLING: Duration = Duration::from_millis(1000 * HEARTBEAT + 250);
+/// How long a limited handler waits after a takeover. By then each worker has reported its limits and running tasks,
+/// and any rate interval shorter than this period has elapsed.
+pub(crate) const SETTLING_PERIOD: Duration = Duration::from_millis(1000 * HEARTBEAT + 250);
 
-/// Names a limit in all dispatchers. It stays the same when the types of its handlers change.
+/// Identifies a limit across dispatchers. It stays the same when the types of its handlers change.
 pub(crate) type LimitId = u64;
 
-/// Names those calls that share a counter: the hash of their tenant, or [`ALL_TENANTS`].
+/// Identifies the calls that share a counter: the hash of their tenant, or [`ALL_TENANTS`].
 pub(crate) type CounterId = u64;
 pub(super) const ALL_TENANTS: CounterId = 0;
 
@@ -38,17 +41,17 @@ pub(super) struct Limit {
     id: LimitId,
     quota: Quota,
     counters: HashMap<CounterId, Counter>,
-    /// The calls of all its counters.
+    /// The running calls of all counters together.
     running: usize,
     /// The end of the wait after a takeover.
     closed_until: Time,
-    /// Whether it is inherited, and has limits that no worker has named yet.
+    /// Whether the limit was restored from the previous owner, and no worker has reported its quota yet.
     has_unknown_quota: bool,
 }
 
 /// Whether a call may start.
 impl Limit {
-    /// Returns the earliest time of the next call with a counter. That of [`ALL_TENANTS`] holds for every call.
+    /// Returns the earliest time of the next call for a counter. The waits of [`ALL_TENANTS`] apply to every call.
     pub(super) fn opens_at(&self, counter: CounterId) -> Time {
         let paused_until = self.counter(ALL_TENANTS).paused_until.max(self.counter(counter).paused_until);
         self.next_start_by_rate(counter).max(paused_until).max(self.closed_until)
@@ -60,15 +63,15 @@ impl Limit {
 
     /// Returns whether one more call may run beside the others.
     ///
-    /// `inherited_calls` counts, by their labels, the calls that are no tasks of this dispatcher.
-    pub(super) fn has_room(&self, counter: CounterId, inherited_calls: &HashMap<Label, usize>) -> bool {
-        let Some(most) = self.quota.max_running else { return true };
+    /// `inherited_calls` counts, by label, the running calls that are not tasks of this dispatcher.
+    pub(super) fn has_capacity(&self, counter: CounterId, inherited_calls: &HashMap<Label, usize>) -> bool {
+        let Some(max_running) = self.quota.max_running else { return true };
         let own = match counter {
             ALL_TENANTS if self.quota.is_per_tenant => return true,
             ALL_TENANTS => self.running,
             tenant => self.counter(tenant).running,
         };
-        own + inherited_calls.get(&(self.id ^ counter)).unwrap_or(&0) < most
+        own + inherited_calls.get(&(self.id ^ counter)).unwrap_or(&0) < max_running
     }
 
     /// Returns the label of the calls with a counter, if a successor has to count them.
@@ -81,7 +84,7 @@ impl Limit {
         self.counters.values().any(|counter| counter.paused_until > now)
     }
 
-    /// Returns when the last of those pauses ends.
+    /// Returns when the last pause of any counter ends.
     pub(super) fn pause_end(&self, now: Time) -> Option<Time> {
         self.counters.values().map(|counter| counter.paused_until).max().filter(|end| *end > now)
     }
@@ -91,7 +94,7 @@ impl Limit {
     }
 }
 
-/// What tasks, workers and operators do.
+/// Input from tasks, workers and operators.
 impl Limit {
     pub(super) fn new(id: LimitId) -> Self {
         Self { id, ..Self::default() }
@@ -124,7 +127,7 @@ impl Limit {
         self.counters.values_mut().for_each(|counter| counter.paused_until = Time::ZERO);
     }
 
-    /// Takes the limits of its workers. A wait that an old rate has caused is no longer than the new rate allows.
+    /// Applies the quota that the workers report. Shortens any wait from an old rate to what the new rate allows.
     pub(super) fn set_quota(&mut self, quota: Quota, now: Time) {
         let latest = quota.rate.map_or(Time::ZERO, |rate| now + rate.interval() + quota.lead());
         self.counters.values_mut().for_each(|counter| counter.next_start = counter.next_start.min(latest));
@@ -132,8 +135,8 @@ impl Limit {
         self.has_unknown_quota = false;
     }
 
-    /// Forgets the counters that hold nothing back. Returns whether any is left.
-    pub(super) fn tidy(&mut self, now: Time) -> bool {
+    /// Removes the counters that no longer block anything. Returns whether any counter is left.
+    pub(super) fn prune(&mut self, now: Time) -> bool {
         self.counters.retain(|_, counter| counter.running > 0 || counter.next_start.max(counter.paused_until) > now);
         !self.counters.is_empty()
     }
@@ -149,7 +152,7 @@ impl Limit {
     }
 }
 
-/// What passes to the next dispatcher, or to another limit.
+/// State that is transferred to the next dispatcher, or to another limit.
 impl Limit {
     pub(super) fn is_limited(&self) -> bool {
         self.quota.is_limited() || self.has_unknown_quota
@@ -170,7 +173,7 @@ impl Limit {
         (next_start.max(paused_until) > now).then(|| (id, ms(next_start), ms(paused_until)))
     }
 
-    /// Waits at least as long as another limit did so long ago.
+    /// Adopts the waits that another limit had `age` ago, unless the existing waits are longer.
     pub(super) fn add_waits(&mut self, waits: &[Wait], age: Duration, now: Time) {
         let time = |ms| if ms == 0 { Time::ZERO } else { now + Duration::from_millis(ms).saturating_sub(age) };
         for (id, next_start, pause) in waits {
@@ -180,9 +183,9 @@ impl Limit {
         }
     }
 
-    /// The last dispatcher had limits here. Nothing starts until all workers have said what they still run.
+    /// Blocks all calls after a takeover, until every worker has had time to report its running tasks.
     pub(super) fn settle(&mut self, now: Time) {
-        self.closed_until = now + SETTLING;
+        self.closed_until = now + SETTLING_PERIOD;
         self.has_unknown_quota = true;
     }
 }

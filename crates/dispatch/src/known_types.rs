@@ -1,20 +1,20 @@
-//! Remembers the declared types, because a database that is restored or fails over can lose them.
+//! Remembers the declared types in memory, because a database that is restored or fails over can lose them.
 //!
-//! Workers would declare them again, but they would count only from then on, and their events in between would be
-//! skipped.
+//! Workers would declare the types again, but these would then apply only from that moment, and the events in between
+//! would be skipped.
 
 use std::collections::BTreeMap;
 
 use crate::dispatcher::{DeclaredConsumer, Types};
 
-/// The types of each consumer, with the incarnation of the database that had them.
+/// The types of each consumer, with the incarnation of the database (its run between restarts) that had them.
 ///
-/// Within one incarnation, only an operator removes a type or a consumer, and that has to last.
+/// Within one incarnation, only an operator removes a type or a consumer, and that removal must not be undone.
 #[derive(Debug, Default)]
-pub(crate) struct Memory(BTreeMap<String, (String, Types)>);
+pub(crate) struct KnownTypes(BTreeMap<String, (String, Types)>);
 
-impl Memory {
-    /// Returns a consumer that has lost types, and these types. If there is none, it remembers what was read.
+impl KnownTypes {
+    /// Returns a consumer that has lost types, and those types. If there is none, remembers the current declarations.
     ///
     /// A consumer that is lost as a whole is remembered until a worker declares it again.
     pub(crate) fn compare(&mut self, incarnation: &str, declared: &[&DeclaredConsumer]) -> Option<(String, Types)> {

@@ -1,18 +1,19 @@
-//! Lets fewer calls of a handler run at once while the database refuses their transactions because of each other.
+//! An adaptive concurrency limit (AIMD: additive increase, multiplicative decrease) for a handler whose transactions
+//! conflict with each other in the database.
 //!
 //! A conflict halves the number of calls. Successes raise it again, slowly. A call that runs alone has no conflict with
 //! the same handler, so every event gets through in the end.
 
-/// After so many successes without a conflict, any number of calls may run again.
-const CALM: usize = 500;
-/// One more call may run after so many successes for each that runs.
+/// After this many successes without a conflict, the limit is removed.
+const SUCCESSES_TO_RESET: usize = 500;
+/// The limit grows by one after this many successes per allowed call.
 const SUCCESSES_FOR_EACH: usize = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Contention {
-    /// The most calls at once, while there is a limit.
+    /// The maximum number of concurrent calls, or `None` if there is no limit.
     limit: Option<usize>,
-    /// The tasks up to this number had started when the limit last fell, so their conflicts say nothing about it.
+    /// Tasks up to this number started before the last decrease, so their conflicts do not lower the limit again.
     last_old_task: u64,
     since_change: usize,
     since_conflict: usize,
@@ -23,13 +24,13 @@ impl Contention {
         self.limit.is_some()
     }
 
-    /// Returns whether a call may start beside so many others.
+    /// Returns whether a call may start while `running` others are in progress.
     pub(crate) fn allows(&self, running: usize) -> bool {
         self.limit.is_none_or(|limit| running < limit)
     }
 
-    /// A task has had a conflict. It had started as one of `calls` that ran at once. The newest task is `last_task`.
-    pub(crate) fn conflict(&mut self, task: u64, calls: usize, last_task: u64) {
+    /// Records a conflict of `task`, which started as one of `calls` concurrent calls. `last_task` is the newest task.
+    pub(crate) fn note_conflict(&mut self, task: u64, calls: usize, last_task: u64) {
         self.since_conflict = 0;
         if task > self.last_old_task {
             let limit = (calls.min(self.limit.unwrap_or(calls)) / 2).max(1);
@@ -45,12 +46,12 @@ impl Contention {
             *limit += 1;
             self.since_change = 0;
         }
-        if self.since_conflict >= CALM {
+        if self.since_conflict >= SUCCESSES_TO_RESET {
             self.limit = None;
         }
     }
 
-    /// The handler has had nothing to do for a moment, so its conflicts are over.
+    /// Removes the limit, because the handler has been idle for a moment.
     pub(crate) fn end(&mut self) {
         self.limit = None;
     }

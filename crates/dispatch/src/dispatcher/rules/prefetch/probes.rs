@@ -1,0 +1,94 @@
+//! Chooses the lane for the next half-open probe of a circuit breaker, which tests whether the handler has recovered.
+
+use std::collections::BTreeSet;
+
+use waljet_engine::rules::{Queue, QueuePosition, Schedule, Tenant, Time};
+
+use super::super::admission::{AdmissionController, Attempt, HalfOpenProbe, HandlerAdmission};
+use super::super::handler::HandlerId;
+use super::opens_soon;
+
+/// The events of one handler that an open circuit breaker blocks. Admission checks treat each of them like a retry.
+pub(super) struct Candidates<'a, M> {
+    schedule: &'a Schedule<'a, M>,
+    handler_id: HandlerId,
+    queues: Vec<&'a Queue>,
+    now: Time,
+}
+
+impl<'a, M> Candidates<'a, M> {
+    /// `served` has the queues with waiting events, and their handlers.
+    pub(super) fn new(
+        schedule: &'a Schedule<'a, M>,
+        admission: &HandlerAdmission,
+        served: &[(&'a Queue, HandlerId)],
+        now: Time,
+    ) -> Self {
+        let own = served.iter().filter(|(_, id)| *id == admission.id()).map(|(queue, _)| *queue);
+        let queues = own.filter(|queue| admission.breaker_applies_to(Attempt::of(queue))).collect();
+        Self { schedule, handler_id: admission.id(), queues, now }
+    }
+
+    /// Chooses a lane for each open breaker whose next probe is due soon. Returns how many tenants were visited.
+    pub(super) fn choose_lanes(&self, admissions: &mut AdmissionController) -> usize {
+        let tenants: BTreeSet<_> = self.queues.iter().flat_map(|queue| self.schedule.tenants_in(queue)).collect();
+        let tenants = Vec::from_iter(tenants);
+        if admissions.get(self.handler_id).is_some_and(HandlerAdmission::is_down) {
+            if opens_soon(admissions, self.handler_id, Attempt::Retry, None, self.now) {
+                self.choose(admissions, &tenants);
+            }
+            return tenants.len();
+        }
+        for tenant in &tenants {
+            let is_down = admissions.get(self.handler_id).is_some_and(|admission| admission.is_down_for(tenant));
+            if is_down && opens_soon(admissions, self.handler_id, Attempt::Retry, Some(tenant), self.now) {
+                self.choose(admissions, &[tenant]);
+            }
+        }
+        tenants.len()
+    }
+
+    /// Chooses the lane for the next probe of the circuit breaker that blocks these tenants, which must be sorted.
+    fn choose(&self, admissions: &mut AdmissionController, tenants: &[&Tenant]) {
+        let Some(any) = tenants.first() else { return };
+        let Some(breaker) = admissions.get(self.handler_id).and_then(|admission| admission.open_breaker_for(any))
+        else {
+            return;
+        };
+        let Some(probe) = breaker.wanted() else { return };
+        let (chosen, probe_time) = (breaker.candidate.clone(), breaker.next_probe().max(self.now));
+        let (behind, ahead) = tenants.split_at(tenants.partition_point(|tenant| !breaker.is_ahead(tenant)));
+        let mut is_open = |tenant: &Tenant| {
+            admissions.earliest_start(self.handler_id, Attempt::Retry, Some(tenant), self.now) <= probe_time
+        };
+        // Keep an earlier choice: its event may take a while to load, and newer events can keep arriving.
+        let stays = chosen.is_some_and(|(queue, position)| {
+            self.queues.contains(&&queue) && self.schedule.is_waiting_at(&queue, &position) && is_open(&position.tenant)
+        });
+        if stays {
+            return;
+        }
+        let round_robin: Vec<_> = ahead.iter().chain(behind).filter(|tenant| is_open(tenant)).collect();
+        let lane = if probe == HalfOpenProbe::Repeated {
+            let find = |probe| round_robin.iter().find_map(|tenant| self.find(probe, tenant));
+            find(probe).or_else(|| find(HalfOpenProbe::Oldest))
+        } else {
+            round_robin
+                .first()
+                .and_then(|tenant| self.find(probe, tenant).or_else(|| self.find(HalfOpenProbe::Repeated, tenant)))
+        };
+        admissions.set_probe_lane(self.handler_id, any, lane);
+    }
+
+    /// Returns the tenant's lane for this kind of probe.
+    fn find(&self, probe: HalfOpenProbe, tenant: &Tenant) -> Option<(Queue, QueuePosition)> {
+        let queues = self.queues.iter().filter(|queue| queue.is_retry == (probe == HalfOpenProbe::Repeated));
+        let ends = queues.filter_map(|queue| Some((*queue, self.schedule.ends(queue, tenant)?)));
+        let (queue, position) = if probe == HalfOpenProbe::Newest {
+            ends.map(|(queue, (_, newest))| (queue, newest)).max_by_key(|(_, position)| position.turn)?
+        } else {
+            ends.map(|(queue, (oldest, _))| (queue, oldest)).min_by_key(|(_, position)| position.turn)?
+        };
+        Some((queue.clone(), position.clone()))
+    }
+}
