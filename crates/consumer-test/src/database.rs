@@ -1,4 +1,4 @@
-//! A proxy between the consumer and its database, which makes the database fail for this consumer only.
+//! A fault-injecting proxy between the consumer and PostgreSQL, which makes the database fail for this consumer only.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,9 +15,9 @@ use waljet_postgres::ConnectOptions;
 use crate::listener::Listener;
 
 /// How long an outage lasts at most. It outlasts a few quick retries.
-const OUTAGE: Duration = Duration::from_secs(2);
-/// The calls that mark an event. A connection that has sent one has the transactions that count.
-const MARKS: [&[u8]; 3] = [b"waljet.first_time", b"waljet.claim", b"waljet.begin_event"];
+const OUTAGE_DURATION: Duration = Duration::from_secs(2);
+/// The SQL calls that record an event as processed. Only connections that have sent one get a failed commit.
+const CLAIM_CALLS: [&[u8]; 3] = [b"waljet.first_time", b"waljet.claim", b"waljet.begin_event"];
 /// The values of `sslmode` with which clients may compare the host's name with the certificate.
 const VERIFYING: [&str; 3] = ["require", "verify-ca", "verify-full"];
 /// The characters that need no encoding in a part of a URL.
@@ -26,7 +26,7 @@ const PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_')
 /// Environment variables, by name.
 pub(crate) type Variables = BTreeMap<&'static str, String>;
 
-/// The consumer's way to its database.
+/// The consumer's route to its database, through the proxy if possible.
 #[derive(Debug)]
 pub(crate) struct DatabaseProxy {
     /// The variables by which the consumer finds its database.
@@ -62,28 +62,28 @@ pub(crate) fn with_url(mut variables: Variables) -> Variables {
     variables
 }
 
-/// The switches of the proxy.
+/// Controls which faults the proxy injects.
 #[derive(Debug, Default)]
 pub(crate) struct DatabaseFaults {
-    state: Mutex<State>,
+    state: Mutex<FaultState>,
     /// Each change closes all connections.
     outages: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FaultState {
     outage_ends: Option<Instant>,
-    /// Whether the last outage has closed or refused a connection.
+    /// Whether the last outage has closed or rejected a connection.
     outage_was_noticed: bool,
     fails_commit: bool,
     count: u64,
 }
 
 impl DatabaseFaults {
-    /// Closes all connections, and refuses new ones for a while.
+    /// Closes all connections, and rejects new ones for a while.
     pub(crate) fn begin_outage(&self) {
         let mut state = self.state();
-        (state.outage_ends, state.outage_was_noticed) = (Some(Instant::now() + OUTAGE), false);
+        (state.outage_ends, state.outage_was_noticed) = (Some(Instant::now() + OUTAGE_DURATION), false);
         self.outages.send_replace(());
     }
 
@@ -96,8 +96,8 @@ impl DatabaseFaults {
         self.state().outage_ends.is_some_and(|end| end > Instant::now())
     }
 
-    /// Closes the next connection that commits a marked event, before the server gets the `COMMIT`. The proxy does not
-    /// see one inside of TLS.
+    /// Closes the next connection that commits an event, before the server gets the `COMMIT`. The proxy cannot see a
+    /// `COMMIT` inside TLS.
     pub(crate) fn fail_next_commit(&self) {
         self.state().fails_commit = true;
     }
@@ -112,14 +112,14 @@ impl DatabaseFaults {
         state.count += u64::from(!std::mem::replace(&mut state.outage_was_noticed, true));
     }
 
-    fn takes_commit(&self) -> bool {
+    fn should_fail_commit(&self) -> bool {
         let mut state = self.state();
         let fails = std::mem::take(&mut state.fails_commit);
         state.count += u64::from(fails);
         fails
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, FaultState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -154,8 +154,8 @@ async fn forward(client: TcpStream, server: impl AsyncRead + AsyncWrite, faults:
     let requests = async {
         let (mut bytes, mut marks_events) = (Vec::with_capacity(16 << 10), false);
         while from_client.read_buf(&mut bytes).await? > 0 {
-            marks_events = marks_events || MARKS.iter().any(|mark| contains(&bytes, mark));
-            if marks_events && commits(&bytes) && faults.takes_commit() {
+            marks_events = marks_events || CLAIM_CALLS.iter().any(|mark| contains(&bytes, mark));
+            if marks_events && commits(&bytes) && faults.should_fail_commit() {
                 break;
             }
             to_server.write_all(&bytes).await?;
@@ -169,7 +169,7 @@ async fn forward(client: TcpStream, server: impl AsyncRead + AsyncWrite, faults:
     }
 }
 
-/// Whether the bytes have the statement `COMMIT`. A wrong answer only moves a fault to another moment.
+/// Returns whether the bytes contain a `COMMIT` statement. A wrong result only moves a fault to another moment.
 fn commits(bytes: &[u8]) -> bool {
     contains(bytes, b"commit\0") || contains(bytes, b"commit;")
 }
@@ -192,8 +192,8 @@ mod tests {
 
     /// Returns whether the text comes back.
     async fn echoes(client: &mut TcpStream, text: &str) -> bool {
-        let mut answer = vec![0; text.len()];
-        client.write_all(text.as_bytes()).await.is_ok() && client.read_exact(&mut answer).await.is_ok()
+        let mut reply = vec![0; text.len()];
+        client.write_all(text.as_bytes()).await.is_ok() && client.read_exact(&mut reply).await.is_ok()
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Compares the effects that a consumer had with the events that it was given.
+//! Compares the consumer's *effects*, the rows that it wrote for events, with the events that were published.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,7 +11,7 @@ use crate::Test;
 /// The effects in the consumer's database, as they were last read.
 pub(crate) struct Effects<'a> {
     test: &'a Test<'a>,
-    /// The event id of each.
+    /// The event id of each effect.
     pub(crate) ids: Vec<String>,
     pub(crate) progress: Box<dyn Progress>,
 }
@@ -21,7 +21,7 @@ impl<'a> Effects<'a> {
         Self { test, ids: Vec::new(), progress: test.reporter.begin("test-consumer") }
     }
 
-    /// Reads them again, and returns how many events of the test have an effect.
+    /// Reads the effects again, and returns how many events of the test have one.
     pub(crate) async fn read(&mut self) -> Result<usize, Fault> {
         self.ids = self.test.session.first_column("read the effects", &self.test.request.effects).await?;
         let (given, ids) = (&self.test.events.given, self.ids.iter().collect::<HashSet<_>>());
@@ -33,14 +33,14 @@ impl<'a> Effects<'a> {
 
 /// An event that was put into the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
-    /// Its id, which is also the header `Nats-Msg-Id`.
+pub(crate) struct PublishedEvent {
+    /// The event's id, which is also its `Nats-Msg-Id` header.
     pub(crate) id: String,
     /// The aggregate, whose events must keep their order.
     pub(crate) key: String,
 }
 
-/// How the effects differ from one for each event, in order for each key.
+/// How the effects differ from the expected ones: exactly one per event, in order within each key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Differences {
     /// Events without an effect.
@@ -52,8 +52,8 @@ pub struct Differences {
 }
 
 impl Differences {
-    /// Compares them. Effects of other events, such as those of an earlier test, are ignored.
-    pub(crate) fn between(given: &[Given], effects: &[String]) -> Self {
+    /// Compares events with effects. Effects of other events, such as those of an earlier test, are ignored.
+    pub(crate) fn between(given: &[PublishedEvent], effects: &[String]) -> Self {
         let indexes: HashMap<&str, usize> = given.iter().enumerate().map(|(at, event)| (&*event.id, at)).collect();
         let mut times = vec![0_usize; given.len()];
         let mut latest: HashMap<&str, usize> = HashMap::new();
@@ -77,7 +77,7 @@ impl Differences {
         found
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no differences.
     pub(crate) fn is_empty(&self) -> bool {
         self.lost.is_empty() && self.duplicated.is_empty() && self.reordered.is_empty()
     }
@@ -89,8 +89,8 @@ mod tests {
 
     /// Compares effects with the events `a1 a2 b1 a3 b2`, whose first letter is their key.
     fn differences(effects: &str) -> [String; 3] {
-        let given = |id: &str| Given { id: id.to_owned(), key: id[..1].to_owned() };
-        let given: Vec<Given> = "a1 a2 b1 a3 b2".split(' ').map(given).collect();
+        let given = |id: &str| PublishedEvent { id: id.to_owned(), key: id[..1].to_owned() };
+        let given: Vec<PublishedEvent> = "a1 a2 b1 a3 b2".split(' ').map(given).collect();
         let effects: Vec<String> = effects.split_whitespace().map(str::to_owned).collect();
         let found = Differences::between(&given, &effects);
         assert_eq!(found.is_empty(), found == Differences::default());

@@ -1,4 +1,5 @@
-//! The events of a test: rows as a service would insert them, and their messages according to the configuration.
+//! Generates the events of a test: outbox rows as a service would insert them, and the messages that the configuration
+//! makes of them.
 
 use bytes::Bytes;
 use waljet_event::{History, Lsn, Position};
@@ -6,17 +7,17 @@ use waljet_fault::Fault;
 use waljet_job::{halt, now};
 use waljet_pipeline::{MessageOptions, OutboundMessage, RawEvent, samples};
 
-use super::effects::Given;
+use super::effects::PublishedEvent;
 use crate::error::CONSUMER_TEST;
 
-/// What the events are about.
+/// The type and payload of the test's events.
 #[derive(Clone, Debug)]
 pub struct Kind {
-    /// Their aggregates.
+    /// The aggregate type of the events.
     pub aggregate_type: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// The payload of each.
+    /// The payload of each event.
     pub payload: String,
 }
 
@@ -24,17 +25,17 @@ pub struct Kind {
 #[derive(Debug)]
 pub(crate) struct Events {
     /// Ids and keys.
-    pub(crate) given: Vec<Given>,
+    pub(crate) given: Vec<PublishedEvent>,
     /// What is published.
     pub(crate) messages: Vec<OutboundMessage>,
 }
 
 impl Events {
-    /// Creates this number of events of this number of aggregates.
+    /// Creates `count` events, spread over `keys` aggregates.
     ///
     /// # Errors
     ///
-    /// The configuration does not let them be published.
+    /// The events cannot be published with this configuration.
     pub(crate) fn new(
         making: &MessageOptions,
         kind: &Kind,
@@ -46,8 +47,9 @@ impl Events {
         // Each aggregate has at least one event. The others are random.
         let key = |n: u32| if n < keys { n } else { random.u32(..keys) };
         let keys: Vec<u32> = (0..count).map(key).collect();
-        let given: Vec<Given> = keys.iter().map(|key| Given { id: id(), key: (key + 1).to_string() }).collect();
-        let row = |event: &Given| RawEvent {
+        let given: Vec<PublishedEvent> =
+            keys.iter().map(|key| PublishedEvent { id: id(), key: (key + 1).to_string() }).collect();
+        let row = |event: &PublishedEvent| RawEvent {
             id: Some(text(&event.id)),
             aggregate_type: Some(text(&kind.aggregate_type)),
             aggregate_id: Some(text(&event.key)),
@@ -60,10 +62,10 @@ impl Events {
         let position = |at: usize| Position { history, commit_lsn: Lsn(at as u64 + 1), ordinal: 0 };
         let rows = rows.iter().enumerate().map(|(at, row)| (row, position(at), time));
         let messages = samples(making, rows).map_err(|error| {
-            let what = "the configuration does not let the events of the test be published";
+            let what = "the test events cannot be published with this configuration";
             halt(CONSUMER_TEST, what)
                 .cause(error)
-                .hint("choose others with --aggregate-type, --event-type and --payload")
+                .hint("choose different test events with --aggregate-type, --event-type and --payload")
         })?;
         Ok(Self { given, messages })
     }

@@ -1,10 +1,10 @@
-//! Why effects are wrong: which rule the consumer breaks, and what to do about it.
+//! Diagnoses wrong effects: which rule the consumer violates, and how to fix it.
 
 use std::collections::{HashMap, HashSet};
 
 use serde::{Serialize, Serializer};
 
-use super::effects::{Differences, Given};
+use super::effects::{Differences, PublishedEvent};
 use super::schedule::Injection;
 
 /// What a consumer does wrong.
@@ -28,7 +28,7 @@ fn number<S: Serializer>(events: &[String], serializer: S) -> Result<S::Ok, S::E
 /// A rule for consumers.
 struct Rule {
     name: &'static str,
-    /// What happened to the events. The text follows their number.
+    /// What happened to the events. In the output, this text follows their number.
     what: &'static str,
     fix: &'static str,
 }
@@ -40,33 +40,32 @@ const COMMIT_FIRST: Rule = Rule {
 };
 const ONE_TRANSACTION: Rule = Rule {
     name: "one-transaction",
-    what: "lost: the consumer was killed while it worked on the event, and took it for processed when it came again",
+    what: "lost: the consumer was killed while processing the event, and treated the redelivery as already processed",
     fix: "call waljet.first_time in the same transaction as the effect; check that autocommit is off between the two",
 };
 const ERRORS_COUNT: Rule = Rule {
     name: "no-acknowledgement-after-error",
     what: "lost: the database failed while the consumer worked on the event, and it acknowledged the message",
-    fix: "after an error, do not acknowledge the message: end the program, or try the same message again",
+    fix: "after an error, do not acknowledge the message: exit, or retry the same message",
 };
 const NOTHING_SKIPPED: Rule = Rule {
     name: "no-event-skipped",
-    what: "lost: the consumer acknowledged the message without an effect that lasts",
-    fix: "let each error end the transaction and leave the message without an acknowledgement; do not roll back to a \
+    what: "lost: the consumer acknowledged the message without committing an effect",
+    fix: "on every error, roll back the transaction and do not acknowledge the message; do not roll back to a \
           savepoint that was set after waljet.first_time; check that --effects returns the effects of all events, and \
-          that the consumer handles the type that --aggregate-type and --event-type name",
+          that the consumer handles the type that --aggregate-type and --event-type specify",
 };
 const GOES_ON: Rule = Rule {
     name: "goes-on",
-    what: "lost: the consumer did nothing any more, and messages were left",
-    fix: "read what the consumer printed; after an error it has to end or to try the same message again, and it has \
+    what: "lost: the consumer stopped making progress, and left messages unprocessed",
+    fix: "check the consumer's output; after an error it has to exit or retry the same message, and it has \
           to read all subjects of the stream",
 };
 const FIRST_TIME: Rule = Rule {
     name: "first-time-only",
-    what: "took effect more than once: JetStream delivers a message again whenever it does not know of an \
-           acknowledgement",
+    what: "took effect more than once: JetStream redelivers a message whenever it has not received an acknowledgement",
     fix: "call waljet.first_time_exact with the header Waljet-Replay-Id, or else Nats-Msg-Id, in the transaction of \
-          the effect, and have the effect only if it returns true",
+          the effect, and apply the effect only if it returns true",
 };
 const IN_ORDER: Rule = Rule {
     name: "one-after-the-other",
@@ -75,45 +74,47 @@ const IN_ORDER: Rule = Rule {
           for more speed, use one consumer for each partition of the subjects",
 };
 const ONE_TRANSACTION_OF_TWO: Rule = Rule {
-    what: "took effect after a later event of the same aggregate: a process stood still while it worked on the event, \
-           and the next process took the event for processed",
+    what: "took effect after a later event of the same aggregate: a process was suspended while processing the event, \
+        and the next process treated the event as already processed",
     ..ONE_TRANSACTION
 };
 
 const WORKER_SKIPS: Rule = Rule {
-    what: "lost: the worker said that the event is done, and no effect lasts",
+    what: "lost: the worker reported the event as done, but no effect was committed",
     fix: "let the handler raise its errors, and finish its writes before it returns; check that --effects returns the \
           effects of all events",
     ..NOTHING_SKIPPED
 };
 const WORKER_FAILS: Rule = Rule {
     what: "lost: the workers did not finish the event, or an earlier one of its aggregate",
-    fix: "read what the workers printed; --payload sets the data that the handler gets; a kill is an attempt, so allow \
-          at least three",
+    fix: "check the workers' output; --payload sets the data that the handler gets; each kill counts as an attempt, so \
+        allow at least three attempts",
     ..GOES_ON
 };
 const WORKER_REPEATS: Rule = Rule {
-    what: "took effect more than once: the effect lasted although the transaction of the ticket did not",
+    what: "took effect more than once: the effect was committed although the handler's transaction was rolled back",
     fix: "write only through the transaction that the handler is given, which begins with waljet.claim; without one, \
           use the event id as idempotency key",
     ..ONE_TRANSACTION
 };
 const WORKER_OVERTAKES: Rule = Rule {
-    what: "took effect after a later event of the same aggregate: the effect is not in the transaction of the ticket",
+    what: "took effect after a later event of the same aggregate: the effect is not in the transaction that the \
+        handler is given",
     ..WORKER_REPEATS
 };
 
-/// Explains the differences of a worker. `done` has the events of which it has said that they are done.
+/// Explains the differences for a worker. `done` has the events that the worker reported as done.
 pub(crate) fn findings_for_workers(differences: &Differences, done: &HashSet<String>) -> Vec<Finding> {
     let lost = differences.lost.iter().map(|id| (if done.contains(id) { &WORKER_SKIPS } else { &WORKER_FAILS }, id));
     let duplicated = differences.duplicated.iter().map(|id| (&WORKER_REPEATS, id));
     grouped(lost.chain(duplicated).chain(differences.reordered.iter().map(|id| (&WORKER_OVERTAKES, id))))
 }
 
-/// Explains differences by what was done to the consumer while it worked on the events, by their sequences.
+/// Explains each difference by the fault injected while the consumer processed the event. `injected` has the faults by
+/// sequence, and `left` is the number of unprocessed messages.
 pub(crate) fn findings(
     differences: &Differences,
-    given: &[Given],
+    given: &[PublishedEvent],
     injected: &HashMap<u64, Injection>,
     left: u64,
 ) -> Vec<Finding> {
@@ -157,8 +158,8 @@ mod tests {
     use super::*;
 
     fn rules(differences: &Differences, left: u64) -> Vec<(&'static str, String)> {
-        let given = |id: &str| Given { id: id.to_owned(), key: "1".to_owned() };
-        let given: Vec<Given> = ["a", "b", "c", "d"].map(given).into();
+        let given = |id: &str| PublishedEvent { id: id.to_owned(), key: "1".to_owned() };
+        let given: Vec<PublishedEvent> = ["a", "b", "c", "d"].map(given).into();
         let injected = HashMap::from([(1, Injection::KillAfterAck), (2, Injection::KillAtWork), (4, Injection::Stop)]);
         let found = findings(differences, &given, &injected, left);
         found.into_iter().map(|finding| (finding.rule, finding.events.join(" "))).collect()

@@ -1,4 +1,5 @@
-//! Injects the faults of the schedule as messages and acknowledgements pass by.
+//! Fault injection for a consumer that acknowledges messages: triggers the scheduled faults as messages and
+//! acknowledgements pass through the proxy.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,15 +8,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use super::database::DatabaseFaults;
-use super::processes::Group;
-use super::proxy::{Answer, Delivery, Interference, TaskAnswer};
+use super::processes::ProcessGroup;
+use super::proxy::{FaultHook, MessageDelivery, ProxyAction, TaskResponse};
 use super::report::FaultCounts;
-use super::schedule::{Ack, Injection, Schedule};
+use super::schedule::{Ack, FaultSchedule, Injection};
 
-/// The fractional parts of its multiples are spread evenly between 0 and 1, for any number of multiples.
-const GOLDEN: f64 = 0.618_033_988_749_895;
-/// The weight of the latest processing time in the average.
-const SHARE: f64 = 0.2;
+/// The fractional parts of this number's multiples are spread evenly between 0 and 1, for any number of multiples.
+const GOLDEN_RATIO: f64 = 0.618_033_988_749_895;
+/// The weight of the latest processing time in the exponential moving average.
+const SMOOTHING_FACTOR: f64 = 0.2;
 
 /// How long the consumer usually works on an event.
 #[derive(Debug, Default)]
@@ -27,14 +28,14 @@ pub(super) struct WorkTime {
 
 impl WorkTime {
     /// Adds a processing time to the average.
-    pub(super) fn learn(&mut self, took: Duration) {
-        let weight = if self.average.is_zero() { 1.0 } else { SHARE };
+    pub(super) fn record(&mut self, took: Duration) {
+        let weight = if self.average.is_zero() { 1.0 } else { SMOOTHING_FACTOR };
         self.average = self.average.mul_f64(1.0 - weight) + took.mul_f64(weight);
     }
 
-    /// Returns how long after the beginning of the work the next fault comes. It is another moment each time.
+    /// Returns how long after the start of processing the next fault occurs. Each call returns a different moment.
     pub(super) fn next_moment(&mut self) -> Duration {
-        self.part = (self.part + GOLDEN).fract();
+        self.part = (self.part + GOLDEN_RATIO).fract();
         self.average.mul_f64(self.part)
     }
 }
@@ -42,26 +43,26 @@ impl WorkTime {
 /// Injects faults into the connection and the processes of the consumer.
 #[derive(Debug)]
 pub(super) struct Injector {
-    state: Mutex<State>,
+    state: Mutex<InjectorState>,
     /// Notified when a fault is due in the middle of the work.
     due: Notify,
     database: Arc<DatabaseFaults>,
 }
 
-/// The state of the consumer.
+/// What the injector knows about the consumer.
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) schedule: Schedule,
+pub(super) struct InjectorState {
+    pub(super) schedule: FaultSchedule,
     /// The stream of the test.
     stream: String,
     /// The processes that a kill ends.
-    pub(super) groups: Vec<Group>,
+    pub(super) groups: Vec<ProcessGroup>,
     /// A fault that comes in the middle of the work, and when.
     next: Option<(Instant, Injection)>,
     /// Messages that were delivered and not acknowledged, and when they were delivered.
-    open: HashMap<Delivery, Instant>,
+    open: HashMap<MessageDelivery, Instant>,
     /// Messages that killed processes did not acknowledge.
-    pub(super) abandoned: Vec<Delivery>,
+    pub(super) abandoned: Vec<MessageDelivery>,
     /// The fault that happened while the consumer processed an event, by the sequence of the event.
     pub(super) injected: HashMap<u64, Injection>,
     /// How long the consumer usually processes an event at its first delivery.
@@ -69,15 +70,15 @@ pub(super) struct State {
     pub(super) counts: FaultCounts,
     /// When the last message or acknowledgement passed.
     pub(super) last: Instant,
-    /// Another stream that it wanted to read.
+    /// Another stream that the consumer tried to read.
     pub(super) refused: Option<String>,
-    /// The subject at which it has asked for events, if it is a worker.
+    /// The subject on which the consumer has asked for events, if it is a worker.
     pub(super) work_subject: Option<String>,
 }
 
 impl Injector {
-    pub(super) fn new(schedule: Schedule, part: f64, stream: &str, database: Arc<DatabaseFaults>) -> Self {
-        let state = State {
+    pub(super) fn new(schedule: FaultSchedule, part: f64, stream: &str, database: Arc<DatabaseFaults>) -> Self {
+        let state = InjectorState {
             schedule,
             stream: stream.to_owned(),
             groups: Vec::new(),
@@ -94,7 +95,7 @@ impl Injector {
         Self { state: Mutex::new(state), due: Notify::new(), database }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, InjectorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -116,7 +117,7 @@ impl Injector {
                 continue;
             };
             tokio::time::sleep_until(at.into()).await;
-            // It may have been killed meanwhile.
+            // The consumer may have been killed meanwhile.
             let mut state = self.state();
             if state.next == next {
                 state.next = None;
@@ -126,14 +127,14 @@ impl Injector {
     }
 }
 
-impl State {
+impl InjectorState {
     /// Kills all processes at once.
     pub(super) fn kill(&mut self, how: Injection) {
-        self.groups.drain(..).for_each(Group::kill);
+        self.groups.drain(..).for_each(ProcessGroup::kill);
         self.counts.killed += 1;
         self.hit(how);
         self.abandon();
-        // Data that it had already sent may still arrive. It must not cause a fault for the next process.
+        // Data that the killed process had sent may still arrive. It must not cause a fault for the next process.
         self.schedule.paused = true;
     }
 
@@ -151,8 +152,8 @@ impl State {
     }
 }
 
-impl Interference for Injector {
-    fn delivered(&self, delivery: &Delivery) {
+impl FaultHook for Injector {
+    fn delivered(&self, delivery: &MessageDelivery) {
         let mut state = self.state();
         let now = Instant::now();
         state.counts.delivered += 1;
@@ -174,7 +175,7 @@ impl Interference for Injector {
         }
     }
 
-    fn acknowledged(&self, delivery: &Delivery) -> Answer {
+    fn acknowledged(&self, delivery: &MessageDelivery) -> ProxyAction {
         let mut state = self.state();
         state.last = Instant::now();
         let ack = if state.injected.get(&delivery.sequence).is_some_and(|fault| fault.is_of_database()) {
@@ -186,7 +187,7 @@ impl Interference for Injector {
         };
         if let Some(begun) = state.open.get(delivery).filter(|_| ack != Ack::Pass) {
             let took = begun.elapsed();
-            state.work.learn(took);
+            state.work.record(took);
         }
         match ack {
             Ack::Inject(Injection::KillAfterAck) => {
@@ -194,15 +195,15 @@ impl Interference for Injector {
                 // This replaces an earlier fault: after this one, the event is not delivered again.
                 state.injected.insert(delivery.sequence, Injection::KillAfterAck);
                 state.kill(Injection::KillAtWork);
-                Answer::Pass
+                ProxyAction::Pass
             }
             Ack::Inject(fault) => {
                 state.kill(fault);
-                Answer::Withhold
+                ProxyAction::Withhold
             }
             ack => {
                 state.open.remove(delivery);
-                if ack == Ack::Pass { Answer::Pass } else { Answer::Again }
+                if ack == Ack::Pass { ProxyAction::Pass } else { ProxyAction::Again }
             }
         }
     }
@@ -216,8 +217,8 @@ impl Interference for Injector {
         allowed
     }
 
-    fn requested(&self, subject: &str, _: &[TaskAnswer]) -> Answer {
+    fn requested(&self, subject: &str, _: &[TaskResponse]) -> ProxyAction {
         self.state().work_subject = Some(subject.to_owned());
-        Answer::Pass
+        ProxyAction::Pass
     }
 }

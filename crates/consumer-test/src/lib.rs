@@ -1,5 +1,5 @@
-//! `waljet test-consumer`: a consumer is killed and stopped while it works, its database fails, and its effects are
-//! compared with the events.
+//! `waljet test-consumer`: a fault injection test. It kills and suspends a consumer while it works, makes its database
+//! fail, and then compares its *effects*, the rows that it wrote, with the published events.
 //!
 //! ```text
 //! events ─▶ stream of the test ─▶ proxy ─▶ consumer ─▶ proxy ─▶ database
@@ -8,10 +8,11 @@
 //!                       injector, schedule ── kill, stop, cut   differences ─▶ findings
 //! ```
 //!
-//! The test begins with one process, and sees from its requests what it is: a consumer that acknowledges messages, one
-//! that keeps its own position, or a worker. Workers are tested in several replicas, behind a dispatcher.
+//! The test starts one process, and infers from its NATS requests what kind it is: a consumer that acknowledges
+//! messages, one that stores its own position, or a worker. Workers are tested in several replicas, behind a
+//! dispatcher.
 //!
-//! The operations and the admin endpoint must not see this crate, because it starts programs.
+//! The operations and the admin endpoint must not depend on this crate, because it starts arbitrary processes.
 
 mod database;
 mod effects;
@@ -40,7 +41,7 @@ use waljet_relay::RelayOptions;
 use self::database::{DatabaseProxy, Variables};
 use self::error::CONSUMER_TEST;
 use self::events::Events;
-use self::run::Outcome;
+use self::run::RunOutcome;
 
 pub use self::effects::Differences;
 pub use self::events::Kind;
@@ -48,11 +49,11 @@ pub use self::findings::Finding;
 pub use self::report::{FaultCounts, Report};
 
 /// How long the effects have to stay the same at the end.
-const SETTLED: Duration = Duration::from_secs(1);
-/// How long the consumer may do nothing, besides what the broker waits before it delivers again.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SETTLE_PERIOD: Duration = Duration::from_secs(1);
+/// How long the consumer may make no progress, in addition to the time that JetStream waits before a redelivery.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What to test, and how hard.
+/// What to test, and with how many events and faults.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// The command of the consumer.
@@ -63,17 +64,17 @@ pub struct Request {
     pub database: ConnectOptions,
     /// A query that returns the id of the event of each effect, in order.
     pub effects: String,
-    /// What the events are about.
+    /// The type and payload of the events.
     pub kind: Kind,
     /// How many events there are.
     pub events: u32,
-    /// How many aggregates they belong to.
+    /// How many aggregates the events belong to.
     pub keys: u32,
     /// How often each kind of kill happens, and about how often the database fails.
     pub kills: u32,
     /// How many processes of a worker run.
     pub replicas: u32,
-    /// The same seed gives the same faults; `None` for a random one.
+    /// The random seed, or `None` for a new one. The same seed gives the same faults.
     pub seed: Option<u64>,
 }
 
@@ -81,7 +82,7 @@ pub struct Request {
 ///
 /// # Errors
 ///
-/// The consumer cannot be tested: it does not start or does not read the stream, or a server does not answer.
+/// The consumer cannot be tested: it does not start or does not read the stream, or a server does not respond.
 pub fn test_consumer<'a>(
     relay: &'a RelayOptions,
     request: &'a Request,
@@ -107,13 +108,14 @@ pub fn test_consumer<'a>(
         let report = test.run(&mut shutdown).await;
         let name = test.stream.name().to_owned();
         if let Err(fault) = test.stream.remove().await {
-            reporter.remark(&format!("warning: stream {name:?} of this test is still there: {}", fault.summary()));
+            reporter
+                .remark(&format!("warning: stream {name:?} of this test could not be removed: {}", fault.summary()));
         }
         Ok(report?)
     })
 }
 
-/// What a test has for as long as it runs.
+/// The resources of a running test.
 struct Test<'a> {
     request: &'a Request,
     seed: u64,
@@ -128,8 +130,8 @@ struct Test<'a> {
 impl Test<'_> {
     async fn run(&self, shutdown: &mut Shutdown) -> Result<Report, Fault> {
         let report = match until_signal(run::test(self), shutdown).await? {
-            Outcome::Report(report) => report,
-            Outcome::Worker { subject } => workers::test(self, &subject, shutdown).await?,
+            RunOutcome::Report(report) => report,
+            RunOutcome::Worker { subject } => workers::test(self, &subject, shutdown).await?,
         };
         if report.faults.database_failures == 0 && self.request.kills > 0 {
             self.reporter.remark(
@@ -140,14 +142,14 @@ impl Test<'_> {
         Ok(report)
     }
 
-    /// Returns the variables of a process that reaches the broker through the proxy at this port.
+    /// Returns the variables of a process that reaches NATS through the proxy at this port.
     fn environment(&self, port: u16) -> Variables {
         let nats = [("NATS_URL", self.stream.url_at(port)), ("NATS_STREAM", self.stream.name().to_owned())];
         self.database.environment.clone().into_iter().chain(nats).collect()
     }
 }
 
-/// Does the work, unless a signal comes first.
+/// Runs `work`, unless a shutdown signal arrives first.
 async fn until_signal<T>(work: impl Future<Output = Result<T, Fault>>, shutdown: &mut Shutdown) -> Result<T, Fault> {
     tokio::select! {
         outcome = work => outcome,

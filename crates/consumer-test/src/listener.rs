@@ -1,4 +1,4 @@
-//! A free port of this machine, for a proxy.
+//! A TCP listener on a free local port, for the test's proxies.
 
 use std::io;
 
@@ -23,8 +23,7 @@ impl Listener {
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
-        let failed =
-            |cause| halt(CONSUMER_TEST, "could not listen on a port of this machine for the consumer").cause(cause);
+        let failed = |cause| halt(CONSUMER_TEST, "could not listen on a local port for the consumer").cause(cause);
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let mut accepting = JoinSet::new();

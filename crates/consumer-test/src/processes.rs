@@ -1,4 +1,4 @@
-//! The processes of the consumer. They are killed when this process ends.
+//! Starts and signals the consumer's processes. They are killed when this process exits.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,27 +14,27 @@ use waljet_job::halt;
 use crate::database::Variables;
 use crate::error::CONSUMER_TEST;
 
-/// How often the consumer may end by itself without any event in between.
-const OWN_ENDS: u32 = 5;
-/// The pause before it is started again after it ended by itself.
-const AGAIN: Duration = Duration::from_millis(500);
+/// How often the consumer may exit on its own without receiving an event in between.
+const MAX_IDLE_EXITS: u32 = 5;
+/// The delay before the consumer is restarted after it has exited on its own.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 
 /// A process of the consumer, with all processes that it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Group(Pid);
+pub(super) struct ProcessGroup(Pid);
 
-impl Group {
-    /// Kills it.
+impl ProcessGroup {
+    /// Kills the group with SIGKILL.
     pub(super) fn kill(self) {
         self.send(Signal::KILL);
     }
 
-    /// Stops it with SIGSTOP.
+    /// Suspends the group with SIGSTOP.
     pub(super) fn stop(self) {
         self.send(Signal::STOP);
     }
 
-    /// Continues it with SIGCONT.
+    /// Resumes the group with SIGCONT.
     pub(super) fn wake(self) {
         self.send(Signal::CONT);
     }
@@ -48,18 +48,18 @@ impl Group {
 /// The processes that run.
 #[derive(Debug, Default)]
 pub(super) struct Processes {
-    running: JoinSet<(Group, io::Result<ExitStatus>)>,
-    groups: Vec<Group>,
-    /// How often one ended by itself, and how many events had been delivered then.
+    running: JoinSet<(ProcessGroup, io::Result<ExitStatus>)>,
+    groups: Vec<ProcessGroup>,
+    /// How often in a row a process exited on its own, and how many events had been delivered at the last exit.
     own_ends: (u32, u64),
 }
 
 impl Processes {
-    /// Starts one more. What it prints goes to standard error.
-    pub(super) fn start(&mut self, command: &[OsString], environment: &Variables) -> Result<Group, Fault> {
+    /// Starts another process. Its output goes to standard error.
+    pub(super) fn start(&mut self, command: &[OsString], environment: &Variables) -> Result<ProcessGroup, Fault> {
         let (program, arguments) = command.split_first().ok_or_else(|| halt(CONSUMER_TEST, "no command was given"))?;
         let mut command = Command::new(program);
-        // These variables could lead it to another database.
+        // These variables could point the consumer to another database.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PG")) {
             command.env_remove(name);
         }
@@ -71,7 +71,8 @@ impl Processes {
         let failed = |cause| halt(CONSUMER_TEST, format!("could not start the consumer {shown:?}")).cause(cause);
         let mut child = command.spawn().map_err(failed)?;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        let group = Group(pid.ok_or_else(|| halt(CONSUMER_TEST, format!("the consumer {shown:?} ended at once")))?);
+        let group =
+            ProcessGroup(pid.ok_or_else(|| halt(CONSUMER_TEST, format!("the consumer {shown:?} exited immediately")))?);
         self.groups.push(group);
         self.running.spawn(async move { (group, child.wait().await) });
         Ok(group)
@@ -82,7 +83,7 @@ impl Processes {
     /// # Cancel safety
     ///
     /// May be cancelled.
-    pub(super) async fn ended(&mut self) -> (Group, String) {
+    pub(super) async fn ended(&mut self) -> (ProcessGroup, String) {
         let Some(ended) = self.running.join_next().await else { return std::future::pending().await };
         let (group, how) = match ended {
             Ok((group, status)) => (group, status.map_or_else(|error| error.to_string(), |status| status.to_string())),
@@ -94,19 +95,20 @@ impl Processes {
         (group, how)
     }
 
-    /// Waits a moment after a process has ended by itself. Fails if that happens again and again.
+    /// Waits briefly after a process has exited on its own. Fails if that keeps happening without any event.
     pub(super) async fn pause_after_own_end(&mut self, delivered: u64, how: &str) -> Result<(), Fault> {
         let times = if self.own_ends.1 == delivered { self.own_ends.0 + 1 } else { 1 };
         self.own_ends = (times, delivered);
-        if times >= OWN_ENDS {
-            let what = format!("the consumer ended by itself {times} times without having been given an event: {how}");
-            return Err(halt(CONSUMER_TEST, what).hint("read what it printed; it has to run until it is killed"));
+        if times >= MAX_IDLE_EXITS {
+            let what = format!("the consumer exited {times} times without receiving an event: {how}");
+            return Err(halt(CONSUMER_TEST, what)
+                .hint("check the consumer's output; it has to keep running until it is killed"));
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RESTART_DELAY).await;
         Ok(())
     }
 
-    /// How many run.
+    /// Returns the number of running processes.
     pub(super) fn count(&self) -> usize {
         self.running.len()
     }

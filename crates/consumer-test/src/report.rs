@@ -13,34 +13,34 @@ pub struct Report {
     pub passed: bool,
     /// How many events there were.
     pub events: u32,
-    /// How many aggregates they belong to.
+    /// How many aggregates the events belong to.
     pub keys: u32,
     /// How many processes of a worker ran; `None` for another consumer.
     pub replicas: Option<u32>,
-    /// What was done to the consumer.
+    /// The faults that were injected.
     #[serde(flatten)]
     pub faults: FaultCounts,
-    /// The number that repeats the faults.
+    /// The random seed that reproduces the faults.
     pub seed: u64,
     /// What is wrong.
     #[serde(flatten)]
     pub differences: Differences,
-    /// How many messages it had not processed when it stopped working; 0 if it processed all.
+    /// How many messages the consumer had not processed when it stopped making progress; 0 if it processed all.
     pub unprocessed: u64,
     /// The rules that the consumer breaks.
     pub findings: Vec<Finding>,
 }
 
-/// What was done to a consumer.
+/// The faults that were injected into a consumer.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct FaultCounts {
-    /// How many events it was given, repeats included.
+    /// How many events the consumer received, including redeliveries.
     pub delivered: u64,
-    /// How often it was killed.
+    /// How often the consumer was killed.
     pub killed: u64,
-    /// The longest time for which it was stopped.
+    /// The longest time for which the consumer was suspended.
     pub stopped_seconds: Option<u64>,
-    /// How often its database failed.
+    /// How often the consumer's database failed.
     pub database_failures: u64,
 }
 

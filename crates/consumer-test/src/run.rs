@@ -16,25 +16,26 @@ use crate::effects::{Differences, Effects};
 use crate::error::CONSUMER_TEST;
 use crate::findings::findings;
 use crate::injector::Injector;
-use crate::processes::{Group, Processes};
+use crate::processes::{ProcessGroup, Processes};
 use crate::report::{FaultCounts, Report};
-use crate::schedule::{Injection, Schedule};
-use crate::{PATIENCE, SETTLED, Test, proxy};
+use crate::schedule::{FaultSchedule, Injection};
+use crate::{IDLE_TIMEOUT, SETTLE_PERIOD, Test, proxy};
 
 /// How often the progress of the consumer is checked.
-const LOOK: Duration = Duration::from_millis(250);
-/// How long a process is stopped after the broker has given its message to another one.
-const OVERSLEPT: Duration = Duration::from_secs(2);
-/// How long a process is stopped if it never acknowledges. It may have a lease of its own.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a process stays suspended after JetStream has redelivered its message to another process.
+const EXTRA_STOP_DURATION: Duration = Duration::from_secs(2);
+/// How long a process is suspended if it never acknowledges. It may hold a lease of its own, which has to expire.
 const LEASE: Duration = Duration::from_secs(20);
-/// How long the broker may take to notice that the connection of a killed process is closed.
-const CLOSED: Duration = Duration::from_millis(50);
+/// How long NATS may take to notice that the connection of a killed process is closed.
+const DISCONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// What a consumer has to do to be tested.
-const READS: &str = "let it connect to the address in NATS_URL and read the stream that NATS_STREAM names";
+const READ_STREAM_HINT: &str = "the consumer has to connect to the address in the environment variable NATS_URL, and \
+    read the stream in NATS_STREAM";
 
 /// How the test of one process ends.
-pub(crate) enum Outcome {
+pub(crate) enum RunOutcome {
     Report(Report),
     /// The program is a worker, which asks for events at this subject. Nothing was tested.
     Worker {
@@ -42,42 +43,42 @@ pub(crate) enum Outcome {
     },
 }
 
-/// A test under way.
-struct Run<'a> {
+/// A running test of a consumer that reads the stream itself.
+struct ConsumerRun<'a> {
     test: &'a Test<'a>,
     environment: Variables,
     injector: Arc<Injector>,
     processes: Processes,
-    /// The process that is stopped, and when it continues.
-    sleeper: Option<(Group, Instant)>,
+    /// The suspended process, and when it is resumed.
+    sleeper: Option<(ProcessGroup, Instant)>,
     stopped: Option<Duration>,
-    /// Notified when the second part of the events may come.
-    go_on: Arc<Notify>,
+    /// Notified when the second part of the events may be published.
+    publish_rest: Arc<Notify>,
     effects: Effects<'a>,
     /// When the consumer was last at work, or its effects changed.
     since: Instant,
 }
 
 /// Runs the consumer until it has processed all events, or stops working.
-pub(crate) async fn test(test: &Test<'_>) -> Result<Outcome, Fault> {
+pub(crate) async fn test(test: &Test<'_>) -> Result<RunOutcome, Fault> {
     let mut random = fastrand::Rng::with_seed(test.seed);
-    let schedule = Schedule::new(test.request.events.into(), test.request.kills, &mut random);
+    let schedule = FaultSchedule::new(test.request.events.into(), test.request.kills, &mut random);
     let injector = Arc::new(Injector::new(schedule, random.f64(), test.stream.name(), test.database.faults.clone()));
     let proxy = proxy::start(test.stream.address(), injector.clone()).await?;
-    let mut run = Run {
+    let mut run = ConsumerRun {
         test,
         environment: test.environment(proxy.port),
         injector,
         processes: Processes::default(),
         sleeper: None,
         stopped: None,
-        go_on: Arc::new(Notify::new()),
+        publish_rest: Arc::new(Notify::new()),
         effects: Effects::new(test),
         since: Instant::now(),
     };
     run.start()?;
     if let Some(subject) = run.await_reader().await? {
-        return Ok(Outcome::Worker { subject });
+        return Ok(RunOutcome::Worker { subject });
     }
     let (given, unprocessed) = if test.stream.progress().await?.acknowledges {
         (&test.events.given[..], run.until_idle().await?)
@@ -88,10 +89,10 @@ pub(crate) async fn test(test: &Test<'_>) -> Result<Outcome, Fault> {
     let state = run.injector.state();
     let findings = findings(&differences, given, &state.injected, unprocessed);
     let faults = FaultCounts { stopped_seconds: run.stopped.map(|time| time.as_secs()), ..state.counts };
-    Ok(Outcome::Report(Report { unprocessed, ..Report::new(test, faults, differences, findings) }))
+    Ok(RunOutcome::Report(Report { unprocessed, ..Report::new(test, faults, differences, findings) }))
 }
 
-impl Run<'_> {
+impl ConsumerRun<'_> {
     fn start(&mut self) -> Result<(), Fault> {
         let group = self.processes.start(&self.test.request.command, &self.environment)?;
         let mut state = self.injector.state();
@@ -104,7 +105,7 @@ impl Run<'_> {
     /// Waits until the consumer reads the stream. A consumer that reads only new events would miss earlier ones.
     /// Returns the subject of its requests if it is a worker.
     async fn await_reader(&mut self) -> Result<Option<String>, Fault> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + IDLE_TIMEOUT;
         while self.test.stream.progress().await?.consumers == 0 {
             self.check_refusal()?;
             if let Some(subject) = self.injector.state().work_subject.take() {
@@ -112,29 +113,29 @@ impl Run<'_> {
             }
             if Instant::now() > end {
                 let name = self.test.stream.name();
-                let what = format!("the consumer has not begun to read stream {name:?} within {PATIENCE:?}");
-                return Err(halt(CONSUMER_TEST, what).hint(READS));
+                let what = format!("the consumer has not begun to read stream {name:?} within {IDLE_TIMEOUT:?}");
+                return Err(halt(CONSUMER_TEST, what).hint(READ_STREAM_HINT));
             }
             tokio::select! {
                 ended = self.processes.ended() => self.ended(ended).await?,
-                () = sleep(LOOK / 5) => {}
+                () = sleep(POLL_INTERVAL / 5) => {}
             }
         }
         Ok(None)
     }
 
-    /// Publishes the events, and returns how many messages are left when the consumer does nothing any more.
+    /// Publishes the events, and returns how many messages are left when the consumer stops making progress.
     async fn until_idle(&mut self) -> Result<u64, Fault> {
         let (stream, messages) = (&self.test.stream, &self.test.events.messages);
-        let (injector, go_on) = (self.injector.clone(), self.go_on.clone());
+        let (injector, publish_rest) = (self.injector.clone(), self.publish_rest.clone());
         let (first, second) = messages.split_at(injector.state().schedule.first_part().min(messages.len()));
         let mut publishing = pin!(async {
             stream.publish(first).await?;
-            go_on.notified().await;
+            publish_rest.notified().await;
             stream.publish(second).await
         });
         let mut published = false;
-        let mut look = interval(LOOK);
+        let mut poll = interval(POLL_INTERVAL);
         injector.state().last = Instant::now();
         loop {
             let wakes = self.sleeper.map(|(_, at)| at);
@@ -146,9 +147,9 @@ impl Run<'_> {
                 fault = injector.fault() => self.inject(fault).await?,
                 ended = self.processes.ended() => self.ended(ended).await?,
                 () = sleep_until(wakes.unwrap_or_else(Instant::now).into()), if wakes.is_some() => self.wake(),
-                _ = look.tick() => {
+                _ = poll.tick() => {
                     self.check_refusal()?;
-                    if let Some(left) = self.look(published).await? {
+                    if let Some(left) = self.poll(published).await? {
                         return Ok(left);
                     }
                 }
@@ -170,7 +171,7 @@ impl Run<'_> {
         let Some(group) = group else { return Ok(()) };
         group.stop();
         let progress = self.test.stream.progress().await?;
-        let pause = if progress.acknowledges { progress.ack_wait + OVERSLEPT } else { LEASE };
+        let pause = if progress.acknowledges { progress.ack_wait + EXTRA_STOP_DURATION } else { LEASE };
         self.stopped = Some(pause);
         self.sleeper = Some((group, Instant::now() + pause));
         self.start()
@@ -181,12 +182,12 @@ impl Run<'_> {
         if let Some((group, _)) = self.sleeper.take() {
             group.wake();
             self.injector.state().schedule.paused = false;
-            self.go_on.notify_one();
+            self.publish_rest.notify_one();
         }
     }
 
     /// Starts the consumer again if no other process of it is running.
-    async fn ended(&mut self, (group, how): (Group, String)) -> Result<(), Fault> {
+    async fn ended(&mut self, (group, how): (ProcessGroup, String)) -> Result<(), Fault> {
         let (own, delivered) = {
             let mut state = self.injector.state();
             let before = state.groups.len();
@@ -199,21 +200,21 @@ impl Run<'_> {
         if self.processes.count() > 0 {
             return Ok(());
         }
-        // To end is a right answer to an outage. The next process must be able to start.
+        // Exiting is a correct reaction to a database outage. End the outage, so that the next process can start.
         self.test.database.faults.end_outage();
         self.injector.state().abandon();
         self.release().await?;
         self.start()
     }
 
-    /// Asks the broker to deliver the messages of ended processes again at once. This saves time, and only happens if
+    /// Asks NATS to deliver the messages of ended processes again at once. This saves time, and only happens if
     /// each consumer has one message at a time: then no other message can overtake meanwhile.
     async fn release(&mut self) -> Result<(), Fault> {
         let abandoned = std::mem::take(&mut self.injector.state().abandoned);
         if abandoned.is_empty() || !self.test.stream.progress().await?.one_at_a_time {
             return Ok(());
         }
-        sleep(CLOSED).await;
+        sleep(DISCONNECT_DELAY).await;
         for delivery in &abandoned {
             self.test.stream.deliver_again(&delivery.subject).await?;
         }
@@ -221,20 +222,20 @@ impl Run<'_> {
     }
 
     /// Checks the progress of the consumer. Returns how many messages are left if it has stopped working.
-    async fn look(&mut self, published: bool) -> Result<Option<u64>, Fault> {
+    async fn poll(&mut self, published: bool) -> Result<Option<u64>, Fault> {
         let progress = self.test.stream.progress().await?;
         let all = self.test.request.events.into();
         let (acknowledged, last) = {
             let state = self.injector.state();
             (state.schedule.done(), state.last)
         };
-        let patience = PATIENCE + progress.ack_wait;
+        let idle_timeout = IDLE_TIMEOUT + progress.ack_wait;
         let is_done = progress.open == 0 && self.sleeper.is_none();
-        if is_done && !published && last.elapsed() >= SETTLED {
+        if is_done && !published && last.elapsed() >= SETTLE_PERIOD {
             // This is also necessary if no process was stopped.
-            self.go_on.notify_one();
+            self.publish_rest.notify_one();
         }
-        let is_idle = is_done && published || self.sleeper.is_none() && last.elapsed() > patience;
+        let is_idle = is_done && published || self.sleeper.is_none() && last.elapsed() > idle_timeout;
         self.effects.progress.show(acknowledged.min(all), all);
         if !is_idle {
             self.since = Instant::now();
@@ -245,14 +246,14 @@ impl Run<'_> {
         if self.effects.ids.len() != before {
             self.since = Instant::now();
         }
-        Ok((self.since.elapsed() >= SETTLED).then_some(progress.open))
+        Ok((self.since.elapsed() >= SETTLE_PERIOD).then_some(progress.open))
     }
 
     /// Fails if the consumer wanted to read another stream.
     fn check_refusal(&self) -> Result<(), Fault> {
         let Some(stream) = self.injector.state().refused.clone() else { return Ok(()) };
         let name = self.test.stream.name();
-        let what = format!("the consumer wants to read stream {stream:?}, and the one of this test is {name:?}");
-        Err(halt(CONSUMER_TEST, what).hint(READS))
+        let what = format!("the consumer wants to read stream {stream:?}, but the stream of this test is {name:?}");
+        Err(halt(CONSUMER_TEST, what).hint(READ_STREAM_HINT))
     }
 }

@@ -1,21 +1,21 @@
-//! The schedule of the faults. It needs no clock, process or connection.
+//! Decides which fault is injected at which event. It uses no clock, process or connection.
 
 use std::collections::{HashSet, VecDeque};
 
-/// What is done to the consumer.
+/// A fault that is injected into the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Injection {
     /// Killed while it works on an event.
     KillAtWork,
-    /// Killed when it acknowledges an event, and the broker does not learn of it.
+    /// Killed when it acknowledges an event, and NATS does not learn of it.
     KillBeforeAck,
     /// Killed as soon as the acknowledgement is forwarded. An effect that is not committed yet is lost.
     KillAfterAck,
-    /// Stopped while it works on an event, for longer than the broker waits for the acknowledgement.
+    /// Suspended while it works on an event, for longer than JetStream's `ack_wait`.
     Stop,
-    /// Its database is unavailable when it gets an event.
+    /// The consumer's database is unavailable when it gets an event.
     Outage,
-    /// It loses the connection to its database when it commits.
+    /// The consumer loses its database connection when it commits.
     FailedCommit,
 }
 
@@ -30,7 +30,7 @@ impl Injection {
     }
 }
 
-/// The ways to kill it.
+/// The moments at which the consumer can be killed.
 const KILLS: [Injection; 3] = [Injection::KillBeforeAck, Injection::KillAtWork, Injection::KillAfterAck];
 
 /// How many events the next process can work on while the first one is stopped.
@@ -39,26 +39,26 @@ const FOR_SUCCESSOR: usize = 20;
 /// The decision about an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ack {
-    /// It goes on to the broker.
+    /// The acknowledgement is forwarded to NATS.
     Pass,
-    /// The broker is asked to deliver the event once more instead.
+    /// NATS is asked to deliver the event once more instead.
     Again,
-    /// This fault comes now.
+    /// This fault is injected now.
     Inject(Injection),
 }
 
 /// Decides when faults happen, and that each event is delivered twice.
 #[derive(Debug)]
-pub(crate) struct Schedule {
+pub(crate) struct FaultSchedule {
     /// From which event on each fault is due.
     due: VecDeque<(u64, Injection)>,
-    /// Which events were acknowledged, for each consumer of the broker.
+    /// The acknowledged events, as pairs of JetStream consumer and sequence.
     acknowledged: HashSet<(String, u64)>,
     /// Whether faults have to wait, as while a process is stopped or none runs.
     pub paused: bool,
 }
 
-impl Schedule {
+impl FaultSchedule {
     /// Distributes this number of kills of each kind, about as many failures of the database, and one stop.
     pub(crate) fn new(events: u64, kills: u32, random: &mut fastrand::Rng) -> Self {
         let mut faults = KILLS.repeat(kills as usize);
@@ -107,8 +107,8 @@ impl Schedule {
         self.due.drain(..).flat_map(parts).chain([None]).collect()
     }
 
-    /// How many events the consumer is given until the stopped process continues. The faults after the stop need the
-    /// others.
+    /// Returns how many events are published before the suspended process is resumed. The remaining events are needed
+    /// for the later faults.
     pub(crate) fn first_part(&self) -> usize {
         let stop = self.due.iter().find(|(_, fault)| *fault == Injection::Stop);
         stop.map_or(0, |(from, _)| *from as usize + FOR_SUCCESSOR)
@@ -138,7 +138,7 @@ mod tests {
         for seed in 0..200 {
             let mut random = fastrand::Rng::with_seed(seed);
             let (events, kills) = (random.u64(100..1000), random.u32(0..10));
-            let mut schedule = Schedule::new(events, kills, &mut random);
+            let mut schedule = FaultSchedule::new(events, kills, &mut random);
             assert_eq!(schedule.due.len(), (3 * kills + 2 * kills.div_ceil(2) + 1) as usize);
             assert!(schedule.first_part() > FOR_SUCCESSOR);
             let (mut seen, mut twice) = (Vec::new(), 0);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn faults_wait_while_a_process_is_stopped() {
-        let mut schedule = Schedule::new(1, 0, &mut fastrand::Rng::with_seed(1));
+        let mut schedule = FaultSchedule::new(1, 0, &mut fastrand::Rng::with_seed(1));
         schedule.paused = true;
         assert_eq!(schedule.delivered("c", 1), None);
         schedule.paused = false;
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn consumers_of_the_broker_acknowledge_for_themselves() {
-        let mut schedule = Schedule::new(100, 0, &mut fastrand::Rng::with_seed(1));
+        let mut schedule = FaultSchedule::new(100, 0, &mut fastrand::Rng::with_seed(1));
         assert_eq!(schedule.acknowledged("a", 1), Ack::Again);
         assert_eq!(schedule.acknowledged("b", 1), Ack::Again);
         assert_eq!(schedule.acknowledged("a", 1), Ack::Pass);

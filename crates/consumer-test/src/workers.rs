@@ -1,7 +1,7 @@
 //! Tests a worker in several replicas, behind a dispatcher.
 //!
-//! The events come in parts, each with one fault. So a fault meets all replicas at work, however long they take to
-//! start.
+//! The events are published in parts, each with one fault. So every fault occurs while all replicas are working,
+//! however long they take to start.
 
 mod dispatcher;
 mod replicas;
@@ -21,26 +21,26 @@ use crate::findings::findings_for_workers;
 use crate::listener::Listener;
 use crate::processes::Processes;
 use crate::report::{FaultCounts, Report};
-use crate::{PATIENCE, SETTLED, Test, proxy, until_signal};
+use crate::{IDLE_TIMEOUT, SETTLE_PERIOD, Test, proxy, until_signal};
 
-/// How often the test looks at the workers and their effects.
-const LOOK: Duration = Duration::from_millis(50);
-/// How long a worker is stopped at least. After 6 s, the dispatcher gives its events to others.
-const STOP: Duration = Duration::from_secs(7);
+/// How often the test checks the workers and their effects.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The minimum time for which a worker is suspended. After 6 s, the dispatcher reassigns its events.
+const MIN_STOP_DURATION: Duration = Duration::from_secs(7);
 
 /// Tests the worker that sends its requests to this subject. Removes its consumer in any case.
 pub(crate) async fn test(test: &Test<'_>, subject: &str, shutdown: &mut Shutdown) -> Result<Report, Fault> {
     let mut dispatcher = Dispatcher::start(test, subject).await?;
     let report =
-        until_signal(async { Run::start(test, &mut dispatcher).await?.through_faults().await }, shutdown).await;
+        until_signal(async { WorkerRun::start(test, &mut dispatcher).await?.through_faults().await }, shutdown).await;
     if let Err(fault) = dispatcher.remove_consumers().await {
-        test.reporter.remark(&format!("warning: the consumer of this test is still there: {}", fault.summary()));
+        test.reporter.remark(&format!("warning: the consumer of this test could not be removed: {}", fault.summary()));
     }
     report
 }
 
-/// A test under way.
-struct Run<'a> {
+/// A running test of a worker.
+struct WorkerRun<'a> {
     test: &'a Test<'a>,
     dispatcher: &'a mut Dispatcher,
     replicas: Arc<Replicas>,
@@ -53,7 +53,7 @@ struct Run<'a> {
     stopped: Option<Duration>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> WorkerRun<'a> {
     async fn start(test: &'a Test<'a>, dispatcher: &'a mut Dispatcher) -> Result<Self, Fault> {
         let count = test.request.replicas as usize;
         let mut run = Self {
@@ -96,21 +96,21 @@ impl<'a> Run<'a> {
             }
         }
         // A second effect may still come.
-        self.supervise(SETTLED).await?;
+        self.supervise(SETTLE_PERIOD).await?;
         self.effects.read().await?;
         self.report()
     }
 
     /// Waits until each replica asks for events.
     async fn await_replicas(&mut self) -> Result<(), Fault> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + IDLE_TIMEOUT;
         while !self.replicas.state().all_ask() || self.test.database.faults.is_down() {
             if Instant::now() > end {
-                let what = format!("a replica of the worker has not asked for events within {PATIENCE:?}");
-                let hint = "read what it printed; several replicas have to run on this machine at once";
+                let what = format!("a replica of the worker has not asked for events within {IDLE_TIMEOUT:?}");
+                let hint = "check the worker's output; several replicas must be able to run on this machine at once";
                 return Err(halt(CONSUMER_TEST, what).hint(hint));
             }
-            self.supervise(LOOK).await?;
+            self.supervise(POLL_INTERVAL).await?;
         }
         Ok(())
     }
@@ -118,31 +118,31 @@ impl<'a> Run<'a> {
     /// Waits until all published events have an effect, or `is_enough` holds. Returns false if the workers make no more
     /// progress.
     async fn await_effects(&mut self, is_enough: impl Fn(&Self) -> bool) -> Result<bool, Fault> {
-        let (mut most, mut since) = (0, Instant::now());
+        let (mut max_count, mut since) = (0, Instant::now());
         loop {
             let count = self.effects.read().await?;
-            if count > most {
-                (most, since) = (count, Instant::now());
+            if count > max_count {
+                (max_count, since) = (count, Instant::now());
             }
             let is_done = count >= self.published || is_enough(self);
-            if is_done || since.elapsed() > PATIENCE {
+            if is_done || since.elapsed() > IDLE_TIMEOUT {
                 return Ok(is_done);
             }
-            self.supervise(LOOK).await?;
+            self.supervise(POLL_INTERVAL).await?;
         }
     }
 
-    /// Continues a stopped replica when the others have done its work, so that it has old tickets. Returns false if
-    /// they make no more progress.
+    /// Resumes a suspended replica after the others have done its work, so that its tickets (fencing tokens) are stale.
+    /// Returns false if the others make no more progress.
     async fn wake_stopped(&mut self) -> Result<bool, Fault> {
         let Some(since) = self.replicas.state().disarm() else { return Ok(true) };
         let is_working = self.await_effects(|_| false).await?;
-        self.supervise(STOP.saturating_sub(since.elapsed()).max(SETTLED)).await?;
+        self.supervise(MIN_STOP_DURATION.saturating_sub(since.elapsed()).max(SETTLE_PERIOD)).await?;
         self.stopped = self.stopped.max(Some(since.elapsed()));
         self.replicas.state().wake();
-        // It gets the time to do harm before a fault can kill it.
+        // Give the resumed replica time to do harm before a fault can kill it.
         self.await_replicas().await?;
-        self.supervise(SETTLED).await?;
+        self.supervise(SETTLE_PERIOD).await?;
         Ok(is_working)
     }
 
@@ -170,8 +170,9 @@ impl<'a> Run<'a> {
         let (state, request) = (self.replicas.state(), self.test.request);
         if state.counts.delivered == 0 {
             let kind = format!("{}.{}", request.kind.aggregate_type, request.kind.event_type);
-            let what = format!("the worker has got no event of type {kind:?} within {PATIENCE:?}");
-            return Err(halt(CONSUMER_TEST, what).hint("name a type that it handles: --aggregate-type, --event-type"));
+            let what = format!("the worker received no event of type {kind:?} within {IDLE_TIMEOUT:?}");
+            return Err(halt(CONSUMER_TEST, what)
+                .hint("specify a type that the worker handles, with --aggregate-type and --event-type"));
         }
         let differences = Differences::between(&self.test.events.given[..self.published], &self.effects.ids);
         let findings = findings_for_workers(&differences, &state.done);

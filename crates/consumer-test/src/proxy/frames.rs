@@ -2,10 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 
-/// The longest protocol line. A client's credentials and a server's list of its cluster are much shorter.
-const LONGEST_LINE: usize = 1 << 20;
+/// The maximum length of a protocol line. A client's credentials and a server's list of its cluster are much shorter.
+const MAX_LINE_BYTES: usize = 1 << 20;
 /// The largest payload that a server can be configured for.
-const LARGEST_PAYLOAD: usize = 64 << 20;
+const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 /// The received bytes of one direction that are not a complete frame yet.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Frames {
     /// Returns the next frame, if it is complete.
     pub(super) fn next(&mut self) -> Result<Option<Frame>, NotNats> {
         let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') else {
-            return if self.buffer.len() > LONGEST_LINE { Err(NotNats) } else { Ok(None) };
+            return if self.buffer.len() > MAX_LINE_BYTES { Err(NotNats) } else { Ok(None) };
         };
         let line = self.buffer[..end].trim_ascii_end();
         let line = std::str::from_utf8(line).map_err(|_| NotNats)?;
@@ -60,7 +60,7 @@ fn words(line: &str) -> Option<(&str, std::str::SplitAsciiWhitespace<'_>)> {
 fn payload(line: &str) -> Result<Option<usize>, NotNats> {
     let Some((_, mut words)) = words(line) else { return Ok(None) };
     let size = words.next_back().and_then(|size| size.parse().ok());
-    size.filter(|size| *size <= LARGEST_PAYLOAD).map(Some).ok_or(NotNats)
+    size.filter(|size| *size <= MAX_PAYLOAD_BYTES).map(Some).ok_or(NotNats)
 }
 
 impl Frame {
@@ -157,7 +157,7 @@ mod tests {
             assert_eq!(frames.next(), Err(NotNats), "{text:?}");
         }
         let mut frames = Frames::default();
-        frames.buffer.resize(LONGEST_LINE + 1, b'x');
+        frames.buffer.resize(MAX_LINE_BYTES + 1, b'x');
         assert_eq!(frames.next(), Err(NotNats));
     }
 

@@ -1,19 +1,19 @@
-//! Parses subjects of JetStream.
+//! Parses JetStream's acknowledgement subjects and API subjects.
 
 /// The delivery of a message to a consumer, parsed from the reply subject.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Delivery {
+pub(crate) struct MessageDelivery {
     /// The stream.
     pub(crate) stream: String,
-    /// The broker's consumer.
+    /// The name of the JetStream consumer.
     pub(crate) consumer: String,
-    /// Its sequence in the stream.
+    /// The message's sequence in the stream.
     pub(crate) sequence: u64,
-    /// The subject on which it is acknowledged. Each delivery of the message has a different one.
+    /// The acknowledgement subject. Each delivery of the message has a different one.
     pub(crate) subject: String,
 }
 
-impl Delivery {
+impl MessageDelivery {
     /// Parses the subject on which a message is acknowledged.
     pub(super) fn parse(subject: &str) -> Option<Self> {
         let words: Vec<&str> = subject.strip_prefix("$JS.ACK.")?.split('.').collect();
@@ -49,11 +49,12 @@ mod tests {
             "$JS.ACK._.hash.S.c.1.7.9.1798132375703255537.0",
             "$JS.ACK.hub.hash.S.c.1.7.9.1798132375703255537.0.random",
         ] {
-            let expected = Delivery { stream: "S".into(), consumer: "c".into(), sequence: 7, subject: subject.into() };
-            assert_eq!(Delivery::parse(subject), Some(expected));
+            let expected =
+                MessageDelivery { stream: "S".into(), consumer: "c".into(), sequence: 7, subject: subject.into() };
+            assert_eq!(MessageDelivery::parse(subject), Some(expected));
         }
         for other in ["$JS.ACK.S.c", "$JS.ACK.S.c.1.x.9.1.0", "_INBOX.a.b", "$JS.FC.S.c.x"] {
-            assert_eq!(Delivery::parse(other), None, "{other}");
+            assert_eq!(MessageDelivery::parse(other), None, "{other}");
         }
     }
 

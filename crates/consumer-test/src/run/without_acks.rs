@@ -1,22 +1,22 @@
 //! Tests a consumer that keeps its position in the database and never acknowledges, as `waljet-consumer` does.
 //!
-//! Such a consumer reads far ahead, so messages do not show what it works on. It gets the events in parts instead, and
-//! each fault comes with the first effect of a part.
+//! Such a consumer reads far ahead, so the delivered messages do not show what it is working on. The events are
+//! therefore published in parts, and each fault is injected at the first effect of a part.
 
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use waljet_fault::Fault;
 
-use super::Run;
-use crate::{PATIENCE, SETTLED};
+use super::ConsumerRun;
+use crate::{IDLE_TIMEOUT, SETTLE_PERIOD};
 
-/// The pause between two queries of the effects. A part must not be finished within it.
-const POLL: Duration = Duration::from_millis(2);
-/// The same while no fault is due.
-const SLOW_POLL: Duration = Duration::from_millis(100);
+/// The interval between queries of the effects while a fault is pending. It must be too short to finish a part.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The interval between queries of the effects while no fault is pending.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Run<'_> {
+impl ConsumerRun<'_> {
     /// Returns how many events were published: all, unless the effects of some did not appear.
     pub(super) async fn in_parts(&mut self) -> Result<usize, Fault> {
         let (stream, messages) = (&self.test.stream, &self.test.events.messages);
@@ -26,7 +26,7 @@ impl Run<'_> {
             let end = messages.len() * (number + 1) / faults.len();
             let is_working = async {
                 let Some(fault) = *fault else { return Ok(true) };
-                let is_working = self.await_effects(end.min(published + 1), POLL).await?;
+                let is_working = self.await_effects(end.min(published + 1), FAST_POLL_INTERVAL).await?;
                 if fault.is_of_database() {
                     self.injector.fail_database(fault);
                 } else {
@@ -37,31 +37,32 @@ impl Run<'_> {
             };
             let ((), is_working) = tokio::try_join!(stream.publish(&messages[published..end]), is_working)?;
             published = end;
-            if !is_working || !self.await_effects(end, SLOW_POLL).await? {
+            if !is_working || !self.await_effects(end, SLOW_POLL_INTERVAL).await? {
                 return Ok(published);
             }
-            // The part after a stop is for the successor. Then the stopped process gets the time to do harm.
+            // The part after a suspension is for the new process. Then the old one is resumed, and gets time to do
+            // harm.
             if let (None, Some((_, wakes))) = (fault, self.sleeper) {
                 self.supervise(wakes.saturating_duration_since(Instant::now())).await?;
-                self.supervise(SETTLED).await?;
+                self.supervise(SETTLE_PERIOD).await?;
             }
         }
         // A second effect may still come.
-        self.supervise(SETTLED).await?;
-        self.await_effects(published, SLOW_POLL).await?;
+        self.supervise(SETTLE_PERIOD).await?;
+        self.await_effects(published, SLOW_POLL_INTERVAL).await?;
         Ok(published)
     }
 
-    /// Waits until so many events of the test have an effect. Returns false if the consumer makes no more progress.
+    /// Waits until this many events of the test have an effect. Returns false if the consumer makes no more progress.
     async fn await_effects(&mut self, expected: usize, pause: Duration) -> Result<bool, Fault> {
-        let (mut most, mut since) = (0, Instant::now());
+        let (mut max_count, mut since) = (0, Instant::now());
         loop {
             self.check_refusal()?;
             let count = self.effects.read().await?;
-            if count > most || self.sleeper.is_some() {
-                (most, since) = (count, Instant::now());
+            if count > max_count || self.sleeper.is_some() {
+                (max_count, since) = (count, Instant::now());
             }
-            if count >= expected || since.elapsed() > PATIENCE {
+            if count >= expected || since.elapsed() > IDLE_TIMEOUT {
                 return Ok(count >= expected);
             }
             self.supervise(pause).await?;
@@ -71,7 +72,7 @@ impl Run<'_> {
     /// Waits until the killed processes have ended, a new one is started, and the database is back.
     async fn await_restart(&mut self) -> Result<(), Fault> {
         while self.injector.state().groups.is_empty() || self.test.database.faults.is_down() {
-            self.supervise(POLL).await?;
+            self.supervise(FAST_POLL_INTERVAL).await?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The dispatcher of a test. It is a process of this program, as in production.
+//! The dispatcher of a test. It runs as a separate `waljet dispatch` process, as in production.
 
 use waljet_fault::{Fault, shell_word};
 use waljet_job::halt;
@@ -15,12 +15,12 @@ use crate::processes::Processes;
 pub(super) struct Dispatcher {
     process: Processes,
     database: ConnectOptions,
-    /// The condition in SQL for the consumers that it has given a position in the stream of the test.
+    /// An SQL condition that selects the consumers which this dispatcher has created for the test's stream.
     new_consumers: String,
 }
 
 impl Dispatcher {
-    /// Starts it for the stream of the test. `subject` is where the worker asks.
+    /// Starts a dispatcher for the test's stream. `subject` is the subject of the worker's requests.
     pub(super) async fn start(test: &Test<'_>, subject: &str) -> Result<Self, Fault> {
         refuse_used_consumer(&test.session, subject).await?;
         let earlier = test.session.first_column("read the consumers", "SELECT id FROM waljet.consumer").await?;
@@ -33,7 +33,7 @@ impl Dispatcher {
             ("WALJET_DISPATCH__DATABASES", environment["DATABASE_URL"].clone()),
             ("WALJET_DISPATCH__LISTEN", "off".to_owned()),
             ("WALJET_NATS__STREAM", test.stream.name().to_owned()),
-            // It would warn of each fault.
+            // The dispatcher would otherwise warn about each injected fault.
             ("WALJET_LOG__LEVEL", "error".to_owned()),
         ]);
         let mut process = Processes::default();
@@ -41,17 +41,19 @@ impl Dispatcher {
         Ok(Self { process, database, new_consumers })
     }
 
-    /// Waits until it ends, which it should not do.
+    /// Waits until the dispatcher exits, which it should never do.
     ///
     /// # Cancel safety
     ///
     /// May be cancelled.
     pub(super) async fn ended(&mut self) -> Fault {
         let (_, how) = self.process.ended().await;
-        halt(CONSUMER_TEST, format!("the dispatcher of the test has ended: {how}")).hint("read what it printed")
+        halt(CONSUMER_TEST, format!("the dispatcher of the test has exited: {how}"))
+            .hint("check the dispatcher's output above")
     }
 
-    /// Kills it, and removes the consumers that it has begun. Their positions would be a gap in any other stream.
+    /// Kills the dispatcher, and removes the consumers that it created. Their positions would be invalid in any other
+    /// stream.
     pub(super) async fn remove_consumers(self) -> Result<(), Fault> {
         drop(self.process);
         let sql = format!(
@@ -63,20 +65,21 @@ impl Dispatcher {
     }
 }
 
-/// Fails if the worker's consumer has a position, which is one in another stream, or if it is in another database.
+/// Fails if the worker's consumer already has a position, necessarily in another stream, or is in another database.
 async fn refuse_used_consumer(session: &SqlSession, subject: &str) -> Result<(), Fault> {
     let subject = quote_literal(subject);
     let declared = format!("FROM waljet.consumer_declaration d WHERE waljet.work_subject(identity) = {subject}");
     let context = "read the consumer of the worker";
     let Some(name) = session.first_column(context, &format!("SELECT name {declared}")).await?.pop() else {
-        let what = "the worker has declared its consumer in another database than that of this test";
-        return Err(halt(CONSUMER_TEST, what).hint("let it connect to DATABASE_URL, or name its database: --database"));
+        let what = "the worker has declared its consumer in another database than the one that this test uses";
+        return Err(halt(CONSUMER_TEST, what)
+            .hint("make the worker connect to DATABASE_URL, or specify the worker's database with --database"));
     };
     let used = format!("SELECT name {declared} AND EXISTS (SELECT FROM waljet.consumer c WHERE c.name = d.name)");
     if session.first_column(context, &used).await?.is_empty() {
         return Ok(());
     }
-    let what = format!("consumer {name:?} has a position in another stream, and a test needs a new consumer");
+    let what = format!("consumer {name:?} already has a position in another stream, but the test needs a new consumer");
     let remove = format!("waljet consumers remove {} --yes", shell_word(&name));
-    Err(halt(CONSUMER_TEST, what).hint(format!("name an unused database with --database, or run: {remove}")))
+    Err(halt(CONSUMER_TEST, what).hint(format!("specify an unused database with --database, or run: {remove}")))
 }

@@ -1,4 +1,4 @@
-//! What each replica of a worker is doing, and the faults that come as its tasks and answers pass by.
+//! Tracks what each replica of a worker is doing, and injects faults as its tasks and responses pass through the proxy.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,11 +8,11 @@ use tokio::sync::Notify;
 
 use crate::database::DatabaseFaults;
 use crate::injector::WorkTime;
-use crate::processes::Group;
-use crate::proxy::{Answer, Interference, Task, TaskAnswer};
+use crate::processes::ProcessGroup;
+use crate::proxy::{FaultHook, ObservedTask, ProxyAction, TaskResponse};
 use crate::report::FaultCounts;
 
-/// What is done to a replica.
+/// A fault that is injected into a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WorkerFault {
     Kill(Moment),
@@ -27,16 +27,16 @@ pub(super) enum WorkerFault {
 /// When a replica is killed or stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Moment {
-    /// Its ticket is on the way, and its transaction has not begun.
+    /// The task is being delivered, and its transaction has not begun.
     BeforeTransaction,
     AtWork,
-    /// It has committed, and the dispatcher does not get its answer.
-    BeforeAnswer,
+    /// The replica has committed, but the dispatcher does not get its response.
+    BeforeResponse,
 }
 
 /// Returns the faults of a test, in their order.
 pub(super) fn plan(kills: u32, random: &mut fastrand::Rng) -> Vec<WorkerFault> {
-    let moments = [Moment::BeforeTransaction, Moment::AtWork, Moment::BeforeAnswer];
+    let moments = [Moment::BeforeTransaction, Moment::AtWork, Moment::BeforeResponse];
     let mut faults = moments.map(WorkerFault::Kill).repeat(kills as usize);
     faults.extend([WorkerFault::Outage, WorkerFault::FailedCommit].repeat(kills.div_ceil(2) as usize));
     faults.extend([Moment::BeforeTransaction, Moment::AtWork].map(WorkerFault::Stop));
@@ -47,14 +47,14 @@ pub(super) fn plan(kills: u32, random: &mut fastrand::Rng) -> Vec<WorkerFault> {
 /// All replicas.
 #[derive(Debug)]
 pub(super) struct Replicas {
-    state: Mutex<State>,
+    state: Mutex<ReplicaStates>,
     /// Notified when a fault becomes due in the middle of the work.
     due: Notify,
     database: Arc<DatabaseFaults>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct ReplicaStates {
     replicas: Vec<Replica>,
     /// The next fault, until a replica is chosen for it.
     armed: Option<WorkerFault>,
@@ -62,9 +62,10 @@ pub(super) struct State {
     at_work: Option<(Instant, usize, WorkerFault)>,
     /// The replica that is stopped, and since when.
     stopped: Option<(usize, Instant)>,
-    /// The events whose worker was killed or stopped. Each such fault is an attempt, and too many make a dead letter.
+    /// The events whose worker was killed or suspended. Each such fault costs an attempt, and too many make a dead
+    /// letter.
     hit: HashSet<String>,
-    /// The events of which a worker has said that they are done.
+    /// The events that a worker has reported as done.
     pub(super) done: HashSet<String>,
     pub(super) counts: FaultCounts,
     work: WorkTime,
@@ -72,32 +73,33 @@ pub(super) struct State {
 
 #[derive(Debug, Default)]
 struct Replica {
-    group: Option<Group>,
-    /// Whether it has sent a request since it was started or woken.
+    group: Option<ProcessGroup>,
+    /// Whether the replica has sent a request since it was started or resumed.
     asks: bool,
     is_killed: bool,
-    /// The tasks that it has not answered, by id, and when it got them.
-    open: HashMap<String, (Task, Instant)>,
+    /// The tasks that it has not responded to, by id, and when it got them.
+    open: HashMap<String, (ObservedTask, Instant)>,
 }
 
 /// The end of a replica's process.
-pub(super) struct End {
+pub(super) struct ReplicaExit {
     pub(super) replica: usize,
     pub(super) was_killed: bool,
 }
 
 impl Replicas {
     pub(super) fn new(count: usize, database: Arc<DatabaseFaults>) -> Self {
-        let state = State { replicas: (0..count).map(|_| Replica::default()).collect(), ..State::default() };
+        let state =
+            ReplicaStates { replicas: (0..count).map(|_| Replica::default()).collect(), ..ReplicaStates::default() };
         Self { state: Mutex::new(state), due: Notify::new(), database }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, ReplicaStates> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns what the proxy of a replica tells about its connection.
-    pub(super) fn observer(self: &Arc<Self>, number: usize) -> Arc<dyn Interference> {
+    /// Returns the hook through which a replica's proxy reports its traffic.
+    pub(super) fn observer(self: &Arc<Self>, number: usize) -> Arc<dyn FaultHook> {
         Arc::new(Observer { replicas: self.clone(), number })
     }
 
@@ -116,21 +118,21 @@ impl Replicas {
     }
 }
 
-impl State {
-    pub(super) fn started(&mut self, number: usize, group: Group) {
+impl ReplicaStates {
+    pub(super) fn started(&mut self, number: usize, group: ProcessGroup) {
         self.replicas[number] = Replica { group: Some(group), ..Replica::default() };
     }
 
-    pub(super) fn ended(&mut self, group: Group) -> Option<End> {
+    pub(super) fn ended(&mut self, group: ProcessGroup) -> Option<ReplicaExit> {
         let replica = self.replicas.iter().position(|replica| replica.group == Some(group))?;
-        Some(End { replica, was_killed: std::mem::take(&mut self.replicas[replica]).is_killed })
+        Some(ReplicaExit { replica, was_killed: std::mem::take(&mut self.replicas[replica]).is_killed })
     }
 
     pub(super) fn all_ask(&self) -> bool {
         self.replicas.iter().all(|replica| replica.asks && !replica.is_killed)
     }
 
-    /// Lets the fault come at the next opportunity.
+    /// Injects the fault at the next opportunity.
     pub(super) fn arm(&mut self, fault: Option<WorkerFault>) {
         self.armed = fault;
     }
@@ -139,7 +141,8 @@ impl State {
         self.armed.is_none() && self.at_work.is_none()
     }
 
-    /// Ends the time of a fault, and returns since when a replica is stopped. One that is due comes at once.
+    /// Cancels an armed fault, injects a scheduled one at once, and returns since when a replica is suspended, if one
+    /// is.
     pub(super) fn disarm(&mut self) -> Option<Instant> {
         self.armed = None;
         if let Some((_, number, fault)) = self.at_work.take() {
@@ -151,12 +154,12 @@ impl State {
     pub(super) fn wake(&mut self) {
         if let Some((number, _)) = self.stopped.take() {
             self.replicas[number].asks = false;
-            self.replicas[number].group.into_iter().for_each(Group::wake);
+            self.replicas[number].group.into_iter().for_each(ProcessGroup::wake);
         }
     }
 
     /// Takes the armed fault if it fits, and if none of the replica's events has had a fault.
-    fn take(&mut self, number: usize, fits: impl Fn(WorkerFault) -> bool) -> Option<WorkerFault> {
+    fn take_armed_fault(&mut self, number: usize, fits: impl Fn(WorkerFault) -> bool) -> Option<WorkerFault> {
         let replica = &self.replicas[number];
         let is_spared = replica.is_killed || replica.events().any(|id| self.hit.contains(id));
         self.armed.take_if(|fault| !is_spared && fits(*fault))
@@ -167,10 +170,10 @@ impl State {
         let replica = &mut self.replicas[number];
         self.hit.extend(replica.events().cloned());
         if matches!(fault, WorkerFault::Stop(_)) {
-            replica.group.into_iter().for_each(Group::stop);
+            replica.group.into_iter().for_each(ProcessGroup::stop);
             self.stopped = Some((number, Instant::now()));
         } else {
-            replica.group.into_iter().for_each(Group::kill);
+            replica.group.into_iter().for_each(ProcessGroup::kill);
             replica.is_killed = true;
             self.counts.killed += 1;
         }
@@ -184,20 +187,22 @@ impl Replica {
     }
 }
 
-/// Sees the connection of one replica.
+/// Observes the connection of one replica.
 struct Observer {
     replicas: Arc<Replicas>,
     number: usize,
 }
 
-impl Interference for Observer {
-    fn assigned(&self, tasks: Vec<Task>) {
+impl FaultHook for Observer {
+    fn assigned(&self, tasks: Vec<ObservedTask>) {
         let (mut state, now) = (self.replicas.state(), Instant::now());
         for task in tasks {
             state.counts.delivered += task.events.len() as u64;
             state.replicas[self.number].open.insert(task.id.clone(), (task, now));
         }
-        let Some(fault) = state.take(self.number, |fault| fault != WorkerFault::Kill(Moment::BeforeAnswer)) else {
+        let Some(fault) =
+            state.take_armed_fault(self.number, |fault| fault != WorkerFault::Kill(Moment::BeforeResponse))
+        else {
             return;
         };
         match fault {
@@ -211,25 +216,26 @@ impl Interference for Observer {
         }
     }
 
-    fn requested(&self, _: &str, answers: &[TaskAnswer]) -> Answer {
+    fn requested(&self, _: &str, responses: &[TaskResponse]) -> ProxyAction {
         let mut state = self.replicas.state();
         state.replicas[self.number].asks = true;
-        let has_committed = answers.iter().any(TaskAnswer::is_done);
-        let kill = state.take(self.number, |fault| has_committed && fault == WorkerFault::Kill(Moment::BeforeAnswer));
+        let has_committed = responses.iter().any(TaskResponse::is_done);
+        let kill = state
+            .take_armed_fault(self.number, |fault| has_committed && fault == WorkerFault::Kill(Moment::BeforeResponse));
         if let Some(kill) = kill {
             state.inject(self.number, kill);
         }
-        for answer in answers {
-            let task = state.replicas[self.number].open.remove(&answer.task);
-            if let Some((task, since)) = task.filter(|_| answer.is_done()) {
+        for response in responses {
+            let task = state.replicas[self.number].open.remove(&response.task);
+            if let Some((task, since)) = task.filter(|_| response.is_done()) {
                 // The time of a task whose worker was stopped says nothing about the handler.
                 if !task.events.iter().any(|event| state.hit.contains(&event.id)) {
-                    state.work.learn(since.elapsed());
+                    state.work.record(since.elapsed());
                 }
                 state.done.extend(task.events.into_iter().map(|event| event.id));
             }
         }
-        if kill.is_some() { Answer::Withhold } else { Answer::Pass }
+        if kill.is_some() { ProxyAction::Withhold } else { ProxyAction::Pass }
     }
 }
 
@@ -239,7 +245,7 @@ mod tests {
 
     use super::*;
 
-    fn task(id: &str, event: &str) -> Vec<Task> {
+    fn task(id: &str, event: &str) -> Vec<ObservedTask> {
         from_value(json!({ "id": id, "events": [{ "id": event }] })).into_iter().collect()
     }
 
@@ -261,10 +267,10 @@ mod tests {
     fn the_answer_that_is_withheld_is_that_of_a_commit() {
         let replicas = Arc::new(Replicas::new(1, Arc::default()));
         let worker = replicas.observer(0);
-        replicas.state().arm(Some(WorkerFault::Kill(Moment::BeforeAnswer)));
-        for (id, outcome, expected) in [("1", "failed", Answer::Pass), ("2", "done", Answer::Withhold)] {
+        replicas.state().arm(Some(WorkerFault::Kill(Moment::BeforeResponse)));
+        for (id, outcome, expected) in [("1", "failed", ProxyAction::Pass), ("2", "done", ProxyAction::Withhold)] {
             worker.assigned(task(id, id));
-            assert_eq!(worker.requested("", &[TaskAnswer { task: id.into(), outcome: outcome.into() }]), expected);
+            assert_eq!(worker.requested("", &[TaskResponse { task: id.into(), outcome: outcome.into() }]), expected);
         }
         assert_eq!(replicas.state().done, HashSet::from(["2".to_owned()]));
     }
