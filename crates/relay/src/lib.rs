@@ -34,6 +34,7 @@ mod options;
 pub mod preflight;
 pub mod process_state;
 pub mod readers;
+mod readiness;
 pub mod replay;
 pub mod replay_handshake;
 pub mod retention;
@@ -50,7 +51,7 @@ pub use options::{
     CheckpointOptions, CheckpointStore, DeadLetterStore, RelayOptions, Retention, RetentionMode, TimerMode,
     TracingOptions,
 };
-pub use standby::is_outage;
+pub use readiness::is_outage;
 
 /// A boxed `Send` future. Like a [`Job`](waljet_job::Job), its code is compiled once, in this crate.
 pub type Call<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

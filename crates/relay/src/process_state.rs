@@ -15,7 +15,7 @@ use waljet_pipeline::{Change, Changes, Part, Pause, Paused};
 
 #[doc(hidden)]
 pub use crate::compat::process_state::*;
-use crate::standby::StandbyReadiness;
+use crate::readiness::StandbyReadiness;
 
 /// The time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

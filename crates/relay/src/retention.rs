@@ -26,7 +26,7 @@ use crate::dead_letters::RelayDeadLetters;
 use crate::error::RETENTION;
 use crate::journal::Tables;
 use crate::readers::{PassedCheckpoints, Readers};
-use crate::standby::is_outage;
+use crate::readiness::is_outage;
 use crate::{Call, CheckpointStore, RelayOptions, RetentionMode};
 use crate::{checkpoint, journal};
 

@@ -4,60 +4,24 @@
 //! a replication connection, so only separate checks can show that it would work.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::info;
-use waljet_fault::{Action, Code, Fault, Finding};
+use waljet_fault::{Action, Fault, Finding};
 use waljet_jetstream::error as nats;
 use waljet_pipeline::{beats, log_fault};
 use waljet_postgres::{SharedControl, error as postgres};
 
-use crate::assemble::FaultSummary;
 use crate::preflight::Preflight;
+use crate::readiness::{CheckResult, StandbyReadiness};
 use crate::service::RelayHandle;
 use crate::{RelayOptions, process_state};
 
 /// How often a standby that has passed the checks repeats its logins.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The faults of a server that cannot be reached. They say nothing about the relay's configuration.
-const OUTAGES: [Code; 8] = [
-    postgres::UNREACHABLE,
-    postgres::UNAVAILABLE,
-    postgres::CONNECTION_LOST,
-    postgres::SILENT,
-    nats::UNREACHABLE,
-    nats::DISCONNECTED,
-    nats::TIMEOUT,
-    nats::JETSTREAM_UNAVAILABLE,
-];
-
-/// Returns whether an error code means that a server cannot be reached.
-#[must_use]
-pub fn is_outage(code: &str) -> bool {
-    OUTAGES.iter().any(|outage| outage.name() == code)
-}
-
-/// The result of the latest checks. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct StandbyReadiness(Arc<Mutex<CheckResult>>);
-
-#[derive(Clone, Debug, Default)]
-pub(crate) enum CheckResult {
-    #[default]
-    Pending,
-    /// With the time of the last check.
-    Passed(Instant),
-    Failed(FaultSummary),
-}
-
 impl StandbyReadiness {
-    pub(crate) fn result(&self) -> CheckResult {
-        self.lock().clone()
-    }
-
     /// Records the result of the preflight checks, and returns the fault that would prevent a takeover.
     pub(crate) fn record_preflight<'a>(&self, preflight: &'a Preflight) -> Option<&'a Fault> {
         // A standby expects the slot to be in use, and only the active relay can close a gap.
@@ -67,11 +31,6 @@ impl StandbyReadiness {
         });
         self.record(blocking_fault);
         blocking_fault
-    }
-
-    fn record(&self, blocking_fault: Option<&Fault>) {
-        *self.lock() = blocking_fault
-            .map_or_else(|| CheckResult::Passed(Instant::now()), |fault| CheckResult::Failed(fault.into()));
     }
 
     /// While the relay stands by, repeats all checks until they pass, and from then on only the logins.
@@ -106,10 +65,6 @@ impl StandbyReadiness {
                 CheckResult::Pending | CheckResult::Passed(_) => {}
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CheckResult> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -22,7 +22,7 @@ use crate::error::RETENTION;
 use crate::metrics::RelayMetrics;
 use crate::process_state::{ProcessState, StatusSample};
 use crate::readers::CleanupBlocker;
-use crate::standby::{CheckResult, is_outage};
+use crate::readiness::{CheckResult, is_outage};
 
 /// The state of a relay, for the admin endpoint, metrics and progress reports.
 pub struct StatusViews {
