@@ -289,7 +289,8 @@ pub(crate) async fn read_by(control: &ControlConnection, name: &str, pid: i32, a
     let who = row.as_ref().and_then(|row| optional(row, "name")).unwrap_or_else(|| format!("pid {pid}"));
     let is_relay = row.is_some_and(|row| flag(&row, "is_relay"));
     let hint = if action == Action::Retry && is_relay {
-        "this relay waits as a standby; unless it has logged another error, it takes over when the other one stops".to_owned()
+        "this relay waits as a standby; unless it has logged another error, it takes over when the other one stops"
+            .to_owned()
     } else {
         // A walsender whose socket is full survives the first call, and then ignores `wal_sender_timeout`.
         format!("stop that reader, or repeat this until the slot is free: SELECT pg_terminate_backend({pid});")

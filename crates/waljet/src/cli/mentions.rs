@@ -10,6 +10,7 @@ use super::Cli;
 
 /// Words that may follow "waljet" in an ordinary sentence. Any other word after it is treated as a command.
 const SENTENCES: [&str; 46] = [
+    "accepts",
     "and",
     "answers",
     "called",
