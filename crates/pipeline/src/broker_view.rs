@@ -1,4 +1,5 @@
-//! Asks the broker whether it still has what the relay counts as stored. Recovery and cleanup ask in the same way.
+//! Checks that NATS still has the events and dead letters that the relay counts as stored. Recovery and cleanup share
+//! this check.
 
 use std::future::Future;
 
@@ -6,36 +7,36 @@ use waljet_event::Position;
 use waljet_fault::Fault;
 
 use crate::stream_mark::stream_went_back;
-use crate::{DeadLetters, StreamMark, StreamReading};
+use crate::{DeadLetters, StreamMark, StreamSample};
 
 /// The stream and the dead letters, as they are now.
 pub trait BrokerView {
     /// Reads the state of the stream.
     fn stream(&self) -> impl Future<Output = Result<StreamMark, Fault>>;
 
-    /// Reads the message at a sequence of the stream, in the form of [`StreamReading::found`].
+    /// Reads the message at a sequence of the stream, in the form of [`StreamSample::found`].
     fn event_at(&self, sequence: u64) -> impl Future<Output = Result<Option<Option<Position>>, Fault>>;
 
     /// Returns whether the stream still has all messages that it received.
     fn is_whole(&self) -> impl Future<Output = Result<bool, Fault>>;
 
-    /// Returns the store of dead letters.
+    /// Returns the dead-letter store.
     fn dead_letters(&self) -> impl DeadLetters;
 }
 
-/// The broker, compared with what was known about it.
+/// The current state of NATS, compared with its last known state.
 #[derive(Debug)]
-pub(crate) struct Comparison {
+pub(crate) struct BrokerComparison {
     /// The stream as it is.
     pub(crate) now: StreamMark,
-    /// Whether the store of dead letters has lost some.
+    /// Whether the dead-letter store has lost some.
     pub(crate) letters_lost: bool,
-    /// What was lost, by the stream or by that store.
+    /// The fault that describes what the stream or the dead-letter store has lost, if anything.
     pub(crate) loss: Option<Fault>,
 }
 
-impl Comparison {
-    /// Compares the broker with the stream as it was `seen`.
+impl BrokerComparison {
+    /// Compares NATS with the stream as it was `seen`.
     pub(crate) async fn of(broker: &impl BrokerView, seen: Option<&StreamMark>) -> Result<Self, Fault> {
         let (now, mut loss) = compare_stream(broker, seen).await?;
         let letters_lost = broker.dead_letters().went_back().await?;
@@ -50,7 +51,7 @@ impl Comparison {
 ///
 /// # Errors
 ///
-/// The broker does not answer, or has no such stream.
+/// NATS does not respond, or has no such stream.
 pub async fn compare_stream(
     broker: &impl BrokerView,
     seen: Option<&StreamMark>,
@@ -58,15 +59,15 @@ pub async fn compare_stream(
     let now = read_stream(broker, seen).await?;
     // If the mark is of another stream, the configuration was changed, and there is nothing to compare.
     let Some(seen) = seen.filter(|seen| seen.stream == now.stream) else { return Ok((now, None)) };
-    let found = match seen.to_look_for(&now) {
+    let found = match seen.event_to_verify(&now) {
         Some(event) => broker.event_at(event.sequence).await?,
         None => None,
     };
-    let loss = seen.check(&StreamReading { now: now.clone(), found, has_removed: !broker.is_whole().await? }).err();
+    let loss = seen.check(&StreamSample { now: now.clone(), found, has_removed: !broker.is_whole().await? }).err();
     Ok((now, loss))
 }
 
-/// Reads the state of the stream, and gives a new leader the time to reach the last known one.
+/// Reads the state of the stream. Retries if it is behind `seen`, to give a newly elected leader time to catch up.
 async fn read_stream(broker: &impl BrokerView, seen: Option<&StreamMark>) -> Result<StreamMark, Fault> {
     let mut now = broker.stream().await?;
     for pause in StreamMark::PAUSES {

@@ -1,4 +1,4 @@
-//! The last changes of the relay's state, for an operator who looks later.
+//! A bounded history of the relay's recent state changes, which the status shows to operators.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,22 +6,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::Serialize;
 use waljet_event::Timestamp;
 
+#[doc(hidden)]
+pub use crate::compat::changes::*;
+
 /// How many changes are remembered.
-const KEPT: usize = 50;
+const MAX_CHANGES: usize = 50;
 
 /// A change that repeats within this time, in microseconds, only increases the count of the last one. Otherwise, a
 /// connection that is lost again and again would push all other changes out of the list.
-const AGAIN: i64 = 60_000_000;
+const REPEAT_WINDOW_MICROS: i64 = 60_000_000;
 
 /// The part that changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Part {
+pub enum RelayComponent {
     /// The process, or a command of an operator.
     Relay,
     /// The connection to the database.
     Source,
-    /// The connection to the broker.
+    /// The connection to NATS.
     Sink,
     /// The stored checkpoint.
     Checkpoint,
@@ -29,9 +32,9 @@ pub enum Part {
     DeadLetters,
 }
 
-/// Something that changed.
+/// One state change, or several identical ones in quick succession.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Change {
+pub struct StatusChange {
     /// When it last happened.
     pub at: Timestamp,
     /// When it first happened, of the times that are counted here.
@@ -39,7 +42,7 @@ pub struct Change {
     /// How often it happened.
     pub times: u32,
     /// The part that changed.
-    pub part: Part,
+    pub part: RelayComponent,
     /// The code of the fault; `None` if nothing is wrong.
     pub code: Option<String>,
     /// The new state.
@@ -48,12 +51,12 @@ pub struct Change {
 
 /// The last changes. Clones share one list.
 #[derive(Clone, Debug)]
-pub struct Changes {
+pub struct StatusHistory {
     clock: fn() -> Timestamp,
-    last: Arc<Mutex<VecDeque<Change>>>,
+    last: Arc<Mutex<VecDeque<StatusChange>>>,
 }
 
-impl Changes {
+impl StatusHistory {
     /// Starts with an empty list. `clock` reads the wall clock.
     #[must_use]
     pub fn new(clock: fn() -> Timestamp) -> Self {
@@ -62,26 +65,26 @@ impl Changes {
 
     /// Adds a change, with the code of its fault if there is one. Returns `false` if it only increased the count of the
     /// last one.
-    pub fn note(&self, part: Part, code: Option<&str>, what: impl Into<String>) -> bool {
+    pub fn note(&self, part: RelayComponent, code: Option<&str>, what: impl Into<String>) -> bool {
         let (at, what) = (self.now(), what.into());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         // Two messages with different numbers can report the same fault.
-        let same = |change: &Change| {
+        let same = |change: &StatusChange| {
             let alike = change.part == part && change.code.as_deref() == code;
-            alike && (code.is_some() || change.what == what) && at.0.saturating_sub(change.at.0) < AGAIN
+            alike && (code.is_some() || change.what == what) && at.0.saturating_sub(change.at.0) < REPEAT_WINDOW_MICROS
         };
-        let before = last.iter().rposition(same).and_then(|place| last.remove(place));
+        let before = last.iter().rposition(same).and_then(|index| last.remove(index));
         let (first_at, times) = before.map_or((at, 0), |before| (before.first_at, before.times));
-        if last.len() == KEPT {
+        if last.len() == MAX_CHANGES {
             last.pop_front();
         }
-        last.push_back(Change { at, first_at, times: times + 1, part, code: code.map(str::to_owned), what });
+        last.push_back(StatusChange { at, first_at, times: times + 1, part, code: code.map(str::to_owned), what });
         times == 0
     }
 
     /// Returns the changes, latest first.
     #[must_use]
-    pub fn latest(&self) -> Vec<Change> {
+    pub fn latest(&self) -> Vec<StatusChange> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().cloned().collect()
     }
 
@@ -102,11 +105,11 @@ mod tests {
     fn repeated_changes_do_not_push_others_out_of_the_list() {
         static SECONDS: AtomicI64 = AtomicI64::new(0);
         let pass = |seconds| SECONDS.fetch_add(seconds, Ordering::Relaxed);
-        let changes = Changes::new(|| Timestamp(SECONDS.load(Ordering::Relaxed) * 1_000_000));
-        changes.note(Part::Relay, None, "started");
+        let changes = StatusHistory::new(|| Timestamp(SECONDS.load(Ordering::Relaxed) * 1_000_000));
+        changes.note(RelayComponent::Relay, None, "started");
         for attempt in 0..200 {
-            changes.note(Part::Source, Some("connection-lost"), format!("lost at {attempt}"));
-            changes.note(Part::Source, None, "connected");
+            changes.note(RelayComponent::Source, Some("connection-lost"), format!("lost at {attempt}"));
+            changes.note(RelayComponent::Source, None, "connected");
             pass(5);
         }
         let listed: Vec<_> =
@@ -115,13 +118,13 @@ mod tests {
         assert_eq!(listed, expected.map(|(times, what, first)| (times, what.to_owned(), first)));
 
         // A later repetition is a new change.
-        assert!(!changes.note(Part::Source, None, "connected"));
+        assert!(!changes.note(RelayComponent::Source, None, "connected"));
         pass(60);
-        assert!(changes.note(Part::Source, None, "connected"));
+        assert!(changes.note(RelayComponent::Source, None, "connected"));
         assert_eq!(changes.latest().len(), 4);
-        for code in 0..2 * KEPT {
-            changes.note(Part::Sink, Some(&code.to_string()), "");
+        for code in 0..2 * MAX_CHANGES {
+            changes.note(RelayComponent::Sink, Some(&code.to_string()), "");
         }
-        assert_eq!(changes.latest().len(), KEPT);
+        assert_eq!(changes.latest().len(), MAX_CHANGES);
     }
 }

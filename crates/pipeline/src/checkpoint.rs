@@ -1,5 +1,5 @@
-//! The stored checkpoint: what is known about the database and the stream, stored where it survives a crash of the
-//! relay.
+//! The checkpoint: a durable watermark below which all events are in the stream, together with the last known state of
+//! the database and the stream. It survives a crash of the relay.
 //!
 //! A slot has no identity: one that was dropped and created again, or moved, looks like one that was confirmed up to
 //! the same position. So each position is stored *before* it is reported to PostgreSQL, and a slot past the stored
@@ -36,7 +36,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Creates one that knows nothing but a position.
+    /// Creates a checkpoint with only a position.
     #[must_use]
     pub fn new(confirmed: Confirmed, at: Timestamp) -> Self {
         Self { confirmed, last_commit: None, stream: None, visible: None, publication: None, gap: None, at }
@@ -122,7 +122,7 @@ pub trait Checkpoints: Send + Sync {
     fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
-/// Stores nothing. The relay cannot detect then what happens to slot and stream while it is not running.
+/// A store that keeps nothing. With it, the relay cannot detect changes to the slot or the stream while it is stopped.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoCheckpoints;
 

@@ -1,8 +1,8 @@
 //! Decides which rows cleanup may delete: those that a snapshot of the checkpoint shows as stored.
 //!
-//! The snapshot must be of the database's present history, since a restored or promoted server uses transaction ids
-//! again. And the broker must still have what the checkpoint says. If it has lost some of that, the rows are the only
-//! copy, and a catch-up needs them. So it is asked before each cleanup: nobody may have noticed the loss yet.
+//! The snapshot must belong to the database's current history, since a restored or promoted server reuses transaction
+//! ids. And NATS must still have the events that the checkpoint covers. If it has lost some, the rows are the only
+//! copy, and a catch-up needs them. So NATS is checked before each cleanup: nobody may have noticed the loss yet.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use waljet_event::{History, Lsn};
 use waljet_fault::Remedy::StartRelay;
 use waljet_fault::{Fault, hint};
 
-use crate::broker_view::Comparison;
+use crate::broker_view::BrokerComparison;
 use crate::error::RETENTION;
 use crate::poll::POLLED;
 use crate::{BrokerView, Checkpoint, DeadLetters, StreamMark, Visible};
@@ -61,7 +61,7 @@ impl Snapshots {
         self.usable.back().map(|(_, visible)| visible)
     }
 
-    /// Returns the last snapshot of at least this age. Its rows are as old, which a table may not show otherwise.
+    /// Returns the latest snapshot of at least this age. Its rows are at least as old, even if they have no timestamp.
     #[must_use]
     pub fn older_than(&self, age: Duration, now: Instant) -> Option<&Visible> {
         self.usable.iter().rev().find(|(at, _)| now.duration_since(*at) >= age).map(|(_, visible)| visible)
@@ -75,44 +75,45 @@ pub struct ServerHistory {
     pub is_read: bool,
     /// The position of the slot, if it exists.
     pub slot: Option<Lsn>,
-    /// Where the present timeline begins.
+    /// Where the current timeline begins.
     pub timeline_start: Lsn,
 }
 
-/// Checks that the snapshot of a checkpoint is of the present history. One that is stored in the database always is.
+/// Checks that a checkpoint's snapshot belongs to the database's current history. A checkpoint in the database always
+/// does.
 ///
 /// # Errors
 ///
 /// [`RETENTION`]: the database may have been restored or promoted since.
 pub fn check_history(checkpoint: &Checkpoint, server: ServerHistory) -> Result<(), Fault> {
     let is_unmoved = |slot: Lsn| {
-        slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_proven_by(slot))
+        slot <= checkpoint.confirmed.lsn && checkpoint.last_commit.is_none_or(|last| last.is_verified_by(slot))
     };
     if !server.is_read && !server.slot.is_some_and(is_unmoved) {
         let what = "the slot is not at the stored checkpoint: the database may have been restored, or replay.window \
                     holds it back";
-        return Err(Fault::new(RETENTION, what).hint("repeat this while the relay runs"));
+        return Err(Fault::new(RETENTION, what).hint("start the relay, and repeat this while the relay runs"));
     }
     if checkpoint.visible.as_ref().is_some_and(|visible| visible.after < server.timeline_start) {
         let what = "the snapshot of the stored checkpoint may be from before the last failover";
-        return Err(Fault::new(RETENTION, what).hint("let the relay publish events for a minute first"));
+        return Err(Fault::new(RETENTION, what).hint("let the relay publish events for a minute, then try again"));
     }
     Ok(())
 }
 
-/// Checks that the broker has lost nothing since a checkpoint of this stream. It must be asked after the checkpoint and
+/// Checks that NATS has lost nothing since a checkpoint of this stream. It must be asked after the checkpoint and
 /// the open dead letters were read.
 ///
 /// # Errors
 ///
-/// No row may be deleted: the broker does not answer, or [went back](crate::error::STREAM_WENT_BACK).
+/// No row may be deleted: NATS does not respond, or [went back](crate::error::STREAM_WENT_BACK).
 pub async fn check_broker(broker: &impl BrokerView, stream: &str, checkpoint: &Checkpoint) -> Result<(), Fault> {
     let Some(seen) = checkpoint.stream.as_ref().filter(|seen| seen.stream == stream) else {
         let what = format!("the stored checkpoint does not show which rows are in stream {stream:?}");
         return Err(Fault::new(RETENTION, what).hint(hint!("let the relay run for some seconds first: {}", StartRelay)));
     };
     let seen = StreamMark::latest(Some(seen), broker.dead_letters().published().await?.as_ref());
-    let Some(loss) = Comparison::of(broker, seen.as_ref()).await?.loss else { return Ok(()) };
+    let Some(loss) = BrokerComparison::of(broker, seen.as_ref()).await?.loss else { return Ok(()) };
     Err(Fault { message: format!("no row is deleted: {}", loss.message), ..loss })
 }
 

@@ -2,10 +2,10 @@
 //! about them.
 //!
 //! ```text
-//!                      ┌─ retry (after an edit, perhaps) ─► the lane ─► stored
+//!                      ┌─ retry (after an edit, perhaps) ─► published ─► stored
 //!   dead ──────────────┤
 //!                      └─ discard ─────────────────────────────────────► discarded
-//!   parked: valid, but behind a dead letter of its ordering key ─► the lane, in order, after that one
+//!   parked: valid, but behind a dead letter of its ordering key ─► published in order, after that dead letter
 //! ```
 //!
 //! A dead letter is stored before its event counts as handled. Only the relay publishes or removes it; an operator only
@@ -24,25 +24,28 @@ use std::future::{Future, ready};
 use std::time::Duration;
 
 pub use loss_check::{Counted, LossChecked};
-pub use open::Waiting;
+pub use open::WaitingCounts;
 pub(crate) use open::{Admission, OpenLetters};
-pub use record::{COLUMN_FIELD, Change, DeadLetterRecord, Decision, Edit, HistoryEntry, Scope, TEXT_FIELDS};
+pub use record::{COLUMN_FIELD, DeadLetterRecord, Decision, Edit, FieldChange, HistoryEntry, Scope, TEXT_FIELDS};
 pub use search::LetterSearch;
 use serde::{Deserialize, Serialize};
 use waljet_event::{Lsn, OrderingKey, Position, Timestamp};
 use waljet_fault::{Code, Fault};
-pub(crate) use worker::{Answer, Job, Worker};
+pub(crate) use worker::{DeadLetterWorker, StoreRequest, StoreResponse};
 
 use crate::{IdDigest, RawEvent, StreamMark};
+
+#[doc(hidden)]
+pub use crate::compat::dead_letter::*;
 
 /// What happens to later events with the ordering key of a dead letter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterOrder {
-    /// They are parked: they wait behind the dead letter.
+    /// Later events are parked: they wait behind the dead letter.
     #[default]
     Park,
-    /// They are published although the dead letter is not.
+    /// Later events are published, and overtake the dead letter.
     Pass,
     /// No dead letters are stored: the relay stops at an event that can never be stored.
     Halt,
@@ -74,14 +77,14 @@ impl Default for DeadLetterOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterState {
-    /// It cannot be published, and waits for an operator.
+    /// The event cannot be published, and waits for an operator.
     #[default]
     Dead,
-    /// It can be published, and waits behind a dead letter of its ordering key.
+    /// The event is valid, but waits behind a dead letter with the same ordering key.
     Parked,
     /// An operator has requested a retry.
     Retry,
-    /// It is stored in the stream.
+    /// The event is stored in the stream.
     Stored,
     /// An operator has discarded it.
     Discarded,
@@ -103,7 +106,7 @@ impl DeadLetterState {
         }
     }
 
-    /// Reads what [`name`](Self::name) writes.
+    /// Parses a [`name`](Self::name).
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|state| state.name() == name)
@@ -143,17 +146,17 @@ pub struct DeadLetter {
 }
 
 /// What identifies the event of a dead letter, whatever was edited: commit LSN, ordinal and commit time.
-pub type Place = (Lsn, u64, Timestamp);
+pub type EventIdentity = (Lsn, u64, Timestamp);
 
 impl DeadLetter {
     /// Returns what identifies its event, as in [`KnownDeadLetters::places`].
     #[must_use]
-    pub fn place(&self) -> Place {
+    pub fn event_identity(&self) -> EventIdentity {
         (self.position.commit_lsn, self.position.ordinal, self.commit_time)
     }
 }
 
-/// Says what a store has, for a check. Parked events are in the store, too, but nothing is wrong with them.
+/// Describes a store's contents for `waljet check`. Parked events are counted separately, since they are valid.
 #[must_use]
 pub fn describe_store(store: &str, dead: usize, parked: usize) -> String {
     let dead = match dead {
@@ -171,11 +174,11 @@ pub fn describe_store(store: &str, dead: usize, parked: usize) -> String {
 /// A dead letter that is not settled, without its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDeadLetter {
-    /// Its number. The dead letters of one slot are numbered in the order in which they were stored.
+    /// The dead letter's number. The dead letters of one slot are numbered in the order in which they were stored.
     pub number: u64,
     /// The ordering key; `None` if the row has none.
     pub key: Option<OrderingKey>,
-    /// Its state.
+    /// The state of the dead letter.
     pub state: DeadLetterState,
     /// The code of its fault.
     pub reason: String,
@@ -189,22 +192,22 @@ pub struct KnownDeadLetters {
     /// The commit LSNs, ordinals and commit times of all dead letters at or past the given position, settled ones
     /// included: these events are not published again. The time distinguishes them from events that a promoted standby
     /// writes at the same position.
-    pub places: HashSet<Place>,
+    pub places: HashSet<EventIdentity>,
     /// The ids of the open and the discarded dead letters, if the caller asked for them. Published ones are left out:
     /// only the stream shows whether it still has them.
     pub ids: HashSet<IdDigest>,
     /// The dead letters that are not settled, ordered by number.
     pub open: Vec<OpenDeadLetter>,
     /// The events of these dead letters, in the same order.
-    pub events: Vec<(Place, Option<IdDigest>)>,
+    pub events: Vec<(EventIdentity, Option<IdDigest>)>,
 }
 
 /// The result of handling a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// It is stored in the stream, at this sequence if that is known.
+pub enum DeadLetterOutcome {
+    /// The event is stored in the stream, at this sequence if the sequence is known.
     Stored(Option<u64>),
-    /// It was discarded, as the operator requested.
+    /// The event was discarded, as the operator requested.
     Discarded,
     /// A retry failed.
     Refused {
@@ -225,9 +228,9 @@ pub trait DeadLetters: Send + Sync + 'static {
     /// The kind of store: `postgres`, `nats` or `none`.
     fn name(&self) -> &'static str;
 
-    /// Makes this relay the only one that may write dead letters, and reads those that are stored, past the position
-    /// `since`; with `ids`, also the ids of those that were not published. From then on the store takes no new dead
-    /// letters from other relays, and gives them none to send. They may still store the results of earlier work.
+    /// Makes this relay the only writer (fencing), and reads the dead letters past the position `since`; with `ids`,
+    /// also the ids of those that were not published. From then on, the store rejects new dead letters from other
+    /// relays, and gives them none to send. They may still store the results of earlier work.
     ///
     /// # Errors
     ///
@@ -265,20 +268,21 @@ pub trait DeadLetters: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Vec<(u64, DeadLetter)>, Fault>> + Send;
 
     /// Stores the results of dead letters.
-    fn settle(&self, outcomes: &[(u64, Outcome)]) -> impl Future<Output = Result<(), Fault>> + Send;
+    fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Reads the state of the stream after the last dead letter was published. No position moves for a dead letter, and
-    /// the checkpoint may go back with the broker. So only this mark shows that the stream has lost one.
+    /// the checkpoint may go back with NATS. So only this mark shows that the stream has lost one.
     ///
     /// # Errors
     ///
     /// Any fault of the store. One that does not exist has no mark.
     fn published(&self) -> impl Future<Output = Result<Option<StreamMark>, Fault>> + Send;
 
-    /// Stores that mark. It is stored before the results that it covers.
+    /// Stores the mark that [`published`](Self::published) returns. It is stored before the results that it covers.
     fn set_published(&self, mark: &StreamMark) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Returns whether the store has lost dead letters. Those in the database go back together with their events.
+    /// Returns whether the store has lost dead letters. A store in the database never has: it is restored with the
+    /// events.
     fn went_back(&self) -> impl Future<Output = Result<bool, Fault>> + Send {
         ready(Ok(false))
     }
@@ -293,7 +297,7 @@ pub trait DeadLetters: Send + Sync + 'static {
     fn forget(&self, keep: Duration, keep_payload: Duration) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
-/// Stores none: for a replay, which omits events that cannot be published.
+/// A store that keeps nothing. Replays use it, because they omit events that cannot be published.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoDeadLetters;
 
@@ -307,7 +311,7 @@ impl DeadLetters for NoDeadLetters {
     }
 
     fn put(&self, _: &[DeadLetter]) -> impl Future<Output = Result<Vec<OpenDeadLetter>, Fault>> + Send {
-        let what = "no store of dead letters is configured";
+        let what = "no dead-letter store is configured";
         ready(Err(Fault::new(crate::error::DEAD_LETTERS_MISSING, what)))
     }
 
@@ -319,7 +323,7 @@ impl DeadLetters for NoDeadLetters {
         ready(Ok(Vec::new()))
     }
 
-    fn settle(&self, _: &[(u64, Outcome)]) -> impl Future<Output = Result<(), Fault>> + Send {
+    fn settle(&self, _: &[(u64, DeadLetterOutcome)]) -> impl Future<Output = Result<(), Fault>> + Send {
         ready(Ok(()))
     }
 

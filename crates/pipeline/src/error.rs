@@ -33,11 +33,11 @@ pub const SUBJECT_INVALID: Code = Code::dead_letter("subject-invalid");
 pub const OUTBOX_COLUMNS: Code = Code::halt("outbox-columns");
 /// An event waits behind a dead letter of its ordering key.
 pub const PARKED: Code = Code::dead_letter("parked");
-/// The store of dead letters cannot be read or written.
+/// The dead-letter store cannot be read or written.
 pub const DEAD_LETTERS_UNAVAILABLE: Code = Code::retry("dead-letters-unavailable");
-/// The store of dead letters does not exist, or the role is not allowed to use it.
+/// The dead-letter store does not exist, or the role is not allowed to use it.
 pub const DEAD_LETTERS_MISSING: Code = Code::retry("dead-letters-missing");
-/// Another relay has taken over the store of dead letters.
+/// Another relay has taken over the dead-letter store.
 pub const DEAD_LETTERS_TAKEN: Code = Code::retry("dead-letters-taken");
 /// The limit of dead letters is reached.
 pub const DEAD_LETTERS_FULL: Code = Code::retry("dead-letters-full");
@@ -60,7 +60,7 @@ pub const SAME_ID: Code = Code::dead_letter("same-id");
 
 /// The relay is connecting, and nothing has failed so far.
 pub const CONNECTING: Code = Code::retry("connecting");
-/// Events are waiting, and the broker acknowledges none.
+/// Events are waiting, and NATS acknowledges none.
 pub const STALLED: Code = Code::retry("publish-stalled");
 
 /// The checkpoint cannot be stored.
@@ -116,283 +116,292 @@ pub const POLL_ROWS: Code = Code::gap("poll-rows-changed");
 pub const CODES: &[(Code, &str)] = &[
     (
         CONNECTING,
-        "The relay is connecting to PostgreSQL and NATS, and is checking both. This usually takes less than a second. \
-         If a server does not answer, the code of that problem replaces this code within seconds.",
+        "The relay is not ready because it is still connecting to PostgreSQL and NATS. This is normal after a start, \
+         and usually takes less than a second. Wait: if a server does not respond, a more specific code replaces this \
+         one within seconds.",
     ),
     (
         STALLED,
-        "Events are waiting, and the broker has acknowledged none for 9 s, although no other fault is known. Check the \
-         broker's load and the stream's leader: `nats stream info`. waljet continues by itself.",
+        "Events are waiting, and NATS has acknowledged none for 9 s, although it has reported no error. Usually NATS \
+         is overloaded, or the stream has no leader. Check both with `nats stream info`. Publishing resumes \
+         automatically.",
     ),
     (
         UNDECODABLE,
-        "A replication message of PostgreSQL does not have the format that the PostgreSQL manual describes for its \
-         protocol version. The relay confirms nothing after this message, and reconnects with a backoff. Please \
-         report this as a bug, with the PostgreSQL version.",
+        "PostgreSQL sent a replication message that does not have the documented format for its protocol version. The \
+         relay confirms nothing after this message, and reconnects with backoff. The likely cause is a bug in the \
+         relay. Please report it, with the PostgreSQL version.",
     ),
     (
         PROTOCOL,
-        "PostgreSQL's replication messages came in an order that the protocol does not allow, such as a row outside a \
-         transaction. The relay confirms nothing after that point, and reconnects with a backoff. Check that \
-         PostgreSQL itself answers at the address. If it does, please report this as a bug, with the PostgreSQL \
-         version.",
+        "PostgreSQL's replication messages arrived in an order that the protocol does not allow, such as a row outside \
+         a transaction. The relay confirms nothing after that point, and reconnects with backoff. Either something \
+         other than PostgreSQL responds at the address, or this is a bug. Check the address. If it is correct, please \
+         report the bug, with the PostgreSQL version.",
     ),
     (
         ROW_UNREADABLE,
-        "A column of the row could not be read: it is not UTF-8, it is a `bytea` in another form than hexadecimal, or \
-         the server did not send it. The event is a dead letter; correct it with `waljet dead-letters edit --set \
-         COLUMN=VALUE`. A retry also fails with this code if [a template](messages.md#dead-letters) uses a column that \
-         the dead letter lacks.",
+        "The relay could not read a column of an outbox row, so it set the event aside as a dead letter. The value is \
+         not UTF-8, is a `bytea` in a format other than hexadecimal, or was not sent by the server. A retry also fails \
+         with this code if [a template](messages.md#dead-letters) uses a column that the dead letter lacks. Correct \
+         the value with `waljet dead-letters edit --set COLUMN=VALUE`.",
     ),
     (
         MESSAGE_UNREADABLE,
-        "A logical message has the prefix in `outbox.message_prefix`, but is not an event. Either the message is in \
-         neither of [the two formats](../advanced/outbox.md#no-table): a JSON object, or a header block that begins \
-         with `waljet/1` and is followed by the payload. Or PostgreSQL cannot store one of the message's members as \
-         text. The whole message becomes the payload of a dead letter. Complete the event with `waljet dead-letters \
-         edit`, or discard it. To prevent this, write messages with the SQL function `waljet.emit`, which `waljet \
-         init` installs.",
+        "A logical message has the prefix in `outbox.message_prefix`, but is not a valid event. The relay set it aside \
+         as a dead letter, with the whole message as the payload. Usually the message is in neither of [the two \
+         formats](../advanced/outbox.md#no-table): a JSON object, or a header block that begins with `waljet/1` and is \
+         followed by the payload. It can also contain a value that PostgreSQL cannot store as text. Complete the event \
+         with `waljet dead-letters edit`, or discard it. To prevent this, write messages with the SQL function \
+         `waljet.emit`, which `waljet init` installs.",
     ),
     (
         COLUMN_EMPTY,
-        "A column that every event needs (id, aggregate type, aggregate id, event type) is NULL or empty. The event is \
-         a dead letter; fill the column with `waljet dead-letters edit --set COLUMN=VALUE`. Let the table reject such \
-         rows (`NOT NULL`, `CHECK (column <> '')`), as the table of `waljet init` does.",
+        "A required column (id, aggregate type, aggregate id or event type) is NULL or empty, so the relay set the \
+         event aside as a dead letter. The outbox table has no constraint against such rows. Fill in the column with \
+         `waljet dead-letters edit --set COLUMN=VALUE`. To prevent this, add `NOT NULL` and `CHECK (column <> '')`, as \
+         in the table that `waljet init` creates.",
     ),
     (
         CONTROL_CHARACTER,
-        "A column that becomes a header or a part of the subject contains a control character, such as a line break. \
-         The event is a dead letter; correct the column with `waljet dead-letters edit --set FIELD=VALUE`, where FIELD \
-         is a field such as `aggregate_id`, or `column.NAME` for any other column.",
+        "A column that is used in a header or in the subject contains a control character, so the relay set the event \
+         aside as a dead letter. The usual cause is a line break in the value. Correct the column with `waljet \
+         dead-letters edit --set FIELD=VALUE`, where FIELD is a field such as `aggregate_id`, or `column.NAME` for any \
+         other column.",
     ),
     (
         PAYLOAD_INVALID,
-        "The payload is not JSON, although it must be. Either `outbox.payload_format` is \"json\", or the message is a \
-         structured CloudEvent whose content type is JSON. Correct the payload of the dead letter with `waljet \
-         dead-letters edit --payload FILE`, or correct its `Content-Type` with `--set headers=JSON`. The code also \
-         applies to any column that [a template](messages.md#templates) embeds with `:json`. Correct the payload column with \
-         `--payload FILE`, and any other with `--set column.NAME=JSON`.",
+        "A value that must be JSON is not valid JSON, so the relay set the event aside as a dead letter. The payload \
+         must be JSON if `outbox.payload_format` is \"json\", or if the message is a structured CloudEvent with a JSON \
+         content type. So must any column that [a template](messages.md#templates) embeds with `:json`. Correct the \
+         payload with `waljet dead-letters edit --payload FILE`, its `Content-Type` with `--set headers=JSON`, or any \
+         other column with `--set column.NAME=JSON`.",
     ),
     (
         HEADER_RESERVED,
-        "The headers of the outbox row contain a name that is reserved for the broker or for waljet: `Nats-…`, \
-         `Waljet-…`, `Status`, `Description` or `KV-Operation`. Remove that header from the dead letter with `waljet \
-         dead-letters edit --set headers=JSON`.",
+        "An outbox row sets a reserved header, so the relay set the event aside as a dead letter. These names are \
+         reserved for NATS and waljet: `Nats-…`, `Waljet-…`, `Status`, `Description` and `KV-Operation`. Remove the \
+         header from the dead letter with `waljet dead-letters edit --set headers=JSON`.",
     ),
     (
         HEADER_INVALID,
-        "The headers of the outbox row cannot be sent. The column must be a JSON object. A name must not be empty, and \
-         must not contain a space, a colon or a non-ASCII character. A value must not be an object or an array, and \
-         must not contain a control character or a line break. Correct the dead letter with `waljet dead-letters edit \
-         --set headers=JSON`.",
+        "The headers of an outbox row are not valid NATS headers, so the relay set the event aside as a dead letter. \
+         The column must be a JSON object. A name must not be empty, and must not contain a space, a colon or a \
+         non-ASCII character. A value must not be an object or an array, and must not contain a control character or a \
+         line break. Correct the dead letter with `waljet dead-letters edit --set headers=JSON`.",
     ),
     (
         SUBJECT_INVALID,
-        "The relay cannot make a valid subject for the row. Either a field that `route.subject` needs is empty, or the \
-         subject is longer than 1,024 bytes. Or a field contains a dot, a wildcard or white space, and \
-         `route.unsafe_token` is \"refuse\". Correct the dead letter with `waljet dead-letters edit --set \
-         COLUMN=VALUE`, or give it another subject with `--subject`.",
+        "The relay cannot build a valid subject for an outbox row, so it set the event aside as a dead letter. Usually \
+         a field that `route.subject` uses is empty, or the subject is longer than 1,024 bytes. If \
+         `route.unsafe_token` is \"refuse\", a dot, a wildcard or white space in a field also causes this error. \
+         Correct the field with `waljet dead-letters edit --set COLUMN=VALUE`, or specify another subject with \
+         `--subject`.",
     ),
     (
         OUTBOX_COLUMNS,
-        "A column that the relay needs was dropped from the outbox table, or renamed, while the relay was running. \
-         This affects all events, so the relay makes no dead letters, and stops at the first affected event. Rename \
-         the column back, or correct `[outbox.columns]` and restart the relay.",
+        "The outbox table lacks a column that the relay needs. Because this affects all events, the relay stops at the \
+         first one instead of creating dead letters. The column was dropped or renamed while the relay was running. \
+         Rename the column back, or correct `[outbox.columns]` and restart the relay.",
     ),
     (
         PARKED,
-        "This event is valid, but an earlier event of the same aggregate is a dead letter. The event waits so that the \
-         order is kept. After you have retried or discarded that dead letter, the relay publishes this event by \
-         itself. With `dead_letter.order = \"pass\"`, such events do not wait.",
+        "This event is valid, but the relay is holding it back to preserve the order. An earlier event of the same \
+         aggregate could not be published, and is a dead letter. Retry or discard that dead letter, and the relay \
+         publishes this event automatically. With `dead_letter.order = \"pass\"`, later events do not wait.",
     ),
     (
         DEAD_LETTERS_UNAVAILABLE,
-        "The table or bucket for dead letters does not answer. An event that can never be published waits in the \
-         relay's memory until it can be stored as a dead letter. When that memory (`[window]`) is full, all later \
-         events wait, too. Nothing is lost. The cause in the message shows what to fix.",
+        "The relay cannot access the table or bucket for dead letters (events that cannot be published). Such an event \
+         waits in the relay's memory, and when that memory (`[window]`) is full, all later events wait, too. Nothing \
+         is lost. Usually the server is not responding. Fix the cause that the message names; the relay retries \
+         automatically.",
     ),
     (
         DEAD_LETTERS_MISSING,
-        "The table or bucket for dead letters does not exist, or the role may not use it. So an event that can never \
-         be published would wait, and in the end all later events would wait, too. `waljet init` creates the table or \
-         bucket, and the hint shows the privileges to grant. If the role may not write to the database, keep dead \
-         letters in JetStream with `dead_letter.store = \"nats\"`.",
+        "The relay has nowhere to store dead letters (events that cannot be published). Such an event would wait, and \
+         eventually block all later events. The table or bucket does not exist, or the role lacks privileges on it. \
+         Run `waljet init` to create it, or grant the privileges that the hint lists. If the role must not write to \
+         the database, keep dead letters in JetStream with `dead_letter.store = \"nats\"`.",
     ),
     (
         DEAD_LETTERS_TAKEN,
-        "While this relay was suspended or disconnected, another relay read the slot and took over the dead letters. \
-         The other relay also handles the events that this relay was about to store as dead letters. When this relay \
-         gets the slot again, it reads all dead letters and continues.",
+        "Another relay has taken over the slot and the dead letters, including the events that this relay was about to \
+         store as dead letters. This happens when a relay is suspended or disconnected for a while. You do not need to \
+         do anything. When this relay acquires the slot again, it reloads the dead letters and resumes.",
     ),
     (
         DEAD_LETTERS_FULL,
-        "The number of dead letters, together with the events that wait behind them, has reached \
-         `dead_letter.max_events`. The next such event waits in the relay's memory. When that memory (`[window]`) is \
-         full, all later events wait, too. Nothing is lost. Retry or discard dead letters, or raise the limit.",
+        "The number of dead letters, plus the events that wait behind them, has reached `dead_letter.max_events`. The \
+         next such event waits in the relay's memory, and when that memory (`[window]`) is full, all later events \
+         wait, too. Nothing is lost. Usually a service keeps writing invalid rows, or dead letters were left \
+         unresolved. Retry or discard dead letters, or raise the limit.",
     ),
     (
         STREAM_AHEAD,
-        "The last event in the stream does not belong to the history of the connected database. This happens, for \
-         example, after a restore, or after a failover that lost transactions. The event comes from another cluster, \
-         from a timeline that had ended before the event, or from WAL that the server no longer has. Events that the \
-         database lost stay in the stream. After a restore, a move or a failover, `waljet repair --yes` publishes \
-         the events that the database has and the stream lacks; [Backup and \
+        "The last event in the stream did not come from the connected database. It comes from another cluster, from a \
+         timeline that had ended before the event, or from WAL that the server no longer has. The usual causes are a \
+         restore, a move, a failover that lost transactions, or a stream that belongs to another database. After a \
+         restore, a move or a failover, run `waljet repair --yes` to publish the events that are missing from the \
+         stream. Events that the database lost stay in the stream. [Backup and \
          restore](../run/recovery.md#backup-and-restore) has all steps. If the stream belongs to another database, \
-         correct `postgres.url`, or give this database a stream of its own with `nats.stream` and `route.subject`. \
-         Only if the other database will never publish again, take over its stream with `waljet repair --yes \
-         --accept-gap`. The relay of that database then no longer starts.",
+         correct `postgres.url`, or give this database its own stream with `nats.stream` and `route.subject`. Take \
+         over the stream with `waljet repair --yes --accept-gap` only if the other database will never publish again, \
+         because its relay then no longer starts.",
     ),
     (
         OTHER_CLUSTER,
-        "Another PostgreSQL cluster than before answers at the address: the server has a different system identifier. \
-         The relay has confirmed nothing to the slot of that cluster. If the address is wrong, correct `postgres.url`. \
-         If you have [restored or moved the database](../run/recovery.md#backup-and-restore), `waljet repair --yes \
-         --is-original` \
-         publishes the events that the stream lacks. `waljet run --accept-gap` continues without them.",
+        "The relay connected to a different PostgreSQL cluster than before: the system identifier has changed. It has \
+         confirmed nothing to that cluster's slot. Either the address is wrong, or the database was [restored or \
+         moved](../run/recovery.md#backup-and-restore). If the address is wrong, correct `postgres.url`. Otherwise, \
+         run `waljet repair --yes --is-original` to publish the events that are missing from the stream, or `waljet \
+         run --accept-gap` to continue without them.",
     ),
     (
         DATABASE_CHANGED,
-        "The database lacks transactions whose events were already published. Either the database was restored, or its \
-         volume was reset to a snapshot, or the server that took over in a failover never had these transactions. \
-         Their events stay in the stream, and consumers may have processed them. `waljet repair --yes` publishes the \
-         events that the database has and the stream lacks. A polling relay needs this catch-up after each change of \
-         PostgreSQL's timeline, such as a promotion, even if no transaction was lost. With `postgres.on_gap = \
-         \"catch-up\"`, the polling relay does the catch-up by itself.",
+        "The database no longer has transactions whose events were already published. Those events stay in the stream, \
+         and consumers may have processed them. The usual causes are a restore, a volume that was reset to a snapshot, \
+         or a failover to a server that never received the transactions. Run `waljet repair --yes` to publish the \
+         events that are in the database but not in the stream. A polling relay needs this after every timeline \
+         change, such as a promotion, even if no transaction was lost. With `postgres.on_gap = \"catch-up\"`, a \
+         polling relay does it automatically.",
     ),
     (
         OUTBOX_RENAMED,
-        "The outbox table was renamed or moved to another schema while the relay was running, and rows were written \
-         under the new name. The relay confirms nothing after these rows. Either set `outbox.table` to the new name \
-         and restart the relay, or rename the table back. The waiting rows are published in both cases.",
+        "Rows were written to the outbox table under a name that differs from `outbox.table`, and the relay confirms \
+         nothing after them. The table was renamed or moved to another schema while the relay was running. Either set \
+         `outbox.table` to the new name and restart the relay, or rename the table back. In both cases, the relay \
+         publishes the waiting rows.",
     ),
     (
         READ_BACK,
-        "The relay has read the stream from the position at which publishing must resume. The messages there do not \
-         show whether the events at that position are stored, so the relay publishes nothing. The relay keeps trying, \
-         but the same messages give the same result, so publishing does not resume by itself. Please report this as a \
-         bug, with the `Waljet-Position` headers of the messages around that position.",
+        "The relay publishes nothing, because it cannot tell from the stream whether the next events are already \
+         stored. It keeps retrying, but the same messages give the same result, so publishing does not resume by \
+         itself. The likely cause is a bug. Please report it, with the `Waljet-Position` headers of the messages \
+         around the position in the error message.",
     ),
     (
         READ_BACK_INCOMPLETE,
         "This is a warning that some events may be duplicated. Before the relay sends anything, it reads the stream to \
-         see which events after its confirmed position are already stored. The stream no longer has all of these \
-         messages: they were purged, deleted, rolled up or consumed from a work queue, or they expired. Or too many of \
-         the messages have no readable header `Waljet-Position`. The relay sends these events again, because a loss \
-         would be worse than a duplicate. If the stream first stored such an event longer ago than its duplicate \
-         window, the stream contains or delivers the event twice, with the same `Nats-Msg-Id`. \
-         `waljet_read_back_unsure_events_total` counts the events that may be duplicated, and the log shows the first \
-         of them. To prevent this, let the stream keep its messages for longer than the longest lag that you expect of \
-         the relay or its slot.",
+         see which unconfirmed events are already stored. This time it could not tell, so it sends the events again, \
+         because a loss would be worse than a duplicate. If such an event was first stored longer ago than the \
+         stream's duplicate window, it appears twice, with the same `Nats-Msg-Id`. Usually the messages had expired, \
+         or were purged, deleted, rolled up or consumed from a work queue. Too many messages without a readable \
+         `Waljet-Position` header have the same effect. `waljet_read_back_unsure_events_total` counts the affected \
+         events, and the log shows the first one. To prevent this, make the stream retain messages for longer than the \
+         longest lag that you expect of the relay or its slot.",
     ),
     (
         SAME_ID,
-        "Two events have the same id, and within its duplicate window the broker stores only the first event. The \
-         second event becomes a dead letter. Give it another id with `waljet dead-letters edit NUMBER --set id=VALUE \
-         --reason TEXT`, and retry it. But discard it if it is the same event, such as a timer that has fired again \
-         after a restore. To prevent this, give the outbox a primary key on the id alone, and set `outbox.id_prefix` \
-         if other relays publish to the same stream. A catch-up or a backfill that finds such rows names them, \
-         publishes nothing, and exits with 4 until the rows have other ids. If this code is only a warning, the broker \
-         already knew an event's id, but the stream no longer has the message with that id. The relay cannot tell \
-         whether that message was the same event, and counts the event as stored.",
+        "Two events have the same id. Within its duplicate window, JetStream stores only the first, so the relay sets \
+         the second aside as a dead letter. Usually the outbox does not enforce unique ids, or several relays publish \
+         to one stream. Give the event another id with `waljet dead-letters edit NUMBER --set id=VALUE --reason TEXT`, \
+         and retry it. Discard it instead if it is the same event, such as a timer that fired again after a restore. \
+         To prevent this, give the outbox a primary key on the id alone, and set `outbox.id_prefix` if other relays \
+         publish to the same stream. A catch-up or a backfill that finds such rows lists them, publishes nothing, and \
+         exits with 4 until their ids are unique. If this code is only a warning, JetStream reported a duplicate, but \
+         the stream no longer has the message with that id. The relay cannot tell whether it was the same event, and \
+         counts the event as stored.",
     ),
     (
         CHECKPOINT_UNSAVED,
-        "The relay cannot store its checkpoint. It still publishes events, but confirms no later position to \
-         PostgreSQL, so PostgreSQL keeps more and more WAL. The cause in the \
-         message shows what to fix, such as a revoked privilege or a full disk.",
+        "The relay cannot save its checkpoint, the record of how far it has published. It still publishes events, but \
+         confirms no later position to PostgreSQL, so the retained WAL keeps growing. Typical causes are a revoked \
+         privilege and a full disk. Fix the cause that the message names; the relay retries automatically.",
     ),
     (
         JOURNAL,
-        "The relay cannot write its [journal](gaps.md#the-journal), from which it refills a \
-         stream that has lost messages. If the journal's tables or the privileges for them are missing, the relay \
-         publishes events without a journal, and `waljet init` creates what is missing. After any other failure, the \
-         relay tries again, and stores no checkpoint meanwhile. It also waits with this code at a \
-         [hole](gaps.md#holes) after its checkpoint.",
+        "The relay cannot write its [journal](gaps.md#the-journal), the record of published events from which it \
+         restores messages that NATS loses. If the journal's tables or the privileges on them are missing, the relay \
+         publishes without a journal: run `waljet init` to create them. After any other failure, the relay retries, \
+         and saves no checkpoint until it succeeds: fix the cause that the message names. The relay also waits with \
+         this code if a message after its checkpoint is [missing from the middle of the stream](gaps.md#holes).",
     ),
     (
         REFILL,
-        "NATS has lost messages, and the relay is storing them again from its journal and the outbox. New events wait \
-         until this refill is finished, and so do workers and webhooks. The message shows the progress. If the stream \
-         does not exist, create it with `waljet init`. A refill that was interrupted continues at the next start.",
+        "The relay is restoring lost messages to the stream from its journal and the outbox table. New events, workers \
+         and webhooks wait until this refill is finished. The cause is that NATS lost data, for example in a crash. \
+         Usually you only need to wait; the message shows the progress. If the stream does not exist, create it with \
+         `waljet init`. An interrupted refill resumes at the next start.",
     ),
     (
         REFILL_REFUSED,
-        "NATS has lost messages, and the relay has not stored them again. The message says why. If the stream is new, \
-         or if rows of the lost events were deleted, `waljet repair --yes` allows the refill. In the other cases, the \
-         same command publishes the lost events again, at new sequences. See \
-         [Repair](../run/recovery.md#repair).",
+        "NATS has lost messages, and the relay did not restore them automatically. The message says why. Usually the \
+         stream was recreated, or the outbox rows of some lost events were deleted. In those cases, run `waljet repair \
+         --yes` to allow the restore. In the other cases, the same command republishes the lost events at new \
+         sequences. See [Repair](../run/recovery.md#repair).",
     ),
     (
         POSITION_UNCLEAR,
-        "`waljet replay` or `waljet seek` cannot tell which event you mean, and has changed nothing. After a restore, \
-         a move or a failover, a database can use the same LSN a second time. Give the whole header `Waljet-Position` \
-         instead of its LSN. The hint lists the positions that the LSN can mean. A whole position is refused if no \
-         event of its history is kept. \
-         `waljet seek --consumer` also refuses an LSN that is beyond both the WAL and the stream.",
+        "`waljet replay` or `waljet seek` cannot tell which event you mean, and has changed nothing. Usually the \
+         database has reused the LSN after a restore, a move or a failover. A full position is rejected if no event \
+         from its cluster and timeline is retained, and `waljet seek --consumer` also rejects an LSN that is beyond \
+         both the WAL and the stream. Specify the full `Waljet-Position` header instead of the LSN. The hint lists the \
+         candidates.",
     ),
     (
         POLL_START,
-        "`postgres.source` is `poll`, but the checkpoint does not tell the relay where to start polling. Either a \
-         relay that read a slot wrote the checkpoint, or the checkpoint was created after a relay had already run. Or \
-         the checkpoint does not cover a table that has rows. `waljet repair --yes` publishes the rows that the \
-         stream lacks, and then polls. See [Change the source](../advanced/polling.md#change-the-source).",
+        "`postgres.source` is `poll`, but the saved checkpoint does not tell the relay where to start polling. Usually \
+         a relay that read a slot wrote the checkpoint. It may also have been created after a relay had already run, \
+         or may not cover a table that has rows. Run `waljet repair --yes`, which publishes the rows that are missing \
+         from the stream and then starts polling. See [Change the source](../advanced/polling.md#change-the-source).",
     ),
     (
         POLL_ROWS,
-        "A polling relay no longer finds rows that it had counted, and these rows are not known to be stored in the \
-         stream. Either somebody deleted the rows, or their table was replaced or removed from the configuration. Or a \
-         partition with unread rows was detached; in that case, attach the partition again. `waljet repair --yes` \
-         publishes the rows that still exist, and you can [rebuild the others](../advanced/rebuild-events.md). If this code \
-         is only a warning, a partition was dropped or cannot be read, and it may have had unread rows.",
+        "A polling relay can no longer find rows that it had counted, and their events may not be in the stream. The \
+         rows were deleted, their table was replaced or removed from the configuration, or their partition was \
+         detached. If a partition was detached, attach it again. Otherwise, run `waljet repair --yes` to publish the \
+         rows that still exist, and [rebuild the others](../advanced/rebuild-events.md). If this code is only a \
+         warning, a partition that may have had unread rows was dropped or cannot be read.",
     ),
     (
         CHECKPOINT_MISSING,
-        "A relay that reads the WAL publishes events as usual, but without a stored checkpoint, because the \
-         checkpoint's table or bucket does not exist, or the role may not use it. Without a checkpoint, the relay \
-         cannot detect changes of the slot or the stream that happen while it is stopped. `waljet init` creates the \
-         table or bucket. If the role may not write to the database, keep the checkpoint in JetStream with \
-         `checkpoint.store = \"nats\"`. To run without a checkpoint on purpose, set `checkpoint.store = \"none\"`. A \
-         [polling relay](../advanced/polling.md) does not start without its checkpoint.",
+        "The relay has nowhere to save its checkpoint, the record of how far it has published. A relay that reads the \
+         WAL still publishes events, but cannot detect changes to the slot or the stream that happen while it is \
+         stopped. A [polling relay](../advanced/polling.md) does not start. The checkpoint's table or bucket does not \
+         exist, or the role lacks privileges on it. Run `waljet init` to create it. If the role must not write to the \
+         database, keep the checkpoint in JetStream with `checkpoint.store = \"nats\"`. To run without a checkpoint on \
+         purpose, set `checkpoint.store = \"none\"`.",
     ),
     (
         PUBLICATION_CHANGED,
-        "The publication was changed, or did not contain the outbox table for some time. PostgreSQL skips the rows of \
-         that time without an error. Usually you only have to correct the publication: the relay then publishes the \
-         missing events from the table, and continues by itself. The relay exits with 4 only if it cannot do \
-         so, because its role lacks `SELECT` on the table, or because `outbox.columns.sequence` is not set. In that \
-         case, fix the cause and run `waljet repair --yes`. Or continue without these events with `waljet run \
-         --accept-gap`.",
+        "PostgreSQL may have skipped outbox rows without reporting an error. The publication was changed, or did not \
+         contain the outbox table for some time. Usually you only have to correct the publication: the relay then \
+         publishes the missing events from the table, and resumes automatically. It exits with 4 only if its role \
+         lacks `SELECT` on the table, or if `outbox.columns.sequence` is not set. In that case, fix the cause and run \
+         `waljet repair --yes`, or continue without these events with `waljet run --accept-gap`.",
     ),
     (
         GAP_PENDING,
-        "An earlier run of the relay detected that events may be missing, and nobody has decided yet how to continue. \
-         The message repeats what was detected. Run `waljet repair --yes` to publish the missing events from the \
-         outbox table. Or run `waljet run --accept-gap` to continue without them. \
-         If the message names a backfill with `--where`, only the same command can continue.",
+        "An earlier run of the relay detected that events may be missing from the stream, and the problem has not been \
+         resolved. The message repeats the original cause. Run `waljet repair --yes` to publish the missing events \
+         from the outbox table, or `waljet run --accept-gap` to continue without them. If the message names a backfill \
+         with `--where`, repeat that same command instead.",
     ),
     (
         CATCH_UP_BLIND,
-        "A catch-up or a backfill has published nothing, because it cannot tell which events are missing. It has no \
-         journal to ask, so it compares \
-         the ids of the table's rows with the ids of the stream's messages. But the stream no longer has all messages \
-         that it received, and the checkpoint does not show which rows were stored. So some events would be published \
-         a second time. Compare the table with what your consumers have processed, and publish the missing events with \
-         `waljet replay`. Then continue with `waljet repair --yes --accept-gap`. A `workqueue` or `interest` stream \
-         that has lost messages causes this error even with a journal, because a lost message looks like a consumed one.",
+        "A catch-up or a backfill from the outbox table has published nothing, because it cannot tell which events are \
+         missing and would create duplicates. Without a journal of published events, it compares the ids of the rows \
+         with those of the stream's messages. But the stream has removed some messages, and the checkpoint does not \
+         show which rows were stored. A `workqueue` or `interest` stream that has lost messages causes this error even \
+         with a journal, because a lost message looks like a consumed one. Compare the table with what your consumers \
+         have processed, and publish the missing events with `waljet replay`. Then continue with `waljet repair --yes \
+         --accept-gap`.",
     ),
     (
         ROWS_IN_DOUBT,
-        "A catch-up has published nothing, because it cannot tell whether some old rows were published. Their events \
-         may have expired. This happens after a dump if the table has no integer column that grows with each insert. \
-         The message counts the rows. Repair with `postgres.in_doubt` set to `publish` or `skip`. Both publish \
-         all rows that are certainly missing. Choose `skip` only if all counted rows were published before.",
+        "A catch-up from the outbox table has published nothing, because it cannot tell whether some old rows were \
+         already published; their messages may have expired. The error message says how many. This happens after \
+         restoring a dump if the table has no integer column that increases with each insert. Set `postgres.in_doubt` \
+         to `publish` or `skip`, and repeat the repair. Both values publish all rows that are certainly missing. \
+         Choose `skip` only if all the uncertain rows were published before.",
     ),
     (
         NOT_DRAINED,
-        "The relay was asked to stop, and the stream did not acknowledge some events within `shutdown.drain_timeout`. \
-         Or the relay had not reached the database yet, so it does not know whether an earlier run left such events. \
-         Nothing is lost. These events were not confirmed to PostgreSQL, and the next start checks whether the stream \
-         contains them.",
+        "The relay stopped while some events may not have been stored in the stream. Usually NATS did not acknowledge \
+         them within `shutdown.drain_timeout`. It also happens if the relay had not reached the database yet, and so \
+         could not tell whether an earlier run left such events. Nothing is lost, because these events were not \
+         confirmed to PostgreSQL. Start the relay again: it publishes those that are not in the stream.",
     ),
 ];
 
@@ -406,7 +415,7 @@ pub fn same_id_hint(number: &str) -> Hint {
 }
 
 /// Returns the hint for a stream that contains events of another database. It does not offer to accept the gap, since
-/// the relay of that database would then stop at this very fault.
+/// the relay of that database would then stop at this same fault.
 #[must_use]
 pub fn other_databases_stream() -> Hint {
     hint!(

@@ -1,4 +1,5 @@
-//! Gaps between the checkpoint and the slot or the publication.
+//! Detects *gaps*, situations in which events may have been missed, by comparing the checkpoint with the slot and the
+//! publication.
 
 use waljet_event::{History, Lsn, headers};
 use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, StartRelay};
@@ -10,17 +11,17 @@ use crate::{Checkpoint, pending_gap};
 /// The relay's slot, as a query shows it.
 #[derive(Clone, Copy, Debug)]
 pub struct SlotView<'a> {
-    /// Its name.
+    /// The name of the slot.
     pub name: &'a str,
     /// The history of its server.
     pub history: History,
-    /// Its position, if it exists. It must be read before the checkpoint: a relay stores a position first.
+    /// The slot's confirmed position, if the slot exists. Read it before the checkpoint, which a relay advances first.
     pub confirmed: Option<Lsn>,
-    /// The present settings of the publication, if they are known.
+    /// The current settings of the publication, if they are known.
     pub publication: Option<&'a str>,
 }
 
-/// Finds a gap without reading the slot. `own_wal` is that of the [store](crate::Checkpoints::own_wal).
+/// Looks for a gap without streaming from the slot. `own_wal` is the WAL of [one save](crate::Checkpoints::own_wal).
 #[must_use]
 pub fn at_slot(stored: &Checkpoint, own_wal: u64, slot: SlotView<'_>) -> Option<Fault> {
     let (before, confirmed) = (stored.confirmed.history, stored.confirmed.lsn);
@@ -35,13 +36,13 @@ pub fn at_slot(stored: &Checkpoint, own_wal: u64, slot: SlotView<'_>) -> Option<
     Some(fault)
 }
 
-/// Returns a gap that was detected before, or that of a publication whose settings are not the stored ones.
+/// Returns the gap that the checkpoint records, or a new one if the publication's settings differ from the saved ones.
 pub(crate) fn in_checkpoint(stored: &Checkpoint, publication: Option<&str>) -> Option<Fault> {
     let has_changed = stored.publication.as_deref().zip(publication).is_some_and(|(before, now)| before != now);
     stored.gap.as_deref().map(pending_gap).or_else(|| has_changed.then(|| publication_changed(stored.confirmed.lsn)))
 }
 
-/// Adds to the fault of a gap since when events may be missing.
+/// Appends the time of the last checkpoint to a gap's message, since events may be missing from then on.
 pub fn add_time(fault: &mut Fault, stored: &Checkpoint) {
     // The text of a stored gap must end with its code.
     if let Some(at) = headers::commit_time(stored.at).filter(|_| fault.code != GAP_PENDING) {
@@ -55,7 +56,7 @@ pub(crate) fn publication_changed(confirmed: Lsn) -> Fault {
         "the publication was changed: rows that were committed after {confirmed} may have been skipped by the server"
     );
     Fault::new(PUBLICATION_CHANGED, what)
-        .hint(hint!("{} publishes from the table what is missing, and so does {}", StartRelay, CatchUp))
+        .hint(hint!("{} publishes the missing events from the outbox table, and so does {}", StartRelay, CatchUp))
         .asking_for(CatchUp)
 }
 
@@ -76,7 +77,9 @@ pub fn slot_moved(slot: &str, found: Lsn, confirmed: Lsn) -> Fault {
 /// Creates the fault for an address that now leads to another cluster.
 #[must_use]
 pub fn other_cluster(before: u64, now: u64) -> Fault {
-    let message = format!("expected the cluster of system identifier {before}, found {now}");
+    let message = format!(
+        "connected to a different PostgreSQL cluster: expected the cluster of system identifier {before}, found {now}"
+    );
     Fault::new(OTHER_CLUSTER, message)
         .hint(hint!(
             "correct postgres.url; if the database was restored or moved, publish the events that the stream lacks: \

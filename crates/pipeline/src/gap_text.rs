@@ -33,7 +33,7 @@ pub(crate) fn new_slot_after_loss() -> String {
     of(&format!("the slot was created{AFTER_LOSS}"), DATABASE_CHANGED)
 }
 
-/// Returns whether a stored gap says that the database has lost transactions. Nothing else may show that any more.
+/// Returns whether a stored gap says that the database has lost transactions. This may be the only remaining evidence.
 pub(crate) fn follows_loss(text: &str) -> bool {
     text.contains(AFTER_LOSS)
 }
@@ -42,7 +42,7 @@ pub(crate) fn follows_loss(text: &str) -> bool {
 #[must_use]
 pub fn pending_gap(text: &str) -> Fault {
     Fault::new(GAP_PENDING, format!("a gap was detected before: {text}"))
-        .hint(hint!("{} publishes from the table what the stream lacks", CatchUp))
+        .hint(hint!("events may be missing from the stream; run {} to publish them from the outbox table", CatchUp))
         .asking_for(CatchUp)
 }
 

@@ -1,4 +1,4 @@
-//! Event ids in little memory.
+//! Fixed-size hashes of event ids, for deduplicating millions of events in memory.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -41,8 +41,8 @@ impl IdDigest {
 /// What a catch-up knows about the rows that it reads, by the ids of their events.
 #[derive(Debug, Default)]
 pub struct KnownRows {
-    /// These are left out, even if the stream lacks them.
+    /// The rows to skip, even if the stream lacks their events.
     pub(crate) settled: HashSet<IdDigest>,
-    /// These are open dead letters. Events before their rows are published, and not parked behind them.
+    /// The rows that are open dead letters. Events before these rows are published, and not parked behind them.
     pub(crate) dead_letters: HashSet<IdDigest>,
 }

@@ -1,4 +1,4 @@
-//! The identity and history of the database, the confirmed position, and whether that position belongs to the history.
+//! Identifies a database's *history* (its cluster and timeline), and tests whether a WAL position belongs to it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -47,14 +47,14 @@ impl LastCommit {
         Self { lsn: Lsn(end.0.saturating_sub(1)), at: Timestamp(i64::MIN) }
     }
 
-    /// Returns whether a slot at this position shows that the server's history has it. A slot goes back together with
-    /// its database.
+    /// Returns whether a slot at this position implies that the server still has this transaction. A restore rewinds
+    /// the slot together with the database.
     #[must_use]
-    pub fn is_proven_by(&self, slot_confirmed: Lsn) -> bool {
+    pub fn is_verified_by(&self, slot_confirmed: Lsn) -> bool {
         *self == Self::NONE || slot_confirmed > self.lsn
     }
 
-    /// Whether it is a transaction that a server can show once more.
+    /// Returns whether this is a real transaction that a server can resend, as opposed to a placeholder.
     #[must_use]
     pub const fn is_transaction(&self) -> bool {
         self.lsn.0 != 0 && self.at.0 != i64::MIN

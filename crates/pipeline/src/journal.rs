@@ -1,26 +1,27 @@
-//! The journal: which event has which sequence in the stream. With it, the database has all that the stream has, and a
-//! stream that has lost messages can be *refilled*: the same events get the same sequences.
+//! The journal: an index in PostgreSQL of which event has which sequence in the stream. Together with the outbox, it
+//! lets the relay *refill* (rebuild) a stream that has lost messages, with the same events at the same sequences. The
+//! *floor* is the journal's low watermark: the first sequence that it covers.
 //!
 //! ```text
 //!  sequences:  1 ········ floor ───────────── checkpoint ───── end of the pages ───── end of the plan
-//!              expired,         only the journal          the source also has         written ahead, because the source
-//!              or cleaned up    knows the order           them, in the same order     cannot repeat their order
+//!              expired,         only the journal          the source also has         written ahead, because the
+//!              source or cleaned up    knows the order           them, in the same order     cannot repeat their order
 //! ```
 //!
 //! - [`Recorder`] writes the journal while the relay publishes. A checkpoint is stored only after the journal has
 //!   reached its sequence.
-//! - [`upkeep`] follows what the stream removes, and builds the pages that are missing from its messages.
-//! - [`Sweep`] names the events whose rows the cleanup should delete.
-//! - [`trim`] follows the rows that the database removes.
-//! - [`Boundary`] tells a catch-up about the rows of the events that the journal has forgotten.
+//! - [`upkeep`] tracks which messages the stream removes, and rebuilds missing pages from the stream.
+//! - [`Sweep`] lists the events whose rows the cleanup should delete.
+//! - [`trim`] drops the entries of rows that the database has removed.
+//! - [`Boundary`] tells a catch-up which rows were published, once the journal has dropped their entries.
 //! - [`Refill`] stores lost messages again: at their old sequences, or else [at new ones](Refill::republish).
-//! - [`Reader`] gives the message at any kept sequence.
-//! - [`Cache`] bounds a stream whose readers can use that.
+//! - [`JournalReader`] rebuilds the message at any retained sequence.
+//! - [`Cache`] bounds the size of a stream whose readers can fall back to the journal.
 //!
 //! If no refill is possible, the journal is [record-only](Head::is_record_only): it still lists the published events
 //! for catch-ups, repairs and replays, but without their exact sequences.
 //!
-//! The servers are accessed through [`Journal`], [`JournaledStream`] and [`Originals`], which decide nothing. See
+//! All I/O goes through [`Journal`], [`JournaledStream`] and [`Originals`], which contain no logic. See
 //! `docs/contributing/decisions/0023`.
 
 mod attach;
@@ -48,24 +49,29 @@ mod sweep;
 mod trimming;
 pub mod upkeep;
 
-pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Limits, Survey, Surveyor};
-pub use self::cache::{Backing, Cache, Capacity, Holder, LateReader, ReaderPosition, ReplayRoom, Shortfall};
-pub(crate) use self::cache::{Room, stored_size};
+pub use self::boundary::{Boundary, InheritedSnapshot, Limit, Survey, Surveyor, TableLimits};
+pub use self::cache::{
+    Backing, Cache, Capacity, EvictionBlocker, LateReader, ReaderPosition, ReplayCreditSource, Shortfall,
+};
+pub(crate) use self::cache::{CreditSource, stored_size};
 pub use self::completion::complete;
 pub use self::id_rules::{IdRule, TableIds};
 pub(crate) use self::opening::{Mismatch, Opening};
-pub use self::page::{Entry, Origin, Page, PageWriter, Source};
-pub use self::reader::Reader;
-pub(crate) use self::recorder::Status;
+pub use self::page::{EntryOrigin, JournalEntry, JournalPage, PageSource, PageWriter};
+pub use self::reader::JournalReader;
+pub(crate) use self::recorder::JournalStatus;
 pub use self::recorder::{JournalMode, ModeView, Recorder};
-pub use self::refill::{Consent, Obstacle, Progress, Refill};
+pub use self::refill::{Refill, RefillBlockReason, RefillPolicy, RefillProgress};
 pub use self::removals::{Holes, accept_holes, find_holes};
 pub use self::republish::{can_refill, consumed_or_lost, lost_end};
 pub use self::servers::{
-    Call, Change, Copies, Head, Journal, JournaledStream, Messages, Originals, OutboxRows, StreamState,
+    Call, Copies, Head, Journal, JournalChange, JournaledStream, Messages, Originals, OutboxRows, StreamState,
 };
 pub use self::sweep::Sweep;
 pub use self::trimming::trim;
+
+#[doc(hidden)]
+pub use crate::compat::journal::*;
 
 #[cfg(test)]
 pub(crate) mod tests;

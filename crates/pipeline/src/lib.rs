@@ -3,28 +3,29 @@
 //! This crate must not use the network, files, the environment or the wall clock, so that every fault can be simulated.
 //! The path of one event through its modules:
 //!
-//! 1. [`source`]: a [`Source`] yields [`Frame`]s: typed changes in commit order, and keepalives.
-//! 2. `delivery::transaction`: a change becomes a [`Step`], and each row gets its [`Position`](waljet_event::Position).
+//! 1. [`source`]: a [`ChangeSource`] yields [`Frame`]s: typed changes in commit order, and keepalives.
+//! 2. `delivery::transaction`: a change becomes a [`AssemblerStep`], and each row gets its
+//!    [`Position`](waljet_event::Position).
 //! 3. `message`: a row becomes an [`OutboxEvent`], or the reason why it cannot; the event becomes an
 //!    [`OutboundMessage`].
-//! 4. `delivery::intake` waits for space in the `window`, and adds the message, in commit order.
-//! 5. `delivery::lane` sends the messages of the window to a [`Sink`], in which no message can overtake another, and
-//!    receives acknowledgements.
+//! 4. `delivery::source_task` waits for space in the `window` (backpressure), and adds the message, in commit order.
+//! 5. `delivery::sink_task` sends the messages of the window to a [`Sink`], in which no message can overtake another,
+//!    and receives acknowledgements. After a rejected message, it resumes with slow start.
 //! 6. An event that can never be stored becomes a [`dead_letter`], and later events of its ordering key are parked
 //!    behind it.
-//! 7. When all events before the end of a commit are acknowledged, `delivery::keeper` stores that position as the
-//!    [`checkpoint`]. Then it is confirmed: the source reports it to the server.
+//! 7. When all events before the end of a commit are acknowledged, `delivery::checkpoint_writer` saves that position as
+//!    the [`checkpoint`]. Then it is confirmed: the source reports it to the server.
 //!
 //! In addition, the [`journal`] notes the sequence of each event, and refills a stream that has lost messages.
 //! [`recovery`] decides what a catch-up, a backfill and an automatic repair publish, and what happens to
 //! the slot. [`clean_up`] decides whether stored rows may be deleted. [`poll`] is the source for a database without a
 //! slot.
 //!
-//! These rules always hold:
+//! The invariants:
 //!
 //! - A position is confirmed only when everything committed before it is stored in the stream.
-//! - A failure ends the generation of the sink. The next one reads the stream back, and begins with the first event
-//!   that is not confirmed as stored. Nothing after a failed event is sent.
+//! - A failure ends the sink's current *generation* (epoch). The next one reads the stream back to see what is stored,
+//!   and begins with the first event that is not confirmed as stored. Nothing after a failed event is sent.
 //! - Faults that may disappear are retried without limit. A fault of a single event makes it a dead letter. All other
 //!   faults end [`Pipeline::run`] with a [`Fault`](waljet_fault::Fault).
 //! - The window limits the memory, whatever the size of a transaction or the length of an outage.
@@ -32,11 +33,11 @@
 #![forbid(unsafe_code)]
 
 mod as_text;
-mod beat;
 mod broker_view;
 pub mod changes;
 pub mod checkpoint;
 pub mod clean_up;
+mod compat;
 pub mod dead_letter;
 mod delivery;
 pub mod error;
@@ -64,21 +65,23 @@ mod store_check;
 mod stream_mark;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod tick;
 
 pub use as_text::as_text;
-pub use beat::{beats, next_beat};
 pub use broker_view::{BrokerView, compare_stream};
-pub use changes::{Change, Changes, Part};
+pub use changes::{RelayComponent, StatusChange, StatusHistory};
 pub use checkpoint::{Checkpoint, Checkpoints, NoCheckpoints, Replace};
 pub use dead_letter::{
-    DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterState, DeadLetters, KnownDeadLetters, NoDeadLetters,
-    OpenDeadLetter, Outcome, Waiting,
+    DeadLetter, DeadLetterOptions, DeadLetterOrder, DeadLetterOutcome, DeadLetterState, DeadLetters, KnownDeadLetters,
+    NoDeadLetters, OpenDeadLetter, WaitingCounts,
 };
 pub use delivery::history::database_went_back;
-pub use delivery::hold::ReplayWindow;
-pub use delivery::republish::{Places, PublishedEvents, Republish, Selection, Survey, SurveyedEvent, survey};
+pub use delivery::replay::{
+    EventPositions, PublishedEvents, ReplaySelection, Republish, Survey, SurveyedEvent, survey,
+};
+pub use delivery::replay_window::ReplayWindow;
 pub use delivery::run::{Pipeline, PipelineParts, Stopped};
-pub use delivery::transaction::{Assembler, Operation, RefusedEvent, Step};
+pub use delivery::transaction::{Assembler, AssemblerStep, Operation, RefusedEvent};
 pub use delivery::window::{DEFAULT_MAX_BYTES, DEFAULT_MAX_EVENTS, WindowOptions};
 pub use gap_text::pending_gap;
 pub use id_digest::{IdDigest, KnownRows};
@@ -99,14 +102,18 @@ pub use message::route::{
 };
 pub use message::{binary, cloud_event, row_headers};
 pub use metrics::{KnownGauge, LabelOptions, Metrics};
-pub use observer::{Delivery, Observer};
+pub use observer::{DeliveryReport, Observer};
 pub use options::{DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_DRAIN_TIMEOUT, PipelineOptions};
 pub use pause::{Pause, Paused};
 pub use read_back::{Missing, ReadBack, ReadBacks};
 pub use repeats::FailureLog;
-pub use retry::{Backoff, DEFAULT_RETRY_MAX, DEFAULT_RETRY_MIN, RetryOptions};
+pub use retry::{Backoff, DEFAULT_MAX_BACKOFF, DEFAULT_MIN_BACKOFF, RetryOptions};
 pub use sink::{Ack, Opened, Placement, PublisherMode, Rejection, Sink, StoredIds};
-pub use source::{ColumnLayout, Frame, Horizon, Moves, Source, SourceChange, TableLayout, Visible};
-pub use status::{ConnectionState, EventCounts, Monitor, MonitorOptions, Status};
+pub use source::{ChangeSource, ColumnLayout, Frame, Moves, SnapshotAtLsn, SourceChange, TableLayout, Visible};
+pub use status::{ConnectionState, EventCounts, RelayStatus, StatusTracker, StatusTrackerOptions};
 pub use store_check::{dead_letter_store_check, store_check};
-pub use stream_mark::{StoredEvent, StreamMark, StreamReading};
+pub use stream_mark::{StoredEvent, StreamMark, StreamSample};
+pub use tick::{aligned_interval, next_aligned_tick};
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

@@ -6,7 +6,8 @@
 //!              before a restore         after it
 //! ```
 //!
-//! LSNs rise only within such a *stretch*. So events are ordered by their stretch first, which is their [`Rank`].
+//! LSNs increase only within the range of one history. So events are ordered by history first and by LSN second, which
+//! gives their [`Rank`].
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +17,10 @@ use waljet_fault::Fault;
 
 use crate::error::POSITION_UNCLEAR;
 
-/// A commit takes its time before its LSN, so the two orders can differ by so many microseconds.
+#[doc(hidden)]
+pub use crate::compat::locate::*;
+
+/// How many microseconds commit times can be out of LSN order: a commit reads the clock before it gets its LSN.
 const COMMIT_SKEW: i64 = 100_000;
 
 /// Where a range of events begins or ends, as a user names it.
@@ -35,12 +39,12 @@ impl Bound {
     /// Returns the commit LSN.
     #[must_use]
     pub fn lsn(self) -> Lsn {
-        self.place().0
+        self.lsn_and_ordinal().0
     }
 
     /// Returns the commit LSN, and the ordinal in that transaction.
     #[must_use]
-    pub fn place(self) -> (Lsn, u64) {
+    pub fn lsn_and_ordinal(self) -> (Lsn, u64) {
         match self {
             Self::Lsn(lsn) => (lsn, 0),
             Self::Position(position) => (position.commit_lsn, position.ordinal),
@@ -50,7 +54,7 @@ impl Bound {
     /// Returns whether an event of its history comes before it.
     #[must_use]
     pub fn is_after(self, event: &Position) -> bool {
-        (event.commit_lsn, event.ordinal) < self.place()
+        (event.commit_lsn, event.ordinal) < self.lsn_and_ordinal()
     }
 }
 
@@ -79,16 +83,16 @@ impl FromStr for Bound {
 /// The place of an event, or of a bound, in the order of the commits of all histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
-    stretch: usize,
-    place: (Lsn, u64),
+    range: usize,
+    lsn_and_ordinal: (Lsn, u64),
 }
 
 /// An event as the stream has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sample {
-    /// Its sequence.
+pub struct EventSample {
+    /// The event's sequence in the stream.
     pub sequence: u64,
-    /// Its position.
+    /// The event's position in the WAL.
     pub position: Position,
     /// When it was committed.
     pub commit_time: Timestamp,
@@ -97,7 +101,7 @@ pub struct Sample {
 /// Where a bound is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Located {
-    /// Its rank.
+    /// The rank of the bound.
     pub rank: Rank,
     /// The sequence of the first event after it, if there is one.
     pub next: Option<u64>,
@@ -105,47 +109,48 @@ pub struct Located {
     pub previous: u64,
 }
 
-/// Takes events in the stream's order, and finds one bound among them.
+/// Receives events in stream order, and finds one bound among them.
 #[derive(Clone, Debug)]
 pub struct Locator {
     bound: Bound,
-    stretches: Vec<Stretch>,
+    ranges: Vec<HistoryRange>,
     last_sequence: u64,
 }
 
 /// The events of one history.
 #[derive(Clone, Debug)]
-struct Stretch {
-    /// Its first event, and the sequence of the event before that.
-    first: (Sample, u64),
-    /// The same for its first event that is not before the bound.
-    hit: Option<(Sample, u64)>,
-    last: Sample,
+struct HistoryRange {
+    /// The first event of the range, and the sequence of the preceding event.
+    first: (EventSample, u64),
+    /// The first event of the range that is not before the bound, and the sequence of the preceding event.
+    hit: Option<(EventSample, u64)>,
+    last: EventSample,
     /// Whether one of its events has the bound's commit LSN.
     has_commit: bool,
 }
 
-impl Stretch {
+impl HistoryRange {
     fn lsns(&self) -> std::ops::RangeInclusive<Lsn> {
         self.first.0.position.commit_lsn..=self.last.position.commit_lsn
     }
 
     /// Returns whether an event shows that the database was restored from a snapshot of its disk, which keeps the
     /// timeline.
-    fn went_back(&self, event: &Sample) -> bool {
+    fn went_back(&self, event: &EventSample) -> bool {
         event.position.at_or_before(&self.last.position)
             && event.commit_time.0 > self.last.commit_time.0.saturating_add(COMMIT_SKEW)
     }
 
-    /// Returns whether the LSNs before an earlier stretch mean the same in this one, as after a failover or an upgrade.
+    /// Returns whether this history continues an earlier one, as after a failover or an upgrade, so that both share old
+    /// LSNs.
     fn descends_from(&self, earlier: &Self) -> bool {
         self.last.position.history.system_id == earlier.last.position.history.system_id
             || self.lsns().start() > earlier.lsns().end()
     }
 
-    /// Describes what the bound means in this stretch, beginning with the position that says so.
+    /// Describes where the bound would be in this history, starting with the position that selects it.
     fn meaning(&self) -> String {
-        let time = |event: Sample| headers::commit_time(event.commit_time).unwrap_or_default();
+        let time = |event: EventSample| headers::commit_time(event.commit_time).unwrap_or_default();
         match self.hit {
             Some((hit, _)) => format!("{} (committed {})", hit.position, time(hit)),
             None => {
@@ -160,43 +165,43 @@ impl Locator {
     /// Begins without events.
     #[must_use]
     pub fn new(bound: Bound) -> Self {
-        Self { bound, stretches: Vec::new(), last_sequence: 0 }
+        Self { bound, ranges: Vec::new(), last_sequence: 0 }
     }
 
-    /// Takes the next event, unless it has had that sequence. Leave out dead letters that have returned: they are not in
-    /// the order of the commits.
-    pub fn add(&mut self, event: Sample) {
+    /// Adds the next event, unless its sequence was already seen. Leave out retried dead letters, which are not in
+    /// commit order.
+    pub fn add(&mut self, event: EventSample) {
         if event.sequence <= self.last_sequence {
             return;
         }
         let seen = (event, std::mem::replace(&mut self.last_sequence, event.sequence));
         let hit = (!self.bound.is_after(&event.position)).then_some(seen);
         let has_commit = event.position.commit_lsn == self.bound.lsn();
-        let own = self.stretches.iter_mut().rfind(|stretch| stretch.last.position.history == event.position.history);
-        match own.filter(|stretch| !stretch.went_back(&event)) {
-            Some(stretch) => {
-                stretch.hit = stretch.hit.or(hit);
-                stretch.has_commit |= has_commit;
-                if stretch.last.position.at_or_before(&event.position) {
-                    stretch.last = event;
+        let own = self.ranges.iter_mut().rfind(|range| range.last.position.history == event.position.history);
+        match own.filter(|range| !range.went_back(&event)) {
+            Some(range) => {
+                range.hit = range.hit.or(hit);
+                range.has_commit |= has_commit;
+                if range.last.position.at_or_before(&event.position) {
+                    range.last = event;
                 }
             }
-            None => self.stretches.push(Stretch { first: seen, hit, last: event, has_commit }),
+            None => self.ranges.push(HistoryRange { first: seen, hit, last: event, has_commit }),
         }
     }
 
-    /// Returns the first event that it has taken.
+    /// Returns the first event that was added.
     #[must_use]
-    pub fn first(&self) -> Option<Sample> {
-        self.stretches.first().map(|stretch| stretch.first.0)
+    pub fn first(&self) -> Option<EventSample> {
+        self.ranges.first().map(|range| range.first.0)
     }
 
-    /// Returns the rank of any event among those that it has taken.
+    /// Returns the rank of any event relative to the events that were added.
     #[must_use]
     pub fn rank(&self, sequence: u64, position: &Position) -> Rank {
-        let has = |stretch: &Stretch| stretch.last.position.history == position.history && stretch.first.1 < sequence;
-        let stretch = self.stretches.iter().rposition(has).unwrap_or(0);
-        Rank { stretch, place: (position.commit_lsn, position.ordinal) }
+        let has = |range: &HistoryRange| range.last.position.history == position.history && range.first.1 < sequence;
+        let range = self.ranges.iter().rposition(has).unwrap_or(0);
+        Rank { range, lsn_and_ordinal: (position.commit_lsn, position.ordinal) }
     }
 
     /// Says where the bound is.
@@ -206,25 +211,28 @@ impl Locator {
     /// An LSN fits several histories, or a position belongs to none of them.
     pub fn locate(&self) -> Result<Located, Fault> {
         let rank = match self.bound {
-            _ if self.stretches.is_empty() => Rank { stretch: 0, place: self.bound.place() },
-            Bound::Lsn(lsn) => Rank { stretch: self.stretch_of(lsn)?, place: (lsn, 0) },
+            _ if self.ranges.is_empty() => Rank { range: 0, lsn_and_ordinal: self.bound.lsn_and_ordinal() },
+            Bound::Lsn(lsn) => Rank { range: self.range_of(lsn)?, lsn_and_ordinal: (lsn, 0) },
             Bound::Position(position) => self.rank_of(position)?,
         };
-        let own = self.stretches.get(rank.stretch);
-        let own = own.and_then(|own| if rank.place == self.bound.place() { own.hit } else { Some(own.first) });
-        let next = own.or_else(|| self.stretches.get(rank.stretch + 1).map(|later| later.first));
+        let own = self.ranges.get(rank.range);
+        let own =
+            own.and_then(
+                |own| if rank.lsn_and_ordinal == self.bound.lsn_and_ordinal() { own.hit } else { Some(own.first) },
+            );
+        let next = own.or_else(|| self.ranges.get(rank.range + 1).map(|later| later.first));
         let previous = next.map_or(self.last_sequence, |(_, previous)| previous);
         Ok(Located { rank, next: next.map(|(event, _)| event.sequence), previous })
     }
 
-    fn stretch_of(&self, lsn: Lsn) -> Result<usize, Fault> {
-        let all = || self.stretches.iter().enumerate();
-        let mut fitting: Vec<_> = all().filter(|(_, stretch)| stretch.lsns().contains(&lsn)).collect();
+    fn range_of(&self, lsn: Lsn) -> Result<usize, Fault> {
+        let all = || self.ranges.iter().enumerate();
+        let mut fitting: Vec<_> = all().filter(|(_, range)| range.lsns().contains(&lsn)).collect();
         if fitting.is_empty() {
-            // It is before the events of a history, or after those of the present one.
-            fitting.extend(all().filter(|(_, stretch)| stretch.hit.is_some()));
-            let begins = |index: usize| match index.checked_sub(1).map(|before| &self.stretches[before]) {
-                Some(before) => before.hit.is_none() || !self.stretches[index].descends_from(before),
+            // It is before the events of a history, or after those of the current one.
+            fitting.extend(all().filter(|(_, range)| range.hit.is_some()));
+            let begins = |index: usize| match index.checked_sub(1).map(|before| &self.ranges[before]) {
+                Some(before) => before.hit.is_none() || !self.ranges[index].descends_from(before),
                 None => true,
             };
             fitting.retain(|(index, _)| begins(*index));
@@ -235,11 +243,12 @@ impl Locator {
             [(index, _)] => Ok(index),
             _ => {
                 let what = format!(
-                    "LSN {lsn} fits {} histories of the database, which was restored, moved or has failed over",
+                    "LSN {lsn} fits {} histories of the database, which reused LSNs after a restore, a move or a \
+                     failover",
                     fitting.len()
                 );
-                let meanings: Vec<String> = fitting.iter().map(|(_, stretch)| stretch.meaning()).collect();
-                let hint = format!("give a whole Waljet-Position instead of the LSN: {}", meanings.join(" or "));
+                let meanings: Vec<String> = fitting.iter().map(|(_, range)| range.meaning()).collect();
+                let hint = format!("specify a full Waljet-Position instead of the LSN: {}", meanings.join(" or "));
                 Err(Fault::new(POSITION_UNCLEAR, what).hint(hint))
             }
         }
@@ -247,21 +256,23 @@ impl Locator {
 
     fn rank_of(&self, position: Position) -> Result<Rank, Fault> {
         let Position { history, commit_lsn, ordinal } = position;
-        let all = || self.stretches.iter().enumerate();
-        let own = || all().filter(|(_, stretch)| stretch.last.position.history == history);
-        let found = own().find(|(_, stretch)| stretch.has_commit);
-        let found = found.or_else(|| own().find(|(_, stretch)| stretch.hit.is_some())).or_else(|| own().next_back());
-        if let Some((stretch, _)) = found {
-            return Ok(Rank { stretch, place: (commit_lsn, ordinal) });
+        let all = || self.ranges.iter().enumerate();
+        let own = || all().filter(|(_, range)| range.last.position.history == history);
+        let found = own().find(|(_, range)| range.has_commit);
+        let found = found.or_else(|| own().find(|(_, range)| range.hit.is_some())).or_else(|| own().next_back());
+        if let Some((range, _)) = found {
+            return Ok(Rank { range, lsn_and_ordinal: (commit_lsn, ordinal) });
         }
         // The events of its own timeline have expired, so all events of a later one come after it.
-        let is_later = |stretch: &Stretch| {
-            let found = stretch.last.position.history;
+        let is_later = |range: &HistoryRange| {
+            let found = range.last.position.history;
             found.system_id == history.system_id && found.timeline > history.timeline
         };
-        let later = self.stretches.iter().position(is_later);
-        later.map(|stretch| Rank { stretch, place: (Lsn::ZERO, 0) }).ok_or_else(|| {
-            let what = format!("position {position} belongs to the history {history}, of which no event is kept");
+        let later = self.ranges.iter().position(is_later);
+        later.map(|range| Rank { range, lsn_and_ordinal: (Lsn::ZERO, 0) }).ok_or_else(|| {
+            let what = format!(
+                "position {position} belongs to the history {history}, of which no event is kept in the stream"
+            );
             Fault::new(POSITION_UNCLEAR, what)
                 .hint("check that the position is from this stream; the LSN 0/0 stands for the first kept event")
         })
@@ -277,7 +288,7 @@ mod tests {
         let mut locator = Locator::new(bound.parse()?);
         for (position, sequence) in events.split(' ').zip(1_u32..) {
             let commit_time = Timestamp(i64::from(sequence) * 1_000_000);
-            locator.add(Sample { sequence: sequence.into(), position: position.parse().unwrap(), commit_time });
+            locator.add(EventSample { sequence: sequence.into(), position: position.parse().unwrap(), commit_time });
         }
         locator.locate().map(|located| located.next).map_err(|fault| fault.hint.unwrap())
     }

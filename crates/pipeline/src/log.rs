@@ -28,9 +28,9 @@ pub(crate) mod tests {
     }
 
     /// The lines of this thread that are printed by default, each with its level and its message.
-    pub(crate) struct Log;
+    pub(crate) struct TestLog;
 
-    impl Log {
+    impl TestLog {
         pub(crate) fn start() -> Self {
             // It is global, because a thread without a subscriber would turn a line off for the other tests, too.
             static INSTALL: Once = Once::new();
@@ -49,7 +49,7 @@ pub(crate) mod tests {
         }
     }
 
-    impl Subscriber for Log {
+    impl Subscriber for TestLog {
         fn enabled(&self, metadata: &Metadata<'_>) -> bool {
             *metadata.level() <= Level::INFO
         }

@@ -1,6 +1,6 @@
 //! All metrics of the pipeline: names, labels and help texts.
 //!
-//! Gauges are set from a [`Status`](crate::Status) when they are read, so that both always agree.
+//! Gauges are set from a [`RelayStatus`](crate::RelayStatus) when they are read, so that both always agree.
 //! `docs/reference/metrics.md` describes them all.
 
 mod by_label;
@@ -22,7 +22,7 @@ use crate::{Operation, ReadBack, ReadBacks};
 /// The label value of `waljet_ignored_total` for events that a rule of the route drops.
 pub(crate) const DROPPED: &str = "dropped";
 
-/// 1 ms to 60 s: a local broker answers within the first bucket, and a leader election takes some seconds.
+/// 1 ms to 60 s: a local broker responds within the first bucket, and a leader election takes some seconds.
 const SECONDS: [f64; 15] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
 /// The metrics of one pipeline.
@@ -30,7 +30,7 @@ const SECONDS: [f64; 15] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 pub struct Metrics {
     /// Events that the stream has stored.
     pub stored: IntCounter,
-    /// Events that the broker reported as duplicates.
+    /// Events that NATS reported as duplicates.
     pub duplicate: IntCounter,
     /// Events that were found in the stream when it was read back, or that the source sent twice.
     pub skipped: IntCounter,
@@ -52,7 +52,7 @@ pub struct Metrics {
     pub commit_to_ack: Histogram,
     /// The time from sending to acknowledgement.
     pub publish_to_ack: Histogram,
-    /// Stored events by further labels, if they are configured.
+    /// Stored events by additional labels, if they are configured.
     pub(crate) by_label: Option<ByLabel>,
     in_flight_events: IntGauge,
     in_flight_bytes: IntGauge,
@@ -82,7 +82,7 @@ impl Metrics {
         };
         let failing = Opts::new(
             "waljet_failing_seconds",
-            "How long an operation has been failing and retried, by end and reason.",
+            "How long an operation has been failing and retried, by component (`end`) and error code (`reason`).",
         );
         let events = counters("waljet_events_total", "Events by outcome.", "outcome")?;
         let ignored = counters(
@@ -93,7 +93,7 @@ impl Metrics {
         for operation in Operation::ALL.map(Operation::label).into_iter().chain([DROPPED]) {
             ignored.with_label_values(&[operation]);
         }
-        let reconnects = counters("waljet_reconnects_total", "Lost connections, by end.", "end")?;
+        let reconnects = counters("waljet_reconnects_total", "Lost connections, by server.", "end")?;
         for end in ["postgres", "nats"] {
             reconnects.with_label_values(&[end]);
         }
@@ -101,7 +101,10 @@ impl Metrics {
             "waljet_oldest_unacked_seconds",
             "Time since the oldest unacknowledged event was received; 0 if there is none.",
         )?;
-        let read_back_seconds = Counter::new("waljet_read_back_seconds_total", "Time spent reading the stream back.")?;
+        let read_back_seconds = Counter::new(
+            "waljet_read_back_seconds_total",
+            "Time spent reading the stream to find events that are already stored.",
+        )?;
         Ok(Self {
             stored: events.with_label_values(&["stored"]),
             duplicate: events.with_label_values(&["duplicate"]),
@@ -116,25 +119,29 @@ impl Metrics {
             reconnects,
             read_back_unsure: counter(
                 "waljet_read_back_unsure_events_total",
-                "Events that were sent although the stream no longer showed whether it had stored them.",
+                "Events that may be duplicates: they were sent although the stream no longer showed whether it had \
+                 stored them.",
             )?,
-            read_backs: counter("waljet_read_backs_total", "Read-backs of the stream.")?,
+            read_backs: counter(
+                "waljet_read_backs_total",
+                "Times that the relay read the stream to find events that are already stored.",
+            )?,
             read_back_messages: counter(
                 "waljet_read_back_messages_total",
-                "Messages of the stream that were read back.",
+                "Messages that the relay read from the stream to find events that are already stored.",
             )?,
             read_back_found: counter(
                 "waljet_read_back_found_total",
-                "Events found by read-backs at or past the position where publishing resumed.",
+                "Events that were already in the stream, at or past the position where publishing resumed.",
             )?,
             read_back_seconds: registered(registry, read_back_seconds)?,
             commit_to_ack: histogram(
                 "waljet_commit_to_ack_seconds",
-                "From the commit of a transaction to the acknowledgement of each of its events.",
+                "Time from the commit of a transaction to the acknowledgement of each of its events.",
             )?,
             publish_to_ack: histogram(
                 "waljet_publish_to_ack_seconds",
-                "From sending a message to its acknowledgement by the stream.",
+                "Time from sending a message to its acknowledgement by the stream.",
             )?,
             by_label: None,
             in_flight_events: gauge("waljet_in_flight_events", "Events received and not acknowledged yet.")?,
@@ -159,7 +166,10 @@ impl Metrics {
                 "1 while /readyz says not ready, by the code of the reason.",
                 "reason",
             )?,
-            dead_letters: gauge("waljet_dead_letters", "Events that can never be stored and wait for an operator.")?,
+            dead_letters: gauge(
+                "waljet_dead_letters",
+                "Events that cannot be published and wait for an operator to retry or discard them.",
+            )?,
             parked: gauges("waljet_parked_events", "Events that wait behind a dead letter, by its reason.", "reason")?,
             dead: gauges(
                 "waljet_dead_letters_by_reason",
@@ -170,7 +180,7 @@ impl Metrics {
         })
     }
 
-    /// Also counts stored events by further labels.
+    /// Adds a counter of stored events with the optional labels.
     pub fn with_labels(self, registry: &Registry, options: LabelOptions) -> Result<Self, Error> {
         let by_label = if options.is_on() { Some(ByLabel::register(registry, options)?) } else { None };
         Ok(Self { by_label, ..self })

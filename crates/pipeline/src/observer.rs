@@ -7,7 +7,7 @@ use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use crate::OutboundMessage;
-use crate::delivery::window::Entry;
+use crate::delivery::window::WindowEntry;
 
 /// Receives each event when its delivery has ended.
 ///
@@ -15,19 +15,19 @@ use crate::delivery::window::Entry;
 /// effect on the events.
 pub trait Observer: Debug + Send + Sync {
     /// Receives one event.
-    fn ended(&self, delivery: &Delivery<'_>);
+    fn ended(&self, delivery: &DeliveryReport<'_>);
 }
 
-/// The delivery of an event: it was stored in the stream, or refused permanently.
+/// The delivery of an event: it was stored in the stream, or rejected permanently.
 ///
 /// An event that cannot become a message is not reported, nor one that an earlier process has stored.
 #[derive(Clone, Copy, Debug)]
-pub struct Delivery<'a> {
+pub struct DeliveryReport<'a> {
     /// The event, with the time of its commit.
     pub message: &'a OutboundMessage,
     /// When it was received.
     pub received: Timestamp,
-    /// When it was last sent; `None` if it was refused before that.
+    /// When it was last sent; `None` if it was rejected before that.
     pub published: Option<Timestamp>,
     /// When it was acknowledged, found in the stream after its acknowledgement was lost, or became a dead letter.
     pub ended: Timestamp,
@@ -38,7 +38,7 @@ pub struct Delivery<'a> {
 }
 
 /// Reports an event whose delivery has ended.
-pub(crate) fn report(observer: &dyn Observer, entry: &Entry, (at, ended): (Instant, Timestamp)) {
+pub(crate) fn report(observer: &dyn Observer, entry: &WindowEntry, (at, ended): (Instant, Timestamp)) {
     // An earlier process has stored it, and may have reported it.
     if entry.attempts == 0 && entry.refusal.is_none() {
         return;
@@ -48,7 +48,7 @@ pub(crate) fn report(observer: &dyn Observer, entry: &Entry, (at, ended): (Insta
         let micros = i64::try_from(at.duration_since(then).as_micros()).unwrap_or(i64::MAX);
         Timestamp(ended.0.saturating_sub(micros))
     };
-    observer.ended(&Delivery {
+    observer.ended(&DeliveryReport {
         message,
         received: time(entry.received_at),
         published: entry.sent_at.map(time),

@@ -21,7 +21,7 @@ pub struct PipelineOptions {
     pub outbox: OutboxOptions,
     /// How subjects are made.
     pub route: Route,
-    /// Which headers are sent beside the standard ones.
+    /// Which headers are sent in addition to the standard ones.
     pub headers: HeaderOptions,
     /// The maximum of unacknowledged events.
     pub window: WindowOptions,

@@ -1,7 +1,7 @@
 //! A pause: on request, the pipeline receives no new events for a while.
 //!
 //! Events that were received before are still stored and confirmed, up to the end of their transaction. The source
-//! keeps its connection and answers the server. The server keeps the WAL of the events that wait.
+//! keeps its connection and replies to the server. The server keeps the WAL of the events that wait.
 
 use serde::Serialize;
 use tokio::sync::watch;
@@ -22,8 +22,8 @@ pub struct Paused {
 #[derive(Clone, Debug, Default)]
 pub struct Pause(watch::Sender<Requests>);
 
-/// The requests to the half on the side of the database. They share one channel, because checking a channel costs as
-/// much as a small event.
+/// Requests to the source task. They share one channel, because checking a channel costs as much as handling a small
+/// event.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     /// How often another relay has taken over the dead letters, according to their store.

@@ -1,4 +1,5 @@
-//! The source without a slot: it reads the outbox tables in rounds.
+//! The polling source, for databases without a replication slot. It reads the outbox tables in *rounds*, each of which
+//! is the difference between two MVCC snapshots.
 //!
 //! ```text
 //!  checkpoint ── round ── round ── now        a round has the rows that are visible in its snapshot,
@@ -10,10 +11,11 @@
 //! gives the order.
 //!
 //! Each round is recorded in the database before its events are published, and reaches the pipeline as one transaction.
-//! So a round that is read again has the same events at the same positions, as the WAL has. See `docs/contributing/decisions/0018`.
+//! So a round that is read again has the same events at the same positions, just like the WAL. See
+//! `docs/contributing/decisions/0018`.
 //!
-//! The servers are accessed through [`Lease`], [`Tables`] and [`StreamState`]. These decide nothing, so that all rules
-//! run in the simulation.
+//! All I/O goes through [`LeaseStore`], [`Tables`] and [`StreamStateReader`]. They contain no logic, so that all rules
+//! can run in the simulation.
 
 mod reader;
 mod servers;
@@ -22,7 +24,11 @@ mod start;
 
 pub use reader::PollOptions;
 pub use servers::{
-    Claim, LEASE, Lease, POLLED, Page, Range, Record, Round, Section, StreamState, Tables, Wanted, keep_lease,
+    LEASE, LeaseClaim, LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, StreamStateReader, Tables,
+    Wanted, keep_lease,
 };
 pub use source::{PollCheckpoints, PollSource};
 pub use start::{compare_checkpoint, never_started};
+
+#[doc(hidden)]
+pub use crate::compat::poll::*;

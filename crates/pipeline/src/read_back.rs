@@ -1,4 +1,5 @@
-//! The result of reading a stream back: its cost, and which information the stream no longer has.
+//! The result of a *read-back*: before publishing, the relay reads the end of the stream to learn which events are
+//! already stored. This module describes what that cost, and whether removed messages left the result incomplete.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +22,7 @@ pub struct ReadBack {
     /// Which necessary information the stream no longer has.
     #[serde(serialize_with = "as_text")]
     pub missing: Option<Missing>,
-    /// The duplicate window: how long the broker itself remembers ids.
+    /// The duplicate window: how long NATS itself remembers ids.
     #[serde(skip)]
     pub duplicate_window: Duration,
     /// The stream has removed all messages before this sequence.

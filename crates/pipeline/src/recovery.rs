@@ -2,27 +2,27 @@
 //! with the slot.
 //!
 //! ```text
-//!  look ── plan ──┬─ nothing is missing
+//!  read ── plan ──┬─ nothing is missing
 //!                 ├─ the slot contains all of it: the relay continues at its position
 //!                 └─ the tables contain it ── checkpoint "not finished" ── slot, with a snapshot ── publish ── checkpoint
 //! ```
 //!
 //! Before a slot is dropped, created or moved, the stored checkpoint says that a recovery is not finished. It does not
 //! change until everything is stored. After a crash, the next start detects a gap and repeats the recovery; events that
-//! are already stored are found by their ids, in the journal or in the stream. The servers are accessed through
-//! [`Site`], [`Rows`] and [`Passes`]. These decide nothing, so that all rules run in the simulation.
+//! are already stored are found by their ids, in the journal or in the stream. All I/O goes through
+//! [`RecoveryBackend`], [`Rows`] and [`Passes`]. They contain no logic, so that all rules can run in the simulation.
 
 mod attempts;
 mod loss;
 mod missing;
 mod operator;
+mod options;
 mod pass_store;
 mod plan;
 mod preparation;
-mod remains;
+mod retained_range;
 mod rows;
 mod settled;
-mod terms;
 
 use std::future::Future;
 
@@ -33,19 +33,22 @@ use waljet_fault::Fault;
 pub use self::attempts::{CatchUps, NextStep, Policy};
 pub use self::missing::Forecast;
 pub use self::operator::{after_advance, after_lost_checkpoint, after_new_slot};
+pub use self::options::{Compare, InDoubt, RecoveryOptions};
 pub use self::pass_store::PassStore;
 pub use self::plan::SlotPosition;
-pub use self::remains::Remains;
+pub use self::retained_range::RetainedRange;
 pub use self::rows::{KnownId, Missing, RowId, Rows};
 pub use self::settled::RowAge;
-pub use self::terms::{Compare, InDoubt, Terms};
-use crate::broker_view::Comparison;
+use crate::broker_view::BrokerComparison;
 use crate::error::CATCH_UP;
 use crate::journal::Recorder;
 use crate::poll::POLLED;
 use crate::{
     BrokerView, Checkpoint, Checkpoints, Confirmed, DeadLetters, Identity, KnownRows, LastCommit, Replace, Visible,
 };
+
+#[doc(hidden)]
+pub use crate::compat::recovery::*;
 
 /// What a recovery finds at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +65,7 @@ pub struct ServerState {
 
 /// The rows that are read from the tables: those that are visible in one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct TableSnapshot {
     /// Everything that was committed before this position is in the snapshot. A slot that continues from here sends the
     /// rest.
     pub at: Confirmed,
@@ -101,7 +104,7 @@ pub enum Passed {
     All,
     /// The slot contains WAL that no server can decode; everything before it is in the stream.
     Blocked,
-    /// It was asked to stop earlier.
+    /// The pass was asked to stop before it finished.
     Stopped,
 }
 
@@ -110,12 +113,12 @@ pub enum Passed {
 pub enum Recovered {
     /// The stream contains every event up to the position where the relay continues with the slot.
     Done,
-    /// It was asked to stop earlier; the next start repeats it.
+    /// The recovery was asked to stop before it finished; the next start repeats it.
     Stopped,
 }
 
-/// The servers, as seen by the preparation of a recovery. Only one recovery of a slot runs at a time.
-pub trait Site: Rows {
+/// The operations on PostgreSQL and NATS that preparing a recovery needs. Only one recovery of a slot runs at a time.
+pub trait RecoveryBackend: Rows {
     /// The store of the checkpoint.
     type Store: Checkpoints;
 
@@ -142,10 +145,10 @@ pub trait Site: Rows {
 
     /// Takes a snapshot of the rows that are not visible in `stored`. It begins at the position of a new slot. With
     /// `kept`, that is a temporary slot; otherwise it is the relay's own.
-    fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> impl Future<Output = Result<Snapshot, Fault>>;
+    fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> impl Future<Output = Result<TableSnapshot, Fault>>;
 }
 
-/// The servers, as seen by the passes of a recovery.
+/// The operations that the passes of a recovery need.
 pub trait Passes {
     /// Why a pass failed.
     type Error: From<Fault>;
@@ -160,7 +163,7 @@ pub trait Passes {
 /// A recovery whose snapshot was taken.
 #[derive(Debug)]
 pub struct Recovery {
-    snapshot: Snapshot,
+    snapshot: TableSnapshot,
     kept: Option<KeptSlot>,
     /// The stored checkpoint, which says that the recovery is not finished.
     pending: Checkpoint,
@@ -171,7 +174,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Says that it publishes some events in an [uncertain order](Missing::uncertainty), if it does.
+    /// Returns a warning if the recovery publishes some events in an [uncertain order](Missing::uncertainty).
     #[must_use]
     pub fn uncertainty(&self) -> Option<&str> {
         self.uncertainty.as_deref()
@@ -184,7 +187,7 @@ impl Recovery {
 
     /// Returns the rows that are read from the tables.
     #[must_use]
-    pub fn snapshot(&self) -> &Snapshot {
+    pub fn snapshot(&self) -> &TableSnapshot {
         &self.snapshot
     }
 
@@ -205,8 +208,8 @@ impl Recovery {
     ///
     /// # Errors
     ///
-    /// Any fault of a pass or of the site; the recovery must then be prepared again.
-    pub async fn run<S: Site, P: Passes>(self, site: &S, passes: &mut P) -> Result<Recovered, P::Error> {
+    /// Any fault of a pass or of the backend; the recovery must then be prepared again.
+    pub async fn run<S: RecoveryBackend, P: Passes>(self, backend: &S, passes: &mut P) -> Result<Recovered, P::Error> {
         let Self { snapshot, kept, pending, pass_store, publication, .. } = self;
         let end = snapshot.at.lsn;
         let next = if publication.as_deref() == Some(POLLED) { "polling" } else { "the slot" };
@@ -223,14 +226,15 @@ impl Recovery {
         if blocked {
             warn!(up_to = %end, "the slot is moved past WAL that cannot be decoded: events in it whose rows were deleted are lost");
         }
-        site.check_alone().await?;
-        let broker = site.broker();
-        let Comparison { now: stream, loss, .. } = Comparison::of(&broker, pass_store.stream().as_ref()).await?;
+        backend.check_alone().await?;
+        let broker = backend.broker();
+        let BrokerComparison { now: stream, loss, .. } =
+            BrokerComparison::of(&broker, pass_store.stream().as_ref()).await?;
         if loss.is_some() {
             let what = format!("stream {:?} lost messages during the catch-up", stream.stream);
             return Err(Fault::new(CATCH_UP, what).into());
         }
-        if let Some(recorder) = site.recorder().await? {
+        if let Some(recorder) = backend.recorder().await? {
             Box::pin(recorder.finish_catch_up(pass_store.stream().as_ref(), &stream)).await?;
         }
         // Dead letters that the stream had lost are at its end now. Until here, their old mark has shown the loss to
@@ -244,14 +248,14 @@ impl Recovery {
         // send events again that were published from the tables under other positions. After that position, no event
         // counts as stored until one was received: the database may go back.
         let last_commit = Some(if kept.is_none() { LastCommit::NONE } else { LastCommit::before(end) });
-        let reached = Checkpoint { confirmed, last_commit, visible, publication, stream, at: site.now(), ..pending };
+        let reached = Checkpoint { confirmed, last_commit, visible, publication, stream, at: backend.now(), ..pending };
         if kept.is_some() {
             // This WAL lacks the events that the server skipped. If it is read again, that must not count as complete.
             // The slot is not there yet, which must not look like a database that went back.
-            site.store().save(&Checkpoint { last_commit: None, ..reached.clone() }, Replace::Anything).await?;
+            backend.store().save(&Checkpoint { last_commit: None, ..reached.clone() }, Replace::Anything).await?;
             passes.advance(end).await?;
         }
-        site.store().save(&Checkpoint { gap: None, ..reached }, Replace::Anything).await?;
+        backend.store().save(&Checkpoint { gap: None, ..reached }, Replace::Anything).await?;
         info!(up_to = %end, "caught up; continuing with {next}");
         Ok(Recovered::Done)
     }

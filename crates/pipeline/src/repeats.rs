@@ -1,4 +1,4 @@
-//! Decides which repeated failures are logged, by the clock that simulations can move.
+//! Rate-limits the logging of repeated failures. It uses Tokio's clock, which simulations can advance.
 
 use tokio::time::Instant;
 use waljet_fault::{Code, Repeats};

@@ -1,4 +1,4 @@
-//! The pauses of the relay between two attempts to reach a server.
+//! Exponential backoff with full jitter, for the relay's attempts to reach a server.
 //!
 //! A pause is a random time up to a limit. The limit doubles with each failure, up to a maximum, and begins anew when
 //! a success has lasted. Consumers and webhooks have their own rules for retries.
@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+#[doc(hidden)]
+pub use crate::compat::retry::*;
+
 /// The first pause after a failure. A leader election takes longer, a conflict with another publisher less.
-pub const DEFAULT_RETRY_MIN: Duration = Duration::from_millis(50);
+pub const DEFAULT_MIN_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The longest pause between two attempts: how long an operator is ready to wait after fixing the cause.
-pub const DEFAULT_RETRY_MAX: Duration = Duration::from_secs(5);
+pub const DEFAULT_MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How failures are retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,12 +27,12 @@ pub struct RetryOptions {
 
 impl Default for RetryOptions {
     fn default() -> Self {
-        Self { min: DEFAULT_RETRY_MIN, max: DEFAULT_RETRY_MAX }
+        Self { min: DEFAULT_MIN_BACKOFF, max: DEFAULT_MAX_BACKOFF }
     }
 }
 
 /// If a success lasts this long, the next failure counts as the first one.
-const STABLE: Duration = Duration::from_secs(10);
+const STABLE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Counts the attempts, and returns the pause before the next one.
 #[derive(Debug)]
@@ -50,11 +53,11 @@ impl Backoff {
     /// Returns the pause before the next attempt: a random time up to a limit that doubles each time, and that is never
     /// longer than `within`.
     pub fn next_pause(&mut self, now: Instant, within: Option<Duration>) -> Duration {
-        if self.succeeded.take().is_some_and(|since| now.duration_since(since) >= STABLE) {
+        if self.succeeded.take().is_some_and(|since| now.duration_since(since) >= STABLE_PERIOD) {
             self.attempts = 0;
         }
-        let most = within.unwrap_or(self.options.max).min(self.options.max);
-        let limit = self.options.min.saturating_mul(1 << self.attempts.min(20)).min(most);
+        let max_pause = within.unwrap_or(self.options.max).min(self.options.max);
+        let limit = self.options.min.saturating_mul(1 << self.attempts.min(20)).min(max_pause);
         self.attempts = self.attempts.saturating_add(1);
         limit.mul_f64(self.fraction())
     }
@@ -113,7 +116,7 @@ mod tests {
         assert_eq!(backoff.attempts(), 11);
 
         backoff.succeeded(Instant::now());
-        tokio::time::advance(STABLE).await;
+        tokio::time::advance(STABLE_PERIOD).await;
         assert!(backoff.next_pause(Instant::now(), None) <= OPTIONS.min);
         assert_eq!(backoff.attempts(), 1);
     }

@@ -1,4 +1,4 @@
-//! The interface to the broker: one lane to one stream.
+//! The interface to NATS: ordered publishing to one stream.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -12,7 +12,7 @@ use waljet_fault::Fault;
 use crate::dead_letter::LetterSearch;
 use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 
-/// A lane to one stream. Messages in it cannot overtake each other.
+/// An ordered publisher to one stream. Its messages cannot overtake each other.
 ///
 /// # Contract
 ///
@@ -24,7 +24,7 @@ use crate::{IdDigest, OutboundMessage, ReadBack, StoredEvent, StreamMark};
 ///   [`PublisherMode::Lanes`] this rule does not hold, and the caller keeps one message of a key in flight;
 /// - an acknowledgement of an ended generation is never returned;
 /// - a message that is in the stream already, by its id, counts as stored. It gets no sequence, so the messages that
-///   are in flight behind it may be refused. If there are none, the generation continues;
+///   are in flight behind it may be rejected. If there are none, the generation continues;
 /// - if the sink finds that the message with that id is another publisher's, it rejects the event as a dead letter.
 ///
 /// After an error the caller opens a new generation and sends again from the first message that is not
@@ -50,7 +50,7 @@ pub trait Sink: Send {
         seen: Option<&StreamMark>,
     ) -> impl Future<Output = Result<Opened, Fault>> + Send;
 
-    /// Passes one message to the connection, without waiting for the broker. `token` counts from 0 in each generation.
+    /// Passes one message to the connection, without waiting for NATS. `token` counts from 0 in each generation.
     /// In [`PublisherMode::Atomic`], messages that belong together by their `placement` are stored together. The sink
     /// may hold them until it has the last one.
     ///
@@ -93,8 +93,8 @@ pub trait Sink: Send {
         sequence: u64,
     ) -> impl Future<Output = Result<HashMap<IdDigest, u64>, Fault>> + Send;
 
-    /// Returns the position of the newest event with each of these ids. It searches only the end of the stream, where the
-    /// events are whose ids the broker still knows.
+    /// Returns the position of the newest event with each of these ids. It searches only the end of the stream, where
+    /// the events are whose ids NATS still knows.
     ///
     /// # Errors
     ///
@@ -141,7 +141,7 @@ pub trait Sink: Send {
 pub struct Opened {
     /// The name of the stream.
     pub stream: String,
-    /// When it was created, as the broker writes it.
+    /// When it was created, as NATS writes it.
     pub created: String,
     /// How messages are kept in order.
     pub mode: PublisherMode,
@@ -159,14 +159,14 @@ pub struct Opened {
     pub max_batch: usize,
 }
 
-/// The place of a message among those that are stored together.
+/// The position of a message within its atomic batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// It is the first of them.
+    /// Whether the message is the first of the batch.
     pub first: bool,
-    /// It is the last of them.
+    /// Whether the message is the last of the batch.
     pub last: bool,
-    /// Together they are all events of a transaction.
+    /// Whether the batch contains all events of a transaction.
     pub whole: bool,
 }
 
@@ -189,16 +189,16 @@ pub struct StoredIds {
     pub before: Option<Lsn>,
 }
 
-/// How a lane prevents that messages overtake each other.
+/// How a sink keeps messages from overtaking each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PublisherMode {
-    /// The events of a transaction in one batch, which the broker stores completely or not at all.
+    /// The events of a transaction in one batch, which NATS stores completely or not at all.
     Atomic,
-    /// Pipelined, in the broker's fast-ingest batches. After a lost message, the broker refuses all later ones.
+    /// Pipelined, in JetStream's fast-ingest batches. After a lost message, NATS rejects all later ones.
     Fast,
     /// Pipelined. Each message names the expected last sequence of the stream (`Nats-Expected-Last-Sequence`), so that
-    /// all messages after a lost one are refused.
+    /// all messages after a lost one are rejected.
     Chain,
     /// One message in flight for each ordering key, with many keys at the same time: for a stream with other
     /// publishers.
@@ -227,7 +227,7 @@ pub struct Ack {
     pub token: u64,
     /// The stream sequence of the message.
     pub sequence: u64,
-    /// Whether the broker already had a message with this id; for the last message of a batch, with any id in the
+    /// Whether NATS already had a message with this id; for the last message of a batch, with any id in the
     /// batch.
     pub duplicate: bool,
 }
@@ -235,9 +235,9 @@ pub struct Ack {
 /// Why a generation ended while the caller waited for acknowledgements.
 #[derive(Debug)]
 pub struct Rejection {
-    /// The message that the broker refused, if it refused a single one.
+    /// The message that NATS rejected, if it rejected a single one.
     pub token: Option<u64>,
-    /// The answer of the broker. With [`Action::DeadLetter`](waljet_fault::Action::DeadLetter), the message of `token`
+    /// The response of NATS. With [`Action::DeadLetter`](waljet_fault::Action::DeadLetter), the message of `token`
     /// can never be stored; otherwise, the same messages must be sent again.
     pub fault: Fault,
 }

@@ -14,6 +14,9 @@ use waljet_pgoutput::{Oid, Tuple, Xid};
 
 use crate::{Confirmed, Identity, OutboundMessage, Resume};
 
+#[doc(hidden)]
+pub use crate::compat::source::*;
+
 /// A source of committed changes.
 ///
 /// # Contract
@@ -22,11 +25,11 @@ use crate::{Confirmed, Identity, OutboundMessage, Resume};
 ///   committed, whole, and in commit order.
 /// - After [`connect`](Self::connect), the source returns every transaction whose commit LSN is at or past the `resume`
 ///   position, from its first row on. Earlier transactions may come again.
-/// - The source answers the server often enough to keep the connection, however long [`next`](Self::next) is not
+/// - The source replies to the server often enough to keep the connection, however long [`next`](Self::next) is not
 ///   called. It never reports a position that [`report`](Self::report) was not called with.
 /// - A [`Frame::Keepalive`] says that everything that was committed before its position was returned in earlier frames,
 ///   **and** that the publication contained the outbox table all the time.
-pub trait Source: Send {
+pub trait ChangeSource: Send {
     /// Connects, verifies that this is the expected server, and starts streaming. Replaces an existing connection.
     ///
     /// Without `resume`, reading starts at the slot's own position. The source checks that the position belongs to the
@@ -69,7 +72,7 @@ pub trait Source: Send {
     }
 
     /// Returns whether [`connect`](Self::connect) compares the stream's last event with the history of its cluster. The
-    /// lane then does not: when it opens the stream, that event may already be from a relay that has taken over.
+    /// sink task then does not: when it opens the stream, that event may already be from a relay that has taken over.
     fn checks_stream(&self) -> bool {
         false
     }
@@ -115,7 +118,7 @@ pub enum Frame {
         wal_end: Lsn,
     },
     /// A snapshot of the visible rows, taken independently of the stream.
-    Horizon(Horizon),
+    Horizon(SnapshotAtLsn),
     /// An event whose message is made already. Only a replay has these, in the order of the stream.
     Event(Arc<OutboundMessage>),
 }
@@ -129,7 +132,7 @@ pub enum SourceChange {
         commit_lsn: Lsn,
         /// When it was committed.
         commit_time: Timestamp,
-        /// Its id.
+        /// The transaction id.
         xid: Xid,
     },
     /// The layout of a table's rows from here on. It comes before the first row of a connection, and after each change
@@ -139,7 +142,7 @@ pub enum SourceChange {
     Insert {
         /// The table.
         table: Oid,
-        /// Its values, in the order of the table's last layout.
+        /// The row's values, in the order of the table's last layout.
         row: Tuple,
     },
     /// A changed row.
@@ -161,16 +164,16 @@ pub enum SourceChange {
     },
     /// Changes of other tables that the source has dropped. They count for the positions of later events.
     Unrelated {
-        /// Their number.
+        /// How many changes were dropped.
         count: u64,
     },
     /// A message of `pg_logical_emit_message`.
     Message {
         /// Whether it is part of the transaction. Otherwise, it may come at any time, even if its writer rolled back.
         transactional: bool,
-        /// Its prefix.
+        /// The prefix of the message.
         prefix: Bytes,
-        /// Its content.
+        /// The content of the message.
         content: Bytes,
     },
     /// The transaction is complete.
@@ -213,18 +216,18 @@ pub enum Moves {
 /// A column of a [`TableLayout`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnLayout {
-    /// Its name when the rows were written.
+    /// The column's name when the rows were written.
     pub name: String,
-    /// Its present name, if that is known to be different.
+    /// The column's current name, if it is known to be different.
     pub now: Option<String>,
-    /// Its type.
+    /// The column's type.
     pub type_oid: Oid,
 }
 
-/// What a reader of the database saw at some time: once everything before the position is stored, all rows that are
+/// An MVCC snapshot paired with a WAL position: once everything before the position is stored, all rows that are
 /// visible in the snapshot are stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Horizon {
+pub struct SnapshotAtLsn {
     /// A position after the commits of all visible rows.
     pub lsn: Lsn,
     /// The snapshot.

@@ -1,4 +1,5 @@
-//! The state of the pipeline: all views are made from one snapshot.
+//! Tracks the state of the pipeline. The health probes, the metrics and the status page all use one [`RelayStatus`]
+//! snapshot.
 
 mod lag;
 
@@ -14,19 +15,23 @@ use waljet_fault::{Fault, Hint};
 use self::lag::Lag;
 use crate::error::{CONNECTING, SLOT_ACTIVE, STALLED};
 use crate::{
-    Changes, Checkpoint, Metrics, Opened, Part, PublisherMode, ReadBack, ReadBacks, Waiting, WindowOptions, as_text,
+    Checkpoint, Metrics, Opened, PublisherMode, ReadBack, ReadBacks, RelayComponent, StatusHistory, WaitingCounts,
+    WindowOptions, as_text,
 };
 
-/// If events are waiting and none was acknowledged for this long, the relay is not ready. It must report that within 10
-/// s.
-const STALLED_AFTER: Duration = Duration::from_secs(9);
+#[doc(hidden)]
+pub use crate::compat::status::*;
+
+/// The relay is not ready if events are waiting and none was acknowledged for this long. A stall must be reported
+/// within 10 s.
+const STALL_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The loop of the pipeline runs at least once a second. If it did not run for this long, the relay is not alive.
-const DEAD_AFTER: Duration = Duration::from_secs(30);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A snapshot of a pipeline.
 #[derive(Clone, Debug, Serialize)]
-pub struct Status {
+pub struct RelayStatus {
     /// Whether events are published, or would be if there were any.
     pub ready: bool,
     /// Why not.
@@ -39,7 +44,7 @@ pub struct Status {
     pub live: bool,
     /// The connection to the database.
     pub source: SourceStatus,
-    /// The connection to the broker.
+    /// The connection to NATS.
     pub sink: SinkStatus,
     /// The unacknowledged events.
     pub window: WindowStatus,
@@ -77,7 +82,7 @@ pub enum ConnectionState {
 /// The connection to the database.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct SourceStatus {
-    /// Its state.
+    /// The state of the source's connection.
     pub state: ConnectionState,
     /// What is wrong.
     pub fault: Option<FaultReport>,
@@ -91,10 +96,10 @@ pub struct SourceStatus {
     pub confirmed_lsn: Option<Lsn>,
 }
 
-/// The connection to the broker.
+/// The connection to NATS.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct SinkStatus {
-    /// Its state.
+    /// The state of the sink's connection.
     pub state: ConnectionState,
     /// What is wrong.
     pub fault: Option<FaultReport>,
@@ -141,12 +146,12 @@ pub struct DeadLetterStatus {
     /// Events that are parked behind them.
     pub parked: usize,
     /// Both, by the code of the fault.
-    pub reasons: BTreeMap<String, Waiting>,
+    pub reasons: BTreeMap<String, WaitingCounts>,
     /// Why the store is unavailable.
     pub fault: Option<FaultReport>,
     /// Whether events wait for the store.
     #[serde(skip)]
-    holds_events: bool,
+    blocks_events: bool,
 }
 
 /// A fault as the views show it.
@@ -175,7 +180,7 @@ pub struct FaultReport {
 pub struct WindowStatus {
     /// Events.
     pub events: usize,
-    /// Their bytes.
+    /// The total size of the events.
     pub bytes: usize,
     /// The limit of events.
     pub max_events: usize,
@@ -191,7 +196,7 @@ pub struct WindowStatus {
 pub struct EventCounts {
     /// Events that the stream has stored.
     pub stored: u64,
-    /// Events that the broker reported as duplicates.
+    /// Events that NATS reported as duplicates.
     pub duplicate: u64,
     /// Events that were found in the stream when it was read back, or that the source sent twice.
     pub skipped: u64,
@@ -205,30 +210,29 @@ impl EventCounts {
     }
 }
 
-/// The parameters of a monitor.
+/// The options of a [`StatusTracker`].
 #[derive(Clone, Debug)]
-pub struct MonitorOptions {
+pub struct StatusTrackerOptions {
     /// The window's limits.
     pub window: WindowOptions,
     /// The address of the database, for messages.
     pub source: String,
-    /// The address of the broker, for messages.
+    /// The address of NATS, for messages.
     pub sink: String,
     /// The list of the last changes.
-    pub changes: Changes,
+    pub changes: StatusHistory,
     /// Reads the wall clock.
     pub clock: fn() -> Timestamp,
 }
 
-/// Holds the state that snapshots are made from, and the metrics. The two halves of the pipeline and the views share
-/// it.
+/// Holds the metrics, and the state that status snapshots are made from. The source task and the sink task update it.
 #[derive(Debug)]
-pub struct Monitor {
+pub struct StatusTracker {
     /// The metrics.
     pub metrics: Metrics,
     /// The last changes.
-    pub changes: Changes,
-    /// The addresses of the database and the broker.
+    pub changes: StatusHistory,
+    /// The addresses of the database and NATS.
     ends: [String; 2],
     clock: fn() -> Timestamp,
     state: Mutex<State>,
@@ -248,12 +252,12 @@ struct State {
     alive_at: Instant,
 }
 
-impl Monitor {
+impl StatusTracker {
     /// Starts without connections.
     #[must_use]
-    pub fn new(metrics: Metrics, options: MonitorOptions) -> Self {
+    pub fn new(metrics: Metrics, options: StatusTrackerOptions) -> Self {
         let now = Instant::now();
-        let MonitorOptions { window, source, sink, changes, clock } = options;
+        let StatusTrackerOptions { window, source, sink, changes, clock } = options;
         let window =
             WindowStatus { max_events: window.max_events, max_bytes: window.max_bytes, ..WindowStatus::default() };
         let state = State {
@@ -273,7 +277,7 @@ impl Monitor {
 
     /// Returns a snapshot.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RelayStatus {
         let now = Instant::now();
         let state = self.lock();
         let mut window = state.window;
@@ -295,12 +299,12 @@ impl Monitor {
             duplicate: self.metrics.duplicate.get(),
             skipped: self.metrics.skipped.get(),
         };
-        Status {
+        RelayStatus {
             ready: why.is_none(),
             code: why.as_ref().map(|why| why.code.to_owned()),
             hint: why.as_ref().and_then(|why| why.hint.clone()),
             reason: why.map(|why| why.reason),
-            live: now.duration_since(state.alive_at) < DEAD_AFTER,
+            live: now.duration_since(state.alive_at) < LIVENESS_TIMEOUT,
             lag_bytes: state.source.confirmed_lsn.map(|confirmed| state.lag.bytes(received, confirmed)),
             lag_seconds: state.lag.seconds((self.clock)()),
             source,
@@ -329,7 +333,7 @@ impl Monitor {
         state.source.state = end;
         if end == ConnectionState::Open {
             (state.source.fault, state.has_other_reader) = (None, false);
-            self.changes.note(Part::Source, None, "reading the outbox");
+            self.changes.note(RelayComponent::Source, None, "reading the outbox");
         }
     }
 
@@ -344,7 +348,7 @@ impl Monitor {
     /// Notes a fault, and returns the state of the connection before it.
     pub fn source_fault(&self, fault: &Fault) -> ConnectionState {
         let mut state = self.lock();
-        self.report(Part::Source, &mut state.source.fault, fault);
+        self.report(RelayComponent::Source, &mut state.source.fault, fault);
         state.has_other_reader |= fault.code == SLOT_ACTIVE;
         state.lag.lost();
         std::mem::replace(&mut state.source.state, ConnectionState::Waiting)
@@ -364,7 +368,7 @@ impl Monitor {
         }
     }
 
-    /// Notes the present end of the server's WAL.
+    /// Notes the current end of the server's WAL.
     pub(crate) fn wal_end(&self, lsn: Lsn) {
         self.lock().lag.ends(lsn, (self.clock)());
     }
@@ -392,7 +396,7 @@ impl Monitor {
         checkpoint.stream_sequence = saved.stream.as_ref().map(|stream| stream.last_sequence);
         checkpoint.writes += u64::from(written);
         if checkpoint.fault.take().is_some() {
-            self.changes.note(Part::Checkpoint, None, "can be stored again");
+            self.changes.note(RelayComponent::Checkpoint, None, "can be stored again");
         }
         if !written {
             state.lag.loaded(saved.at);
@@ -401,36 +405,36 @@ impl Monitor {
 
     /// Notes why the checkpoint cannot be stored.
     pub(crate) fn checkpoint_fault(&self, fault: &Fault) {
-        self.report(Part::Checkpoint, &mut self.lock().checkpoint.fault, fault);
+        self.report(RelayComponent::Checkpoint, &mut self.lock().checkpoint.fault, fault);
     }
 
     pub(crate) fn dead_letter_store(&self, store: &'static str) {
         self.lock().dead_letters.store = store;
     }
 
-    pub(crate) fn dead_letters(&self, reasons: &BTreeMap<String, Waiting>) {
+    pub(crate) fn dead_letters(&self, reasons: &BTreeMap<String, WaitingCounts>) {
         let mut state = self.lock();
-        let dead = |of: &BTreeMap<String, Waiting>, reason| of.get(reason).map_or(0, |waiting| waiting.dead);
+        let dead = |of: &BTreeMap<String, WaitingCounts>, reason| of.get(reason).map_or(0, |waiting| waiting.dead);
         let before = &state.dead_letters.reasons;
         if let Some(reason) = reasons.keys().find(|reason| dead(reasons, *reason) > dead(before, *reason)) {
             self.changes.note(
-                Part::DeadLetters,
+                RelayComponent::DeadLetters,
                 Some(reason),
                 "an event cannot be published, and became a dead letter",
             );
         } else if before.keys().any(|reason| dead(reasons, reason) < dead(before, reason)) {
-            self.changes.note(Part::DeadLetters, None, "a dead letter was published or discarded");
+            self.changes.note(RelayComponent::DeadLetters, None, "a dead letter was published or discarded");
         }
         state.dead_letters.dead = reasons.values().map(|waiting| waiting.dead).sum();
         state.dead_letters.parked = reasons.values().map(|waiting| waiting.parked).sum();
         state.dead_letters.reasons.clone_from(reasons);
     }
 
-    /// Notes why the store of dead letters is unavailable, and whether events wait for it.
-    pub(crate) fn dead_letters_fault(&self, fault: &Fault, holds_events: bool) {
+    /// Notes why the dead-letter store is unavailable, and whether events wait for it.
+    pub(crate) fn dead_letters_fault(&self, fault: &Fault, blocks_events: bool) {
         let mut state = self.lock();
-        self.report(Part::DeadLetters, &mut state.dead_letters.fault, fault);
-        state.dead_letters.holds_events = holds_events;
+        self.report(RelayComponent::DeadLetters, &mut state.dead_letters.fault, fault);
+        state.dead_letters.blocks_events = blocks_events;
     }
 
     /// Notes that another relay has the dead letters, and reports them from now on.
@@ -439,12 +443,12 @@ impl Monitor {
         let letters = &mut state.dead_letters;
         (letters.dead, letters.parked, letters.fault) = (0, 0, None);
         letters.reasons.clear();
-        self.changes.note(Part::DeadLetters, None, "another relay has taken over the dead letters");
+        self.changes.note(RelayComponent::DeadLetters, None, "another relay has taken over the dead letters");
     }
 
     pub(crate) fn dead_letters_work(&self) {
         if self.lock().dead_letters.fault.take().is_some() {
-            self.changes.note(Part::DeadLetters, None, "the store is available again");
+            self.changes.note(RelayComponent::DeadLetters, None, "the store is available again");
         }
     }
 
@@ -469,7 +473,7 @@ impl Monitor {
         sink.stream = Some(opened.stream.clone());
         if sink.mode.replace(opened.mode) != Some(opened.mode) {
             let what = format!("publishing to stream {:?}, mode {}", opened.stream, opened.mode);
-            self.changes.note(Part::Sink, None, what);
+            self.changes.note(RelayComponent::Sink, None, what);
         }
         sink.generation += 1;
         sink.read_back = Some(opened.read_back.clone());
@@ -486,7 +490,7 @@ impl Monitor {
     pub(crate) fn sink_fault(&self, fault: &Fault) {
         let mut state = self.lock();
         state.sink.state = ConnectionState::Waiting;
-        self.report(Part::Sink, &mut state.sink.fault, fault);
+        self.report(RelayComponent::Sink, &mut state.sink.fault, fault);
     }
 
     pub(crate) fn acknowledged(&self, sequence: u64, position: Position) {
@@ -504,7 +508,7 @@ impl Monitor {
         let mut state = self.lock();
         let known = state.sink.fault.as_ref().is_some_and(|known| known.code == fault.code.name());
         if std::mem::replace(&mut state.sink.state, ConnectionState::Blocked) != ConnectionState::Blocked || !known {
-            self.report(Part::Sink, &mut state.sink.fault, fault);
+            self.report(RelayComponent::Sink, &mut state.sink.fault, fault);
         }
     }
 
@@ -527,12 +531,12 @@ impl Monitor {
     /// Notes that events are stored again after a fault.
     fn sink_healed(&self, state: &mut State) {
         if state.sink.fault.take().is_some() {
-            self.changes.note(Part::Sink, None, "publishing again");
+            self.changes.note(RelayComponent::Sink, None, "publishing again");
         }
     }
 
     /// Replaces the last fault, and adds a change to the list if the code is a different one.
-    fn report(&self, part: Part, slot: &mut Option<FaultReport>, fault: &Fault) {
+    fn report(&self, part: RelayComponent, slot: &mut Option<FaultReport>, fault: &Fault) {
         let known = slot.as_ref().is_some_and(|known| known.code == fault.code.name());
         report(slot, fault);
         if !known {
@@ -554,10 +558,10 @@ struct NotReady {
 }
 
 impl NotReady {
-    /// Combines what does not work, the fault, and the place.
-    fn of(what: &str, fault: &FaultReport, place: &str) -> Self {
-        let place = if fault.message.contains(place) { String::new() } else { format!(" ({place})") };
-        let reason = format!("{what}: {}{place} [{}]", fault.message, fault.code);
+    /// Combines the failing component, its fault, and the server's address.
+    fn of(what: &str, fault: &FaultReport, address: &str) -> Self {
+        let address = if fault.message.contains(address) { String::new() } else { format!(" ({address})") };
+        let reason = format!("{what}: {}{address} [{}]", fault.message, fault.code);
         Self { code: fault.code, reason, hint: fault.hint.clone() }
     }
 }
@@ -568,30 +572,30 @@ fn not_ready(state: &State, [source, sink]: &[String; 2], now: Instant) -> Optio
         ("sink", sink, state.sink.state, &state.sink.fault),
     ];
     // A known fault is more useful than a connection that is still being made.
-    if let Some((end, place, fault)) =
-        ends.iter().find_map(|(end, place, _, fault)| Some((end, place, fault.as_ref()?)))
+    if let Some((end, address, fault)) =
+        ends.iter().find_map(|(end, address, _, fault)| Some((end, address, fault.as_ref()?)))
     {
-        return Some(NotReady::of(end, fault, place));
+        return Some(NotReady::of(end, fault, address));
     }
     let missing = || ends.iter().filter(|(_, _, at, _)| *at != ConnectionState::Open);
     if let Some((end, ..)) = missing().next() {
-        let places: Vec<&str> = missing().map(|(_, place, ..)| place.as_str()).collect();
-        let reason = format!("{end}: connecting to {} [{CONNECTING}]", places.join(" and "));
+        let addresses: Vec<&str> = missing().map(|(_, address, ..)| address.as_str()).collect();
+        let reason = format!("{end}: connecting to {} [{CONNECTING}]", addresses.join(" and "));
         return Some(NotReady { code: CONNECTING.name(), reason, hint: None });
     }
-    if let Some(fault) = state.dead_letters.fault.as_ref().filter(|_| state.dead_letters.holds_events) {
+    if let Some(fault) = state.dead_letters.fault.as_ref().filter(|_| state.dead_letters.blocks_events) {
         return Some(NotReady::of("dead letters", fault, ""));
     }
     // If there never was a checkpoint, its fault is only a warning, and nothing waits for it.
     if let Some(fault) = &state.checkpoint.fault
         && state.checkpoint.confirmed_lsn.is_some()
-        && fault.since.is_some_and(|since| now.duration_since(since) >= STALLED_AFTER)
+        && fault.since.is_some_and(|since| now.duration_since(since) >= STALL_TIMEOUT)
     {
         return Some(NotReady::of("checkpoint", fault, ""));
     }
     let oldest = state.oldest_received?.max(state.last_progress);
     let waited = now.duration_since(oldest);
-    (waited >= STALLED_AFTER).then(|| {
+    (waited >= STALL_TIMEOUT).then(|| {
         let (events, seconds) = (state.window.events, waited.as_secs());
         let reason =
             format!("sink: {events} events are waiting, and {sink} has acknowledged none for {seconds} s [{STALLED}]");

@@ -1,4 +1,4 @@
-//! The check of a store of checkpoints or dead letters.
+//! Builds the `waljet check` findings for the stores of checkpoints and dead letters.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Check, Fault, hint};
@@ -18,7 +18,7 @@ pub fn store_check(name: &str, found: Result<String, Fault>) -> Check {
     }
 }
 
-/// Checks a store of dead letters, given its numbers of `open` dead letters and of events that are parked behind them.
+/// Checks a dead-letter store, given its numbers of `open` dead letters and of events that are parked behind them.
 #[must_use]
 pub fn dead_letter_store_check(store: &str, open: Result<(usize, usize), Fault>) -> Check {
     const NAME: &str = "dead letters";

@@ -1,7 +1,7 @@
 //! Detects a stream that was recreated, or has lost its latest messages.
 //!
-//! The next messages get the sequences of the lost ones. So a stream is identified by the last event that it
-//! acknowledged, with its sequence.
+//! Sequences alone do not show a loss, because new messages reuse the sequences of lost ones. So a stream is identified
+//! by the last event that it acknowledged, together with that event's sequence.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,9 +16,9 @@ use crate::error::STREAM_WENT_BACK;
 /// The state of a stream at some time. It shows whether a stream was recreated or lost messages since then.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamMark {
-    /// Its name.
+    /// The name of the stream.
     pub stream: String,
-    /// When it was created, as the broker writes it.
+    /// When it was created, as NATS writes it.
     pub created: String,
     /// A sequence that the stream had reached.
     pub last_sequence: u64,
@@ -37,11 +37,11 @@ pub struct StoredEvent {
 
 /// What was read from a stream, to compare it with an earlier mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamReading {
+pub struct StreamSample {
     /// The state of the stream now.
     pub now: StreamMark,
-    /// The position of the message that the earlier mark [names](StreamMark::to_look_for). `None` if there is no such
-    /// message. That proves nothing, because age, limits and consumers remove messages.
+    /// The position of the message that the earlier mark [names](StreamMark::event_to_verify). `None` if there is no
+    /// such message. That proves nothing, because age, limits and consumers remove messages.
     pub found: Option<Option<Position>>,
     /// Whether the stream is known to have removed messages.
     pub has_removed: bool,
@@ -67,7 +67,7 @@ impl StreamMark {
         Some(latest)
     }
 
-    /// Takes newer information about the same stream, or replaces everything if it is another stream.
+    /// Merges in a later state of the same stream, or replaces this mark if `later` is of another stream.
     pub(crate) fn learn(&mut self, later: &Self) {
         if (&self.stream, &self.created) == (&later.stream, &later.created) {
             self.last_sequence = self.last_sequence.max(later.last_sequence);
@@ -95,7 +95,7 @@ impl StreamMark {
 
     /// Returns the event that must be read from the stream as it is `now`, if its last event does not show enough.
     #[must_use]
-    pub fn to_look_for(&self, now: &Self) -> Option<StoredEvent> {
+    pub fn event_to_verify(&self, now: &Self) -> Option<StoredEvent> {
         self.event.filter(|event| now.event != Some(*event))
     }
 
@@ -107,9 +107,9 @@ impl StreamMark {
     /// # Errors
     ///
     /// [`STREAM_WENT_BACK`]: the stream was recreated, or lost messages that it had acknowledged.
-    pub fn check(&self, reading: &StreamReading) -> Result<(), Fault> {
+    pub fn check(&self, sample: &StreamSample) -> Result<(), Fault> {
         let Self { stream, created, last_sequence, event } = self;
-        let StreamReading { now, found, has_removed } = reading;
+        let StreamSample { now, found, has_removed } = sample;
         // A new stream that was told to continue the sequences looks the same, but has removed nothing.
         let has_expired = *has_removed && now.last_sequence == *last_sequence && now.event.is_none() && found.is_none();
         if *last_sequence == 0 || has_expired {
@@ -134,7 +134,7 @@ impl StreamMark {
 /// Creates the fault for a stream that lost acknowledged messages.
 pub(crate) fn stream_went_back(message: String) -> Fault {
     Fault::new(STREAM_WENT_BACK, message)
-        .hint(hint!("{} publishes the lost events again from the table", CatchUp))
+        .hint(hint!("run {} to republish the lost events from the outbox table", CatchUp))
         .asking_for(CatchUp)
 }
 
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn another_creation_time_is_a_loss_unless_all_events_have_expired() {
         let is_same = |now, has_removed| {
-            mark("S a 7 7 1:1:0/20:0").check(&StreamReading { now: mark(now), found: None, has_removed }).is_ok()
+            mark("S a 7 7 1:1:0/20:0").check(&StreamSample { now: mark(now), found: None, has_removed }).is_ok()
         };
         assert!(is_same("S b 7", true) && is_same("S b 7 7 1:1:0/20:0", false));
         assert!(!is_same("S b 7", false) && !is_same("S b 8", true));
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn the_message_at_the_known_sequence_decides_whether_a_longer_stream_is_the_same() {
         let known = mark("S a 7 7 1:1:0/20:0");
-        let is_same = |now, found| known.check(&StreamReading { now: mark(now), found, has_removed: true }).is_ok();
+        let is_same = |now, found| known.check(&StreamSample { now: mark(now), found, has_removed: true }).is_ok();
         assert!(is_same("S b 9", Some(known.event.map(|event| event.position))) && is_same("S a 9", None));
         assert!(!is_same("S a 7", Some(None)) && !is_same("S a 6", None) && !is_same("S b 7 6 1:1:0/10:0", None));
     }
@@ -231,6 +231,6 @@ mod tests {
     #[test]
     fn the_known_event_is_read_only_if_it_is_not_the_last_one() {
         let known = mark("S a 7 7 1:1:0/20:0");
-        assert_eq!([known.to_look_for(&known), known.to_look_for(&mark("S a 9"))], [None, known.event]);
+        assert_eq!([known.event_to_verify(&known), known.event_to_verify(&mark("S a 9"))], [None, known.event]);
     }
 }

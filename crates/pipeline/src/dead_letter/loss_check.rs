@@ -1,8 +1,8 @@
-//! Detects a store of dead letters that went back, or was wiped, while the checkpoint stayed.
+//! Detects a dead-letter store that was restored to an older state, or wiped, while the checkpoint survived.
 //!
-//! A dead letter may be the only trace of its event, whose position is confirmed. So the store counts its writes, and
-//! the store of the checkpoint keeps a copy of the count before the events count as handled. A store whose count is
-//! below that copy has lost dead letters.
+//! A dead letter may be the only trace of its event, because the event's position is confirmed. So the dead-letter
+//! store has a monotonic write counter, which is copied to the checkpoint's store before the events count as handled.
+//! If the counter is below that copy, dead letters were lost.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,14 +11,14 @@ use std::time::Duration;
 use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_fault::{Action, Fault};
 
-use super::{DeadLetter, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome};
+use super::{DeadLetter, DeadLetterOutcome, DeadLetters, KnownDeadLetters, OpenDeadLetter};
 use crate::stream_mark::stream_went_back;
 use crate::{Checkpoint, Checkpoints, Confirmed, Replace, StreamMark};
 
 /// Stands for the stream in the copy of the count. No stream can have this name.
 const NO_STREAM: &str = "dead letters";
 
-/// A store of dead letters with a number that goes back together with them.
+/// A dead-letter store with a write counter that is stored, and lost, together with the dead letters.
 pub trait Counted: DeadLetters {
     /// Reads the number; 0 if none was written, or the store does not exist.
     fn count(&self) -> impl Future<Output = Result<u64, Fault>> + Send;
@@ -27,7 +27,7 @@ pub trait Counted: DeadLetters {
     fn set_count(&self, count: u64) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
-/// A store of dead letters that reports a gap once it has lost some.
+/// A dead-letter store that reports a gap once it has lost some.
 #[derive(Debug)]
 pub struct LossChecked<D, C> {
     store: D,
@@ -73,13 +73,14 @@ impl<D: Counted, C: Checkpoints> LossChecked<D, C> {
             return Ok(count);
         }
         Err(stream_went_back(format!(
-            "the dead letters of stream {:?} went back: their store had taken {known} writes, now it has {count}",
+            "the dead letters of stream {:?} went back to an earlier state: their store had counted {known} writes, \
+             but now has {count}",
             self.stream
         )))
     }
 }
 
-/// A relay works without a store for its checkpoint, and has warned of that.
+/// Ignores a missing store for the counter's copy: the relay can run without a checkpoint store, and has warned of it.
 fn unless_unusable<T: Default>(result: Result<T, Fault>) -> Result<T, Fault> {
     result.or_else(|fault| if fault.action == Action::Halt { Ok(T::default()) } else { Err(fault) })
 }
@@ -116,7 +117,7 @@ impl<D: Counted, C: Checkpoints + 'static> DeadLetters for LossChecked<D, C> {
         self.store.take(numbers, sequence).await
     }
 
-    async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
+    async fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), Fault> {
         self.store.settle(outcomes).await
     }
 

@@ -1,4 +1,5 @@
-//! The open dead letters: which of them exist, which ordering keys they block, and which of them can be published now.
+//! An in-memory index of the open (unresolved) dead letters: which ordering keys they block, and which of them can be
+//! published now.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -9,24 +10,24 @@ use super::{DeadLetterOrder, DeadLetterState, OpenDeadLetter};
 
 /// The dead letters of a slot that are not settled.
 ///
-/// New events of an ordering key are parked while a dead letter of that key is outside the lane. Once the last one is
-/// in the lane, new events follow it there.
+/// New events of an ordering key are parked while a dead letter of that key is outside the window. Once the last one is
+/// back in the window, new events are queued behind it there.
 #[derive(Debug, Default)]
 pub(crate) struct OpenLetters {
     order: DeadLetterOrder,
     dead_letters: BTreeMap<u64, Open>,
     queues: HashMap<OrderingKey, KeyQueue>,
-    /// Keys whose first dead letters may be ready for the lane.
+    /// Keys whose first dead letters may be ready for the window.
     to_check: BTreeSet<OrderingKey>,
-    /// Dead letters without a key that are ready for the lane.
+    /// Dead letters without a key that are ready for the window.
     without_key: BTreeSet<u64>,
-    /// In a catch-up: keys whose dead letters have rows that are still to come. The rows before those are earlier
-    /// events, which the stream lost. They do not wait.
+    /// In a catch-up: keys whose dead letters have rows that are yet to be read. The rows before those are earlier
+    /// events that the stream lost, so they are not parked.
     ahead: HashSet<OrderingKey>,
-    /// How many are being stored.
+    /// How many dead letters are being written to the store.
     being_stored: usize,
-    reasons: BTreeMap<String, Waiting>,
-    /// How many are in the lane.
+    reasons: BTreeMap<String, WaitingCounts>,
+    /// How many dead letters are in the window.
     in_lane: usize,
     /// How many admissions there were, which is the serial number of the last one.
     admissions: u64,
@@ -34,7 +35,7 @@ pub(crate) struct OpenLetters {
 
 /// How many events wait for the same reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Waiting {
+pub struct WaitingCounts {
     /// Dead letters with this reason, including those that will be retried.
     pub dead: usize,
     /// Events that are parked behind them.
@@ -50,8 +51,8 @@ struct Open {
     stage: Stage,
 }
 
-/// One entry of a dead letter into the lane. If it has to wait again while it is there, a later entry gets another
-/// serial number, and the copy that is still in the lane is not sent.
+/// One admission of a dead letter to the window. The serial number is a fencing token: if the dead letter has to wait
+/// again, its next admission gets a new number, and the stale copy in the window is not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Admission {
     /// The number of the dead letter.
@@ -59,15 +60,15 @@ pub(crate) struct Admission {
     serial: u64,
 }
 
-/// How far a dead letter has returned to the lane.
+/// How far a dead letter is on its way back into the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Waiting,
-    /// It is being read from the store.
+    /// The dead letter is being read from the store.
     Leaving,
-    /// It is in the lane, by the admission with this serial number.
+    /// The dead letter is in the window, under the admission with this serial number.
     InLane(u64),
-    /// It is in the stream; the store does not have that result yet.
+    /// The dead letter is in the stream, but the store does not have that result yet.
     Stored,
 }
 
@@ -82,11 +83,11 @@ impl Stage {
 #[derive(Debug, Default)]
 struct KeyQueue {
     numbers: BTreeSet<u64>,
-    /// How many are not in the lane.
+    /// How many are not in the window.
     outside: usize,
     /// How many are being stored.
     being_stored: usize,
-    /// The last entry of the lane when the last of them returned: an earlier event of the key must wait behind it.
+    /// The window entry at which the key's last dead letter was admitted. Events of the key before it must be parked.
     last_entry: u64,
     /// The code of the last dead letter among them.
     reason: String,
@@ -103,17 +104,17 @@ impl OpenLetters {
         open.into_iter().for_each(|dead_letter| self.insert(dead_letter));
     }
 
-    /// How many there are, including those that are being stored.
+    /// Returns the number of open dead letters, including those that are being stored.
     pub(crate) fn len(&self) -> usize {
         self.dead_letters.len() + self.being_stored
     }
 
     /// Returns how many events wait, by reason.
-    pub(crate) fn reasons(&self) -> &BTreeMap<String, Waiting> {
+    pub(crate) fn reasons(&self) -> &BTreeMap<String, WaitingCounts> {
         &self.reasons
     }
 
-    /// Returns why an event with this key, at this entry of the lane, must be parked; `None` if it need not be.
+    /// Returns why an event with this key, at this entry of the sink task, must be parked; `None` if it need not be.
     pub(crate) fn park_reason(&self, key: OrderingKey, entry: u64) -> Option<&str> {
         let queue =
             self.queues.get(&key).filter(|_| self.order != DeadLetterOrder::Pass && !self.ahead.contains(&key))?;
@@ -182,7 +183,7 @@ impl OpenLetters {
         self.check_later(number);
     }
 
-    /// Notes that a dead letter, or those behind it, may be ready for the lane.
+    /// Notes that a dead letter, or those behind it, may be ready for the window.
     fn check_later(&mut self, number: u64) {
         match self.dead_letters.get(&number) {
             Some(Open { key: Some(key), .. }) => {
@@ -195,7 +196,8 @@ impl OpenLetters {
         }
     }
 
-    /// Returns the numbers of those that were already discarded when they were read, and are not in the stream.
+    /// Returns the numbers of the dead letters that were already discarded when they were loaded, and are not in the
+    /// stream.
     pub(crate) fn discarded(&self) -> impl Iterator<Item = u64> {
         let is_discarded = |open: &Open| open.state == DeadLetterState::Discarded && open.stage == Stage::Waiting;
         self.dead_letters.iter().filter(move |(_, open)| is_discarded(open)).map(|(number, _)| *number)
@@ -205,7 +207,7 @@ impl OpenLetters {
     pub(crate) fn decide(&mut self, dead_letter: OpenDeadLetter) -> bool {
         let (number, wanted, key) = (dead_letter.number, dead_letter.state, dead_letter.key);
         if !self.dead_letters.contains_key(&number) {
-            // It was stored by the relay that had the slot before, while that was stopping.
+            // The previous owner of the slot stored this dead letter while it was stopping.
             self.insert(dead_letter.clone());
         }
         let Some(held) = self.dead_letters.get_mut(&number).filter(|held| held.stage == Stage::Waiting) else {
@@ -227,14 +229,14 @@ impl OpenLetters {
         false
     }
 
-    /// Takes dead letters that are ready for the lane, at most `most` and `bytes`. One larger dead letter is taken
+    /// Selects dead letters that are ready to be sent, up to `max_count` and `bytes`. A larger dead letter is selected
     /// alone.
-    pub(crate) fn release(&mut self, most: usize, bytes: usize) -> Vec<u64> {
+    pub(crate) fn release(&mut self, max_count: usize, bytes: usize) -> Vec<u64> {
         let mut released = Vec::new();
-        let mut room = bytes;
+        let mut bytes_left = bytes;
         let without_key: Vec<u64> = self.without_key.iter().copied().collect();
         for number in without_key {
-            if !self.take(number, &mut released, most, &mut room) {
+            if !self.take(number, &mut released, max_count, &mut bytes_left) {
                 return released;
             }
             self.without_key.remove(&number);
@@ -243,7 +245,7 @@ impl OpenLetters {
         for key in keys {
             let numbers: Vec<u64> = self.queues.get(&key).map_or_else(Vec::new, |queue| self.free(queue));
             for number in numbers {
-                if !self.take(number, &mut released, most, &mut room) {
+                if !self.take(number, &mut released, max_count, &mut bytes_left) {
                     return released;
                 }
             }
@@ -285,18 +287,18 @@ impl OpenLetters {
         !self.without_key.is_empty() || self.to_check.iter().any(free)
     }
 
-    fn take(&mut self, number: u64, released: &mut Vec<u64>, most: usize, room: &mut usize) -> bool {
+    fn take(&mut self, number: u64, released: &mut Vec<u64>, max_count: usize, bytes_left: &mut usize) -> bool {
         let Some(dead_letter) = self.dead_letters.get_mut(&number) else { return true };
-        if released.len() >= most || (dead_letter.size > *room && !released.is_empty()) {
+        if released.len() >= max_count || (dead_letter.size > *bytes_left && !released.is_empty()) {
             return false;
         }
         dead_letter.stage = Stage::Leaving;
-        *room = room.saturating_sub(dead_letter.size);
+        *bytes_left = bytes_left.saturating_sub(dead_letter.size);
         released.push(number);
         true
     }
 
-    /// Notes that a dead letter enters the lane at an entry. `None` if it must not enter.
+    /// Notes that a dead letter enters the window at an entry. `None` if it must not enter.
     pub(crate) fn enter(&mut self, number: u64, entry: u64) -> Option<Admission> {
         let dead_letter = self.dead_letters.get(&number).filter(|dead_letter| dead_letter.stage == Stage::Leaving)?;
         if let Some(queue) = dead_letter.key.and_then(|key| self.queues.get_mut(&key)) {
@@ -307,7 +309,7 @@ impl OpenLetters {
         Some(Admission { dead_letter: number, serial: self.admissions })
     }
 
-    /// Returns whether the dead letter that entered the lane by this admission must still be sent.
+    /// Returns whether the dead letter that entered the window by this admission must still be sent.
     pub(crate) fn is_current(&self, admission: Admission) -> bool {
         let dead_letter = self.dead_letters.get(&admission.dead_letter);
         dead_letter.is_some_and(|dead_letter| dead_letter.stage == Stage::InLane(admission.serial))
@@ -318,8 +320,8 @@ impl OpenLetters {
         self.set_stage(number, Stage::Stored);
     }
 
-    /// Removes all dead letters from the lane. Before one is sent again, the relay checks whether it is already in the
-    /// stream.
+    /// Removes all dead letters from the window. Before one is sent again, the relay checks whether it is already in
+    /// the stream.
     pub(crate) fn recall(&mut self) {
         let in_lane =
             |(number, dead_letter): (&u64, &Open)| matches!(dead_letter.stage, Stage::InLane(_)).then_some(*number);
@@ -329,7 +331,7 @@ impl OpenLetters {
         }
     }
 
-    /// Returns whether dead letters are in the lane.
+    /// Returns whether dead letters are in the window.
     pub(crate) fn in_lane(&self) -> bool {
         self.in_lane > 0
     }
@@ -379,7 +381,7 @@ impl OpenLetters {
         self.remove_if_empty(dead_letter.key);
     }
 
-    /// Removes a dead letter that is outside the lane from the list of its key.
+    /// Removes a dead letter that is outside the window from the list of its key.
     fn leave_queue(&mut self, key: Option<OrderingKey>, number: u64) {
         if let Some(queue) = key.and_then(|key| self.queues.get_mut(&key)) {
             queue.numbers.remove(&number);
@@ -404,7 +406,7 @@ impl OpenLetters {
         };
         let count = if state == DeadLetterState::Parked { &mut waiting.parked } else { &mut waiting.dead };
         *count = count.saturating_add_signed(by);
-        if *waiting == Waiting::default() {
+        if *waiting == WaitingCounts::default() {
             self.reasons.remove(reason);
         }
     }
@@ -453,7 +455,7 @@ mod tests {
         open.settled(3);
         assert_eq!(enter(&mut open), [Admission { dead_letter: 4, serial: 3 }]);
         assert!(!open.has_ready());
-        // Its last dead letter is in the lane, and new events follow it there.
+        // Its last dead letter is in the window, and new events follow it there.
         assert_eq!(open.park_reason(key("a"), 100), None);
         assert_eq!(open.park_reason(key("b"), 100), Some("too-large"));
         open.settled(4);
@@ -525,9 +527,9 @@ mod tests {
     #[test]
     fn reasons_are_counted_while_events_wait() {
         let mut open = example(DeadLetterOrder::Park);
-        assert_eq!(open.reasons().get("too-large"), Some(&Waiting { dead: 3, parked: 2 }));
+        assert_eq!(open.reasons().get("too-large"), Some(&WaitingCounts { dead: 3, parked: 2 }));
         open.refused(5, "header-invalid");
-        assert_eq!(open.reasons().get("header-invalid"), Some(&Waiting { dead: 1, parked: 0 }));
+        assert_eq!(open.reasons().get("header-invalid"), Some(&WaitingCounts { dead: 1, parked: 0 }));
         (1..=5).for_each(|number| open.settled(number));
         assert!(open.reasons().is_empty() && open.queues.is_empty());
     }

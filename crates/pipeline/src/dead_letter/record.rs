@@ -10,7 +10,7 @@ use crate::RawEvent;
 /// A dead letter with everything that is stored about it, except the payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetterRecord {
-    /// Its number.
+    /// The number of the dead letter.
     pub number: u64,
     /// The event, and why it became a dead letter.
     pub letter: DeadLetter,
@@ -18,9 +18,9 @@ pub struct DeadLetterRecord {
     pub payload_bytes: Option<u64>,
     /// When it was last changed.
     pub last_at: Timestamp,
-    /// Its sequence in the stream.
+    /// The event's sequence in the stream, once it is published.
     pub sequence: Option<u64>,
-    /// Who did what with it, oldest first.
+    /// The audit trail of edits and decisions, oldest first.
     pub history: Vec<HistoryEntry>,
 }
 
@@ -35,11 +35,11 @@ impl DeadLetterRecord {
 /// Which dead letters to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Those that are not settled.
+    /// The dead letters that are not settled.
     Open,
     /// All.
     All,
-    /// Those with these numbers.
+    /// The dead letters with these numbers.
     These(Vec<u64>),
 }
 
@@ -57,7 +57,7 @@ pub struct HistoryEntry {
     pub reason: Option<String>,
     /// What an edit changed, except the payload: its versions are stored separately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub changes: Vec<Change>,
+    pub changes: Vec<FieldChange>,
 }
 
 impl HistoryEntry {
@@ -77,7 +77,7 @@ impl HistoryEntry {
 
 /// A value that an edit changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct FieldChange {
     /// The name of the field.
     pub field: String,
     /// The old value; `None` for NULL.
@@ -90,13 +90,13 @@ pub struct Change {
 pub const TEXT_FIELDS: [&str; 8] =
     ["id", "aggregate_type", "aggregate_id", "event_type", "headers", "tenant_id", "schema_version", "context"];
 
-/// In an edit, this prefix and a column's name stand for a further column, which the event's context holds.
+/// In an edit, this prefix and a column's name stand for an additional column, which the event's context holds.
 pub const COLUMN_FIELD: &str = "column.";
 
 /// The changes that an operator requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// Text fields and [further columns](COLUMN_FIELD), by name; `None` for NULL.
+    /// Text fields and [additional columns](COLUMN_FIELD), by name; `None` for NULL.
     pub fields: Vec<(String, Option<String>)>,
     /// The subject, instead of the route's; with an empty one, the route decides again.
     pub subject: Option<String>,
@@ -106,11 +106,11 @@ pub struct Edit {
 
 impl Edit {
     /// Changes a dead letter, and returns the changed values. Ignores unknown fields.
-    pub fn apply(&self, letter: &mut DeadLetter) -> Vec<Change> {
+    pub fn apply(&self, letter: &mut DeadLetter) -> Vec<FieldChange> {
         let mut changes = Vec::new();
         let mut note = |field: &str, before: Option<String>, after: &Option<String>| {
             if before != *after {
-                changes.push(Change { field: field.to_owned(), before, after: after.clone() });
+                changes.push(FieldChange { field: field.to_owned(), before, after: after.clone() });
             }
         };
         for (name, value) in &self.fields {
@@ -205,7 +205,7 @@ mod tests {
         let fields = vec![("event_type".into(), Some("ab".into())), ("tenant_id".into(), None), ("other".into(), None)];
         let edit = Edit { fields, subject: Some("outbox.x".into()), payload: Some(None) };
         let changes = edit.apply(&mut letter);
-        let change = |field: &str, before: Option<&str>, after: Option<&str>| Change {
+        let change = |field: &str, before: Option<&str>, after: Option<&str>| FieldChange {
             field: field.into(),
             before: before.map(Into::into),
             after: after.map(Into::into),

@@ -1,49 +1,51 @@
-//! Recognizes the messages of open dead letters. A store that went back lists some again that were published since.
+//! Finds the messages of open dead letters in the stream. A store that was restored from a backup may list dead letters
+//! as open although they were published since.
 
 use std::collections::HashMap;
 
 use waljet_event::{Lsn, Position, Timestamp};
 
-use super::Place;
+use super::EventIdentity;
 use crate::IdDigest;
 
 /// The open dead letters that are looked for in the stream.
 #[derive(Clone, Debug, Default)]
 pub struct LetterSearch {
-    by_place: HashMap<Place, u64>,
+    by_identity: HashMap<EventIdentity, u64>,
     /// The numbers, with the commit times of their events.
     by_id: HashMap<IdDigest, (u64, Timestamp)>,
 }
 
 impl LetterSearch {
     /// Adds a dead letter. It has no `id` here if another event is known to have the same one.
-    pub(crate) fn add(&mut self, number: u64, place: Place, id: Option<IdDigest>) {
-        self.by_place.insert(place, number);
-        self.by_id.extend(id.map(|id| (id, (number, place.2))));
+    pub(crate) fn add(&mut self, number: u64, identity: EventIdentity, id: Option<IdDigest>) {
+        self.by_identity.insert(identity, number);
+        self.by_id.extend(id.map(|id| (id, (number, identity.2))));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.by_place.is_empty()
+        self.by_identity.is_empty()
     }
 
-    /// Returns the first commit among them. None was published before the events that were committed earlier.
+    /// Returns the earliest commit among the dead letters. None of them was published before the events committed
+    /// earlier.
     #[must_use]
     pub fn oldest(&self) -> Option<Lsn> {
-        self.by_place.keys().map(|(lsn, ..)| *lsn).min()
+        self.by_identity.keys().map(|(lsn, ..)| *lsn).min()
     }
 
     /// Returns the number of the dead letter whose event a message has.
     ///
-    /// Its place decides, because an id may have been edited, or may belong to another event, too. But a catch-up that
-    /// restores a lost event gives it a new place. An earlier message with that id is from a history that the database
-    /// has lost.
+    /// The event's position takes priority, because an id may have been edited, or may also belong to another event.
+    /// But a catch-up that restores a lost event gives it a new position, so ids are compared, too. A message with that
+    /// id and an earlier commit time is from a history that the database has lost.
     #[must_use]
     pub fn number_of(&self, id: Option<IdDigest>, position: Position, commit_time: Timestamp) -> Option<u64> {
         let restored = || {
             let (number, committed) = self.by_id.get(&id?)?;
             (position.is_from_table() && *committed < commit_time).then_some(*number)
         };
-        self.by_place.get(&(position.commit_lsn, position.ordinal, commit_time)).copied().or_else(restored)
+        self.by_identity.get(&(position.commit_lsn, position.ordinal, commit_time)).copied().or_else(restored)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Sends requests to the store of dead letters, one at a time, while publishing continues.
+//! Sends requests to the dead-letter store, one at a time, while publishing continues.
 
 use std::fmt;
 use std::future::pending;
@@ -10,16 +10,16 @@ use tokio::time::Instant;
 use tracing::debug;
 use waljet_fault::Fault;
 
-use super::{DeadLetter, DeadLetters, OpenDeadLetter, Outcome};
+use super::{DeadLetter, DeadLetterOutcome, DeadLetters, OpenDeadLetter};
 use crate::StreamMark;
 
 /// A request to the store. After a failure, the same request is repeated.
 #[derive(Debug)]
-pub(crate) enum Job {
+pub(crate) enum StoreRequest {
     /// Store dead letters; the numbers are those of their entries in the window.
     Put(Vec<u64>, Vec<DeadLetter>),
     /// Store the results of dead letters, after the mark of the published ones if it has changed.
-    Settle(Vec<(u64, Outcome)>, Option<StreamMark>),
+    Settle(Vec<(u64, DeadLetterOutcome)>, Option<StreamMark>),
     /// Read the dead letters that are ready to be sent; the second value is the stream's last sequence.
     Take(Vec<u64>, u64),
     /// Read the decisions of operators.
@@ -28,7 +28,7 @@ pub(crate) enum Job {
     Forget(Duration, Duration),
 }
 
-impl Job {
+impl StoreRequest {
     fn name(&self) -> &'static str {
         match self {
             Self::Put(..) => "put",
@@ -49,27 +49,27 @@ impl Job {
     }
 }
 
-/// The store's answer.
+/// The response of the store.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum StoreResponse {
     Done,
     Open(Vec<OpenDeadLetter>),
     Taken(Vec<(u64, DeadLetter)>),
 }
 
 /// Executes one request at a time.
-pub(crate) struct Worker<D> {
+pub(crate) struct DeadLetterWorker<D> {
     pub(crate) store: Arc<D>,
-    running: Option<JoinHandle<(Job, Result<Answer, Fault>)>>,
+    running: Option<JoinHandle<(StoreRequest, Result<StoreResponse, Fault>)>>,
 }
 
-impl<D> fmt::Debug for Worker<D> {
+impl<D> fmt::Debug for DeadLetterWorker<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Worker").field("busy", &self.running.is_some()).finish_non_exhaustive()
     }
 }
 
-impl<D: DeadLetters> Worker<D> {
+impl<D: DeadLetters> DeadLetterWorker<D> {
     pub(crate) fn new(store: D) -> Self {
         Self { store: Arc::new(store), running: None }
     }
@@ -78,15 +78,19 @@ impl<D: DeadLetters> Worker<D> {
         self.running.is_none()
     }
 
-    /// Starts a request; the one before must have ended. The request runs in a task of its own, whatever the lane waits
-    /// for: a request that stops in the middle would hold locks.
+    /// Starts a request; the previous one must have ended. The request runs in its own task, so that it progresses
+    /// whatever the sink task waits for: a request that was suspended halfway would hold locks.
     ///
     /// The request is sent only after `before` has succeeded.
-    pub(crate) fn begin(&mut self, job: Job, before: impl Future<Output = Result<(), Fault>> + Send + 'static) {
+    pub(crate) fn start_request(
+        &mut self,
+        job: StoreRequest,
+        before: impl Future<Output = Result<(), Fault>> + Send + 'static,
+    ) {
         let store = Arc::clone(&self.store);
         self.running = Some(tokio::spawn(async move {
             let began = Instant::now();
-            let answer = match before.await {
+            let response = match before.await {
                 Ok(()) => work(&*store, &job).await,
                 Err(fault) => Err(fault),
             };
@@ -96,7 +100,7 @@ impl<D: DeadLetters> Worker<D> {
                 seconds = began.elapsed().as_secs_f64(),
                 "dead letter store"
             );
-            (job, answer)
+            (job, response)
         }));
     }
 
@@ -105,7 +109,7 @@ impl<D: DeadLetters> Worker<D> {
     /// # Cancel safety
     ///
     /// The request continues; the next call waits for it.
-    pub(crate) async fn done(&mut self) -> (Job, Result<Answer, Fault>) {
+    pub(crate) async fn next_response(&mut self) -> (StoreRequest, Result<StoreResponse, Fault>) {
         let Some(running) = &mut self.running else { return pending().await };
         let done = running.await;
         self.running = None;
@@ -124,17 +128,19 @@ impl<D: DeadLetters> Worker<D> {
     }
 }
 
-async fn work<D: DeadLetters>(store: &D, job: &Job) -> Result<Answer, Fault> {
+async fn work<D: DeadLetters>(store: &D, job: &StoreRequest) -> Result<StoreResponse, Fault> {
     match job {
-        Job::Put(_, dead_letters) => store.put(dead_letters).await.map(Answer::Open),
-        Job::Settle(outcomes, mark) => {
+        StoreRequest::Put(_, dead_letters) => store.put(dead_letters).await.map(StoreResponse::Open),
+        StoreRequest::Settle(outcomes, mark) => {
             if let Some(mark) = mark {
                 store.set_published(mark).await?;
             }
-            store.settle(outcomes).await.map(|()| Answer::Done)
+            store.settle(outcomes).await.map(|()| StoreResponse::Done)
         }
-        Job::Take(numbers, sequence) => store.take(numbers, *sequence).await.map(Answer::Taken),
-        Job::Decisions => store.decisions().await.map(Answer::Open),
-        Job::Forget(keep, keep_payload) => store.forget(*keep, *keep_payload).await.map(|()| Answer::Done),
+        StoreRequest::Take(numbers, sequence) => store.take(numbers, *sequence).await.map(StoreResponse::Taken),
+        StoreRequest::Decisions => store.decisions().await.map(StoreResponse::Open),
+        StoreRequest::Forget(keep, keep_payload) => {
+            store.forget(*keep, *keep_payload).await.map(|()| StoreResponse::Done)
+        }
     }
 }

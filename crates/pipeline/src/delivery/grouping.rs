@@ -1,14 +1,14 @@
-//! Decides which entries of the window are stored together: all events of a transaction, unless there are too many.
+//! Forms the atomic batches of `atomic` mode. A group holds all events of a transaction, unless there are too many.
 
 use tokio::time::Instant;
 
-use crate::delivery::queue::dead_letters::{DeadLetterTracker, Handling};
+use crate::delivery::sink_state::dead_letters::{DeadLetterTracker, Handling};
 use crate::delivery::window::Window;
 use crate::{Placement, StoredIds};
 
-/// What decides whether an entry can be sent now.
+/// The parts of the sink's state that decide whether an entry can be sent now.
 #[derive(Debug)]
-pub(crate) struct View<'a> {
+pub(crate) struct GroupingInput<'a> {
     pub(crate) window: &'a Window,
     pub(crate) dead_letters: &'a DeadLetterTracker,
     /// No more events will come.
@@ -20,25 +20,25 @@ pub(crate) struct View<'a> {
 /// Whether an entry can be sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Readiness {
-    /// Yes, at this place among the entries that are stored together.
+    /// The entry can be sent, at this position within its group.
     Now(Placement),
-    /// Not yet: more of its transaction must come first.
+    /// The entry must wait until more of its transaction has been received.
     Later,
-    /// No: this entry of its transaction cannot be sent, so the whole transaction waits.
+    /// The entry with this number cannot be sent, so its whole transaction waits.
     Blocked(u64),
 }
 
-/// Decides which entries are stored together.
+/// Decides which window entries form one atomic batch.
 ///
 /// A transaction waits in the window until its end is received, or until it is larger than a batch or the window. Then
 /// it is sent in several parts, and no part counts as whole.
 #[derive(Debug, Default)]
 pub(crate) struct Grouping {
-    /// How many entries can be stored together.
-    most: u64,
+    /// The maximum number of entries in a group.
+    max_entries: u64,
     /// The current group.
     group: Option<Group>,
-    /// The entry that was checked last, and up to which entry its transaction can be sent.
+    /// Where an incomplete scan resumes: the group's first entry, and the end of the entries checked so far.
     seen: Option<(u64, u64)>,
 }
 
@@ -50,7 +50,7 @@ struct Group {
 }
 
 /// Why a group ends.
-enum End {
+enum GroupEnd {
     /// The transaction ends.
     Complete,
     /// The next entry of the transaction cannot be in the same group.
@@ -58,12 +58,12 @@ enum End {
 }
 
 impl Grouping {
-    pub(crate) fn new(most: usize) -> Self {
-        Self { most: most.max(1) as u64, group: None, seen: None }
+    pub(crate) fn new(max_entries: usize) -> Self {
+        Self { max_entries: max_entries.max(1) as u64, group: None, seen: None }
     }
 
     /// Returns whether an entry can be sent now. The caller asks for the entries in window order.
-    pub(crate) fn place(&mut self, number: u64, stored: &StoredIds, view: &View<'_>) -> Readiness {
+    pub(crate) fn readiness(&mut self, number: u64, stored: &StoredIds, view: &GroupingInput<'_>) -> Readiness {
         let current = self.group.filter(|group| (group.first..group.end).contains(&number));
         let Group { first, end, whole } = match current {
             Some(group) => group,
@@ -76,7 +76,7 @@ impl Grouping {
     }
 
     /// Returns the first entry of the transaction whose end was not received, if none of its entries was sent.
-    pub(crate) fn unfinished(&self, window: &Window) -> Option<u64> {
+    pub(crate) fn unfinished_transaction(&self, window: &Window) -> Option<u64> {
         if window.is_between_transactions() {
             return None;
         }
@@ -84,13 +84,14 @@ impl Grouping {
         let commit_lsn = window.get(last)?.position.commit_lsn;
         let same = |number: &u64| window.get(*number).is_some_and(|entry| entry.position.commit_lsn == commit_lsn);
         let first = (window.front()..=last).rev().take_while(same).last()?;
-        let begun = window.continues(first, commit_lsn) || self.group.is_some_and(|group| group.end > first);
+        let begun =
+            window.continues_transaction(first, commit_lsn) || self.group.is_some_and(|group| group.end > first);
         (!begun).then_some(first)
     }
 
     /// Forms the group that begins with this entry, if it is complete.
-    fn form_group(&mut self, first: u64, stored: &StoredIds, view: &View<'_>) -> Result<Group, Readiness> {
-        let View { window, dead_letters, ends, full } = *view;
+    fn form_group(&mut self, first: u64, stored: &StoredIds, view: &GroupingInput<'_>) -> Result<Group, Readiness> {
+        let GroupingInput { window, dead_letters, ends, full } = *view;
         let Some(entry) = window.get(first) else { return Err(Readiness::Later) };
         let (commit_lsn, now) = (entry.position.commit_lsn, Instant::now());
         if entry.dead_letter.is_some() {
@@ -103,37 +104,37 @@ impl Grouping {
             let Some(entry) = window.get(end) else {
                 self.seen = Some((first, end));
                 if window.is_between_transactions() {
-                    break End::Complete;
+                    break GroupEnd::Complete;
                 }
                 // Only this transaction itself could free space for more.
                 if ends || (full && window.front() == first) {
-                    break End::Cut;
+                    break GroupEnd::Cut;
                 }
                 return Err(Readiness::Later);
             };
             // A dead letter can only be between transactions.
             if entry.position.commit_lsn != commit_lsn || entry.dead_letter.is_some() {
-                break End::Complete;
+                break GroupEnd::Complete;
             }
             let unknown = stored.through.is_some_and(|through| !entry.position.at_or_before(&through));
             let handling = dead_letters.handling(end, entry, now);
-            if end - first >= self.most
+            if end - first >= self.max_entries
                 || handling == Handling::Done
                 || unknown
-                || stored.holds(entry)
-                || dead_letters.has(entry)
+                || stored.contains(entry)
+                || dead_letters.contains(entry)
             {
-                break End::Cut;
+                break GroupEnd::Cut;
             }
             match handling {
                 Handling::Send => {}
                 Handling::Wait => return Err(Readiness::Blocked(end)),
-                // What is before it goes first: it may be of the same key.
-                _ => break End::Cut,
+                // Send the entries before this one first, because they may have the same ordering key.
+                _ => break GroupEnd::Cut,
             }
             end += 1;
         };
-        let whole = matches!(why, End::Complete) && !window.continues(first, commit_lsn);
+        let whole = matches!(why, GroupEnd::Complete) && !window.continues_transaction(first, commit_lsn);
         let group = Group { first, end: end.max(first + 1), whole };
         (self.group, self.seen) = (Some(group), None);
         Ok(group)

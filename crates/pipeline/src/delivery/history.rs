@@ -1,4 +1,5 @@
-//! Checks whether a database still has the known history. The relay confirms nothing before this is proven.
+//! Detects a database that was restored to an earlier state, by verifying that it still has the last transaction that
+//! the relay read. The relay confirms no position until the check has passed.
 //!
 //! ```text
 //!  known   ── A ── B ── C            the last transaction with events that was read
@@ -17,7 +18,7 @@ use waljet_fault::{Fault, hint};
 
 use crate::{LastCommit, error};
 
-/// What is known about the history of the database, and what the current connection must still prove.
+/// The last transaction that the relay read, and whether the current connection still has to verify it.
 #[derive(Debug, Default)]
 pub(crate) struct KnownHistory {
     last: Option<LastCommit>,
@@ -30,8 +31,8 @@ impl KnownHistory {
         self.last
     }
 
-    /// Takes what an earlier process has stored, unless this process knows more.
-    pub(crate) fn learn(&mut self, stored: Option<LastCommit>) {
+    /// Adopts the last transaction from an earlier process's checkpoint, unless this process already knows one.
+    pub(crate) fn adopt_stored(&mut self, stored: Option<LastCommit>) {
         self.last = self.last.or(stored);
     }
 
@@ -39,10 +40,10 @@ impl KnownHistory {
     ///
     /// # Errors
     ///
-    /// The slot is before the end of a catch-up. No transaction is known that could prove that the WAL up to there is
-    /// the same.
-    pub(crate) fn connected(&mut self, slot_confirmed: Lsn) -> Result<(), Fault> {
-        self.expected = self.last.filter(|last| !last.is_proven_by(slot_confirmed));
+    /// The slot is before the end of a catch-up, so there is no known transaction with which to verify the WAL up to
+    /// that position.
+    pub(crate) fn begin_connection(&mut self, slot_confirmed: Lsn) -> Result<(), Fault> {
+        self.expected = self.last.filter(|last| !last.is_verified_by(slot_confirmed));
         match self.expected {
             Some(end) if !end.is_transaction() => Err(database_went_back(&format!(
                 "its slot is at {slot_confirmed}, although a catch-up had moved it past {}",
@@ -52,17 +53,17 @@ impl KnownHistory {
         }
     }
 
-    /// Returns whether the connection has proven the known history. Nothing may be confirmed before that.
-    pub(crate) fn is_proven(&self) -> bool {
+    /// Returns whether the connection has verified the known history. Nothing may be confirmed until it has.
+    pub(crate) fn is_verified(&self) -> bool {
         self.expected.is_none()
     }
 
-    /// Takes the beginning of a transaction.
+    /// Compares the `Begin` of a transaction with the expected transaction.
     ///
     /// # Errors
     ///
     /// The server has another transaction at the position of the last known one.
-    pub(crate) fn begin(&mut self, lsn: Lsn, at: Timestamp) -> Result<(), Fault> {
+    pub(crate) fn check_begin(&mut self, lsn: Lsn, at: Timestamp) -> Result<(), Fault> {
         let Some(expected) = self.expected.filter(|expected| expected.lsn <= lsn) else { return Ok(()) };
         if expected != (LastCommit { lsn, at }) {
             return Err(went_back(expected));
@@ -71,17 +72,17 @@ impl KnownHistory {
         Ok(())
     }
 
-    /// Takes the information that everything before a position was sent.
+    /// Checks a keepalive, which says that the server has sent everything before `position`.
     ///
     /// # Errors
     ///
     /// The last known transaction was not sent.
-    pub(crate) fn passed(&self, position: Lsn) -> Result<(), Fault> {
+    pub(crate) fn check_keepalive(&self, position: Lsn) -> Result<(), Fault> {
         self.expected.filter(|expected| expected.lsn < position).map_or(Ok(()), |expected| Err(went_back(expected)))
     }
 
-    /// Notes a transaction with events.
-    pub(crate) fn has_events(&mut self, lsn: Lsn, at: Timestamp) {
+    /// Records a transaction with events as the last known one.
+    pub(crate) fn record_commit(&mut self, lsn: Lsn, at: Timestamp) {
         if self.last.is_none_or(|last| last.lsn < lsn) {
             self.last = Some(LastCommit { lsn, at });
         }
@@ -102,8 +103,8 @@ pub fn database_went_back(what: &str) -> Fault {
     let message = format!("the database went back to an earlier time: {what}");
     Fault::new(error::DATABASE_CHANGED, message)
         .hint(hint!(
-            "{} publishes what the database has and the stream lacks; events that the database lost stay in the \
-             stream",
+            "run {} to publish the events that are in the database but not in the stream; events that the database \
+             lost stay in the stream",
             CatchUp
         ))
         .asking_for(CatchUp)
@@ -115,36 +116,36 @@ mod tests {
 
     fn known(lsn: u64) -> KnownHistory {
         let mut history = KnownHistory::default();
-        history.has_events(Lsn(lsn), Timestamp(7));
+        history.record_commit(Lsn(lsn), Timestamp(7));
         history
     }
 
     #[test]
     fn a_slot_past_the_last_transaction_proves_it() {
         let mut history = known(100);
-        assert!(history.connected(Lsn(101)).is_ok());
-        assert!(history.is_proven() && history.begin(Lsn(200), Timestamp(8)).is_ok());
+        assert!(history.begin_connection(Lsn(101)).is_ok());
+        assert!(history.is_verified() && history.check_begin(Lsn(200), Timestamp(8)).is_ok());
     }
 
     #[test]
     fn the_end_of_a_catch_up_is_proven_only_by_a_slot_that_is_there() {
         let mut history = KnownHistory::default();
-        history.learn(Some(LastCommit::before(Lsn(100))));
-        assert!(history.connected(Lsn(50)).is_err());
-        assert!(history.connected(Lsn(100)).is_ok());
-        assert!(history.is_proven() && history.begin(Lsn(120), Timestamp(8)).is_ok());
-        history.has_events(Lsn(120), Timestamp(8));
+        history.adopt_stored(Some(LastCommit::before(Lsn(100))));
+        assert!(history.begin_connection(Lsn(50)).is_err());
+        assert!(history.begin_connection(Lsn(100)).is_ok());
+        assert!(history.is_verified() && history.check_begin(Lsn(120), Timestamp(8)).is_ok());
+        history.record_commit(Lsn(120), Timestamp(8));
         assert_eq!(history.last(), Some(LastCommit { lsn: Lsn(120), at: Timestamp(8) }));
     }
 
     #[test]
     fn the_last_transaction_must_come_again_before_later_ones() {
         let mut history = known(100);
-        assert!(history.connected(Lsn(50)).is_ok());
-        assert!(!history.is_proven());
-        assert!(history.begin(Lsn(60), Timestamp(5)).is_ok() && history.passed(Lsn(100)).is_ok());
-        assert!(history.begin(Lsn(100), Timestamp(7)).is_ok() && history.is_proven());
-        assert!(history.passed(Lsn(500)).is_ok());
+        assert!(history.begin_connection(Lsn(50)).is_ok());
+        assert!(!history.is_verified());
+        assert!(history.check_begin(Lsn(60), Timestamp(5)).is_ok() && history.check_keepalive(Lsn(100)).is_ok());
+        assert!(history.check_begin(Lsn(100), Timestamp(7)).is_ok() && history.is_verified());
+        assert!(history.check_keepalive(Lsn(500)).is_ok());
     }
 
     #[test]
@@ -152,25 +153,25 @@ mod tests {
         let code = |result: Result<(), Fault>| result.err().map(|fault| fault.code);
         for (lsn, at) in [(100, 8), (101, 7)] {
             let mut history = known(100);
-            assert!(history.connected(Lsn(50)).is_ok());
-            assert_eq!(code(history.begin(Lsn(lsn), Timestamp(at))), Some(error::DATABASE_CHANGED));
-            assert_eq!(code(history.passed(Lsn(101))), Some(error::DATABASE_CHANGED));
+            assert!(history.begin_connection(Lsn(50)).is_ok());
+            assert_eq!(code(history.check_begin(Lsn(lsn), Timestamp(at))), Some(error::DATABASE_CHANGED));
+            assert_eq!(code(history.check_keepalive(Lsn(101))), Some(error::DATABASE_CHANGED));
         }
     }
 
     #[test]
     fn repeated_transactions_do_not_shorten_the_known_history() {
         let mut history = known(100);
-        history.has_events(Lsn(60), Timestamp(5));
-        history.learn(Some(LastCommit { lsn: Lsn(1), at: Timestamp(1) }));
+        history.record_commit(Lsn(60), Timestamp(5));
+        history.adopt_stored(Some(LastCommit { lsn: Lsn(1), at: Timestamp(1) }));
         assert_eq!(history.last().map(|last| last.lsn), Some(Lsn(100)));
     }
 
     #[test]
     fn a_slot_at_the_start_of_the_last_commit_does_not_prove_it() {
         let mut history = known(100);
-        history.has_events(Lsn(100), Timestamp(8));
-        assert!(history.connected(Lsn(100)).is_ok() && !history.is_proven());
-        assert!(history.begin(Lsn(100), Timestamp(8)).is_err());
+        history.record_commit(Lsn(100), Timestamp(8));
+        assert!(history.begin_connection(Lsn(100)).is_ok() && !history.is_verified());
+        assert!(history.check_begin(Lsn(100), Timestamp(8)).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Which entries of the window can be sent if each ordering key may have only one message in flight.
+//! Per-key queues for `lanes` mode, in which each ordering key may have only one message in flight.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -9,12 +9,12 @@ use waljet_event::OrderingKey;
 /// Each entry is offered once, in window order. It can be sent at once, or waits until the entry before it is
 /// acknowledged.
 #[derive(Debug, Default)]
-pub(crate) struct Keys {
+pub(crate) struct KeyQueues {
     busy: HashMap<OrderingKey, VecDeque<u64>>,
     ready: VecDeque<u64>,
 }
 
-impl Keys {
+impl KeyQueues {
     /// Returns whether an entry can be sent now; otherwise it waits for its key.
     pub(crate) fn offer(&mut self, key: OrderingKey, number: u64) -> bool {
         match self.busy.get_mut(&key) {
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn one_message_of_a_key_is_in_flight_and_the_others_follow_in_order() {
         let (a, b) = (OrderingKey::of("order", "a"), OrderingKey::of("order", "b"));
-        let mut keys = Keys::default();
+        let mut keys = KeyQueues::default();
         assert!(keys.offer(a, 0) && !keys.offer(a, 1) && keys.offer(b, 2) && !keys.offer(a, 3));
         keys.stored(a);
         assert_eq!((keys.next_ready(), keys.next_ready()), (Some(1), None));

@@ -1,4 +1,4 @@
-//! The pipeline: its two halves, run together in one task.
+//! Builds the pipeline, and runs its source task, sink task and checkpoint writer as futures of one Tokio task.
 
 use std::sync::Arc;
 
@@ -8,30 +8,30 @@ use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 
 use crate::checkpoint::Checkpoints;
-use crate::dead_letter::Worker;
-use crate::delivery::hold::Hold;
-use crate::delivery::intake::Intake;
-use crate::delivery::keeper::{Keeper, Progress};
-use crate::delivery::lane::Lane;
-use crate::delivery::queue::{Item, Links, Queue};
-use crate::delivery::republish::{PublishedEvents, Republisher};
+use crate::dead_letter::DeadLetterWorker;
+use crate::delivery::checkpoint_writer::{CheckpointWriter, SinkProgress};
+use crate::delivery::replay::{PublishedEvents, Republisher};
+use crate::delivery::replay_window::ReplayWindowTracker;
+use crate::delivery::sink_state::{SharedHandles, SinkState, SourceItem};
+use crate::delivery::sink_task::SinkTask;
+use crate::delivery::source_task::SourceTask;
 use crate::delivery::transaction::Assembler;
-use crate::delivery::window::Budget;
-use crate::journal::{Recorder, ReplayRoom, Room};
+use crate::delivery::window::WindowBudget;
+use crate::journal::{CreditSource, Recorder, ReplayCreditSource};
 use crate::retry::Backoff;
-use crate::status::Monitor;
-use crate::{DeadLetters, FailureLog, KnownRows, Observer, PipelineOptions, Sink, Source, error};
+use crate::status::StatusTracker;
+use crate::{ChangeSource, DeadLetters, FailureLog, KnownRows, Observer, PipelineOptions, Sink, error};
 
-/// How many batches can be between the halves. The window limits the events; this limits the marks between them.
-const BATCHES: usize = 64;
+/// The capacity of the channel to the sink task. The window bounds the events; this also bounds the marks between them.
+const CHANNEL_CAPACITY: usize = 64;
 
 /// Moves events from a source to a sink until it is stopped.
 #[derive(Debug)]
 pub struct Pipeline<S, K, C, D> {
-    intake: Intake<S, C>,
-    keeper: Arc<Keeper<C>>,
-    lane: Lane<K, D>,
-    items: mpsc::Sender<Vec<Item>>,
+    source_task: SourceTask<S, C>,
+    checkpoint_writer: Arc<CheckpointWriter<C>>,
+    sink_task: SinkTask<K, D>,
+    items: mpsc::Sender<Vec<SourceItem>>,
 }
 
 /// The parts that a pipeline connects.
@@ -39,7 +39,7 @@ pub struct Pipeline<S, K, C, D> {
 pub struct PipelineParts<S, K, C, D> {
     /// The source of the events.
     pub source: S,
-    /// Where they are published.
+    /// Where the events are published.
     pub sink: K,
     /// Where the checkpoint is stored.
     pub checkpoints: C,
@@ -56,90 +56,101 @@ pub struct Stopped {
     pub drained: bool,
 }
 
-impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
+impl<S: ChangeSource, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     /// Creates a pipeline. `seed` determines the random part of its retry pauses.
     #[must_use]
-    pub fn new(ends: PipelineParts<S, K, C, D>, options: PipelineOptions, monitor: Arc<Monitor>, seed: u64) -> Self {
+    pub fn new(
+        ends: PipelineParts<S, K, C, D>,
+        options: PipelineOptions,
+        status_tracker: Arc<StatusTracker>,
+        seed: u64,
+    ) -> Self {
         let PipelineParts { source, sink, checkpoints, dead_letters } = ends;
-        let (items, receiver) = mpsc::channel(BATCHES);
-        let (progress_sender, progress) = watch::channel(Progress::default());
+        let (items, receiver) = mpsc::channel(CHANNEL_CAPACITY);
+        let (progress_sender, progress) = watch::channel(SinkProgress::default());
         let requests = options.pause.requests();
         let handled_takeovers = requests.borrow().takeovers;
-        let keeper = Arc::new(Keeper::new(checkpoints, &options, Arc::clone(&monitor), progress));
-        let budget = Arc::new(Budget::new(options.window));
-        monitor.dead_letter_store(dead_letters.name());
-        let links = Links {
+        let checkpoint_writer =
+            Arc::new(CheckpointWriter::new(checkpoints, &options, Arc::clone(&status_tracker), progress));
+        let budget = Arc::new(WindowBudget::new(options.window));
+        status_tracker.dead_letter_store(dead_letters.name());
+        let handles = SharedHandles {
             items: receiver,
             budget: Arc::clone(&budget),
-            monitor: Arc::clone(&monitor),
+            status_tracker: Arc::clone(&status_tracker),
             progress: progress_sender,
         };
-        let queue = Queue::new(links, &source, &options, seed.rotate_left(32));
-        let intake = Intake {
+        let state = SinkState::new(handles, &source, &options, seed.rotate_left(32));
+        let source_task = SourceTask {
             source,
             assembler: Assembler::new(&options.outbox, options.route, options.headers),
             backoff: Backoff::new(options.retry, seed),
             logged: FailureLog::default(),
             budget,
-            monitor,
-            confirmed: keeper.released.subscribe(),
-            keeper: Arc::clone(&keeper),
+            status_tracker,
+            confirmed: checkpoint_writer.released.subscribe(),
+            checkpoint_writer: Arc::clone(&checkpoint_writer),
             requests,
             handled_takeovers,
             accept_gap: options.accept_gap,
             republisher: options.republish.map(Republisher::new),
-            hold: Hold::new(options.replay_window),
+            replay_window: ReplayWindowTracker::new(options.replay_window),
             clock: options.clock,
             waits_for_fix: options.endless,
             gap: None,
             resume: None,
         };
-        let lane = Lane { sink, worker: Worker::new(dead_letters), backoff: Backoff::new(options.retry, !seed), queue };
-        Self { intake, keeper, lane, items }
+        let sink_task = SinkTask {
+            sink,
+            worker: DeadLetterWorker::new(dead_letters),
+            backoff: Backoff::new(options.retry, !seed),
+            state,
+        };
+        Self { source_task, checkpoint_writer, sink_task, items }
     }
 
-    /// Returns its source.
+    /// Returns the pipeline's source.
     #[must_use]
     pub fn source(&self) -> &S {
-        &self.intake.source
+        &self.source_task.source
     }
 
     /// Tells `observer` when the delivery of an event has ended.
     #[must_use]
     pub fn observed_by(mut self, observer: Arc<dyn Observer>) -> Self {
-        self.lane.queue.observer = Some(observer);
+        self.sink_task.state.observer = Some(observer);
         self
     }
 
-    /// Lets it write a journal.
+    /// Makes the pipeline write a journal.
     #[must_use]
     pub fn with_journal(mut self, recorder: Recorder) -> Self {
-        let recorder = self.keeper.recorder.get_or_init(|| Arc::new(recorder));
-        self.lane.queue.room = recorder.cache().map(|_| Arc::clone(recorder) as Arc<dyn Room>);
-        self.lane.queue.recorder = Some(Arc::clone(recorder));
+        let recorder = self.checkpoint_writer.recorder.get_or_init(|| Arc::new(recorder));
+        self.sink_task.state.credit_source = recorder.cache().map(|_| Arc::clone(recorder) as Arc<dyn CreditSource>);
+        self.sink_task.state.recorder = Some(Arc::clone(recorder));
         self
     }
 
-    /// For a replay into a cache: lets it wait for room.
+    /// For a replay into a bounded cache: makes the pipeline wait for free capacity.
     #[must_use]
-    pub fn waiting_for_room(mut self, room: ReplayRoom) -> Self {
-        self.lane.queue.room = Some(Arc::new(room));
+    pub fn with_replay_credits(mut self, credit_source: ReplayCreditSource) -> Self {
+        self.sink_task.state.credit_source = Some(Arc::new(credit_source));
         self
     }
 
     /// For a replay: publishes the copies under their original ids.
     #[must_use]
     pub fn keeping_ids(mut self, published: PublishedEvents) -> Self {
-        if let Some(republisher) = &mut self.intake.republisher {
+        if let Some(republisher) = &mut self.source_task.republisher {
             republisher.published = Some(published);
         }
         self
     }
 
-    /// For a catch-up: says what is known about the rows that the source has.
+    /// For a catch-up: sets which of the source's rows are already settled or are dead letters.
     #[must_use]
-    pub fn knowing(mut self, rows: KnownRows) -> Self {
-        self.lane.queue.dead_letters.rows_to_come = rows;
+    pub fn with_known_rows(mut self, rows: KnownRows) -> Self {
+        self.sink_task.state.dead_letters.rows_to_come = rows;
         self
     }
 
@@ -154,38 +165,41 @@ impl<S: Source, K: Sink, C: Checkpoints, D: DeadLetters> Pipeline<S, K, C, D> {
     ///
     /// May be dropped at any time: nothing was confirmed that is not stored.
     pub async fn run(self, stop: watch::Receiver<bool>) -> Result<Stopped, Fault> {
-        let Self { mut intake, keeper, mut lane, items } = self;
+        let Self { mut source_task, checkpoint_writer, mut sink_task, items } = self;
         let result = tokio::select! {
             biased;
-            // In the order of the data: what the intake sends to the lane is published in the same poll.
-            result = async { tokio::try_join!(biased; intake.run(items, stop), Box::pin(lane.run())) } => result,
-            gap = keeper.run() => Err(gap),
-            never = Box::pin(keeper.keep_journal()) => match never {},
+            // Poll in the order of the data, so that what the source task sends is published in the same poll.
+            result = async {
+                tokio::try_join!(biased; source_task.run(items, stop), Box::pin(sink_task.run()))
+            } => result,
+            gap = checkpoint_writer.run() => Err(gap),
+            never = Box::pin(checkpoint_writer.maintain_journal()) => match never {},
         };
-        let result = match (result, intake.gap.take()) {
-            // A run with an end must be repeated for the remaining events.
-            (Ok(((), false)), Some(gap)) if !intake.waits_for_fix => Err(not_drained().cause(gap)),
+        let result = match (result, source_task.gap.take()) {
+            // A finite run must be repeated for the remaining events.
+            (Ok(((), false)), Some(gap)) if !source_task.waits_for_fix => Err(not_drained().cause(gap)),
             (Ok(_), Some(gap)) => {
                 if gap.code == error::PUBLICATION_CHANGED {
-                    Box::pin(keeper.finish()).await;
+                    Box::pin(checkpoint_writer.save_final()).await;
                 }
                 Err(gap)
             }
             (result, _) => result,
         };
         match &result {
-            Ok(_) => Box::pin(keeper.finish()).await,
+            Ok(_) => Box::pin(checkpoint_writer.save_final()).await,
             Err(fault) if fault.action == Action::Gap => {
-                Box::pin(keeper.finish_journal()).await;
-                keeper.end_at(fault).await;
+                Box::pin(checkpoint_writer.finish_journal()).await;
+                checkpoint_writer.record_gap(fault).await;
             }
             Err(_) => {}
         }
-        let lsn = *keeper.released.borrow();
+        let lsn = *checkpoint_writer.released.borrow();
         // After a fault, it is unknown what a position would mean to the server, so nothing more is reported.
-        let last = if result.is_ok() { intake.last_reported(lsn) } else { None };
-        if let Err(fault) = intake.source.close(last).await {
-            warn!(code = %fault.code, error = fault.summary(), "the server has perhaps not received the last position");
+        let last = if result.is_ok() { source_task.final_position(lsn) } else { None };
+        if let Err(fault) = source_task.source.close(last).await {
+            warn!(code = %fault.code, error = fault.summary(), "PostgreSQL may not have received the last confirmed \
+                position");
         }
         let ((), drained) = result?;
         if !drained {

@@ -1,18 +1,19 @@
-//! Counts the events that come again after the stream was read back, and warns if some of them may be stored twice.
+//! Counts the resent events that are skipped because the read-back found them in the stream. Warns if the read-back was
+//! incomplete, so that an event may be stored twice.
 
 use std::time::Duration;
 
 use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 
-use crate::delivery::window::Entry;
+use crate::delivery::window::WindowEntry;
 use crate::error;
 use crate::read_back::ReadBack;
-use crate::status::Monitor;
+use crate::status::StatusTracker;
 
-/// Follows the events that come again after the stream was read back.
+/// Counts and logs the events that are skipped after a read-back.
 #[derive(Debug, Default)]
-pub(crate) struct Skipped {
+pub(crate) struct SkippedEvents {
     read_back: ReadBack,
     skipped: u64,
     /// How many were skipped at the last tick.
@@ -20,14 +21,15 @@ pub(crate) struct Skipped {
     warned: bool,
 }
 
-impl Skipped {
+impl SkippedEvents {
     /// Starts a generation.
     pub(crate) fn open(&mut self, stream: &str, read_back: &ReadBack) {
         self.log_skipped();
         let ReadBack { messages, found, took, .. } = read_back;
         if *messages > 0 {
             let seconds = took.as_millis() as f64 / 1e3;
-            info!(%stream, messages, found, seconds, "stream read back; the events found are stored already");
+            info!(%stream, messages, found, seconds, "stream read back; the events found are already stored and will \
+                be skipped");
         }
         // Do not repeat the same warning.
         self.warned &= self.read_back.missing == read_back.missing;
@@ -42,7 +44,7 @@ impl Skipped {
         }
     }
 
-    /// Logs how many events were skipped, once no more are.
+    /// Logs how many events were skipped, once the count has stopped growing.
     pub(crate) fn tick(&mut self) {
         if self.skipped == self.before {
             self.log_skipped();
@@ -59,18 +61,24 @@ impl Skipped {
         }
     }
 
-    /// Checks an event that is being sent: is it certain that it is not stored? No other relay has sent events that
-    /// were committed at or after `others_end`.
-    pub(crate) fn sent(&mut self, entry: &Entry, others_end: Lsn, now: impl FnOnce() -> Timestamp, monitor: &Monitor) {
+    /// Counts and warns about an event that is being sent although it may already be stored. No other relay has sent
+    /// events that were committed at or after `others_end`.
+    pub(crate) fn sent(
+        &mut self,
+        entry: &WindowEntry,
+        others_end: Lsn,
+        now: impl FnOnce() -> Timestamp,
+        status_tracker: &StatusTracker,
+    ) {
         let (Some(missing), Some(message)) = (&self.read_back.missing, &entry.message) else { return };
         let known = entry.attempts == 0 && entry.position.commit_lsn >= others_end
             || self.read_back.complete_since.is_some_and(|since| message.commit_time.0 > since.0);
         let age = Duration::from_micros(now().0.saturating_sub(message.commit_time.0).max(0).unsigned_abs());
-        // If it was stored since its commit, that was within the duplicate window, and the broker still knows its id.
+        // If it was stored since its commit, that was within the duplicate window, and NATS still knows its id.
         if known || !missing.concerns(&entry.position) || age < self.read_back.duplicate_window {
             return;
         }
-        monitor.metrics.read_back_unsure.inc();
+        status_tracker.metrics.read_back_unsure.inc();
         if !std::mem::replace(&mut self.warned, true) {
             let (position, code) = (entry.position, error::READ_BACK_INCOMPLETE);
             warn!(%code, %position, why = %missing, "the stream no longer shows which events it had stored; some may be duplicated");
@@ -85,7 +93,7 @@ mod tests {
     use waljet_event::{History, Position};
 
     use super::*;
-    use crate::testing::{message, monitor};
+    use crate::testing::{message, status_tracker};
     use crate::{Missing, WindowOptions};
 
     const WINDOW: Duration = Duration::from_secs(10);
@@ -96,15 +104,15 @@ mod tests {
 
     /// Sends one event, and returns whether it counted as possibly duplicated.
     fn unsure(missing: Option<Missing>, commit_lsn: u64, attempts: u32, age_seconds: i64) -> bool {
-        let monitor = monitor(WindowOptions::default());
-        let mut skipped = Skipped::default();
+        let status_tracker = status_tracker(WindowOptions::default());
+        let mut skipped = SkippedEvents::default();
         skipped.open("S", &ReadBack { missing, duplicate_window: WINDOW, ..ReadBack::default() });
         let mut window = crate::delivery::window::Window::default();
         window.admit(message(position(commit_lsn), "1").into(), Instant::now());
         let entry = window.get_mut(0).unwrap();
         entry.attempts = attempts;
-        skipped.sent(entry, Lsn(100), || Timestamp(age_seconds * 1_000_000), &monitor);
-        monitor.metrics.read_back_unsure.get() > 0
+        skipped.sent(entry, Lsn(100), || Timestamp(age_seconds * 1_000_000), &status_tracker);
+        status_tracker.metrics.read_back_unsure.get() > 0
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! Which events of the window are in the stream, according to the last read-back.
+//! Deduplication: tests whether an event of the window is already in the stream, according to the last read-back.
 
 use waljet_event::Lsn;
 
-use crate::delivery::window::Entry;
+use crate::delivery::window::WindowEntry;
 use crate::{IdDigest, StoredIds};
 
-impl Entry {
+impl WindowEntry {
     /// Returns the digest of the event's id, also if no message can be made of it.
     pub(crate) fn id_digest(&self) -> Option<IdDigest> {
         match (&self.message, &self.raw) {
@@ -17,8 +17,8 @@ impl Entry {
 
 impl StoredIds {
     /// Returns whether the stream contains an event.
-    pub(crate) fn holds(&self, entry: &Entry) -> bool {
-        // For a dead letter, this was checked when it returned to the lane.
+    pub(crate) fn contains(&self, entry: &WindowEntry) -> bool {
+        // For a dead letter, this was checked when it returned to the window.
         if entry.dead_letter.is_some() {
             return false;
         }
@@ -39,7 +39,7 @@ impl StoredIds {
     }
 
     /// Removes an event from the set. Another event with the same id in the same transaction is not stored.
-    pub(crate) fn take(&mut self, entry: &Entry) {
+    pub(crate) fn remove(&mut self, entry: &WindowEntry) {
         let Some(message) = entry.message.as_ref().filter(|_| !self.ids.is_empty()) else { return };
         let commit_lsn = message.position.commit_lsn;
         if !self.ids.remove(&IdDigest::of(&message.id).at(commit_lsn))

@@ -10,7 +10,7 @@ use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Xid};
 
 use crate::delivery::history::KnownHistory;
-use crate::message::compose::{Composer, Made, SubjectBy};
+use crate::message::compose::{ComposeOutcome, Composer, SubjectBy};
 use crate::message::logical_message;
 use crate::message::outbox::{EventOrigin, Mapping, Writer};
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 
 /// The result of one change.
 #[derive(Debug)]
-pub enum Step {
+pub enum AssemblerStep {
     /// Nothing to do.
     Nothing,
     /// A change that is not an event: an update, delete or truncate of an outbox table.
@@ -40,13 +40,13 @@ pub enum Step {
 /// An event that can never be published as it is.
 #[derive(Debug)]
 pub struct RefusedEvent {
-    /// Its position.
+    /// The position of the event.
     pub position: Position,
     /// When its transaction was committed.
     pub commit_time: Timestamp,
-    /// Its columns; only its id if the table lacks a mapped one.
+    /// The columns of the row; only the id if the table lacks a mapped column.
     pub raw: RawEvent,
-    /// Why.
+    /// Why the event cannot be published.
     pub fault: Fault,
 }
 
@@ -79,33 +79,33 @@ impl Operation {
     }
 }
 
-/// Follows the transactions of all connections.
+/// Turns a source's changes into events with positions, and skips events that are resent after a reconnect.
 ///
 /// Transactions are not buffered: the source sends only committed ones, and `Begin` contains the commit LSN.
 #[derive(Debug)]
 pub struct Assembler {
     composer: Composer,
-    /// The prefix of messages that are events. Their origin is the last one.
+    /// The prefix of logical messages that are events. Such events use the last of the composer's origins.
     prefix: Option<Bytes>,
     history: History,
     /// The layout of each table; `None` for one that is not an outbox table.
-    tables: BTreeMap<Oid, Option<Known>>,
+    tables: BTreeMap<Oid, Option<OutboxRelation>>,
     /// Whether a warning was logged that a row may have been moved, not written.
     warned_of_moves: bool,
-    open: Option<Transaction>,
+    open: Option<OpenTransaction>,
     /// The last change that was returned, over all connections. Changes up to it are skipped when they come again.
-    given_out: Option<(Lsn, u64)>,
-    /// Whether the server has the history that was read before.
+    last_returned: Option<(Lsn, u64)>,
+    /// Verifies that the server still has the history that was read before.
     pub(crate) known: KnownHistory,
     /// The commit LSN of the last transaction of the connection.
     last_commit_lsn: Lsn,
-    /// The number of bytes that were received since the last event.
+    /// The bytes received since the last event. They are charged to the next event in the window.
     received: usize,
 }
 
-/// An outbox table.
+/// The column mapping of an outbox table, built from its last `Relation` message.
 #[derive(Debug)]
-struct Known {
+struct OutboxRelation {
     /// The index of its origin.
     origin: usize,
     mapping: Result<Mapping, EventError>,
@@ -115,7 +115,7 @@ struct Known {
 }
 
 #[derive(Debug)]
-struct Transaction {
+struct OpenTransaction {
     commit_lsn: Lsn,
     commit_time: Timestamp,
     xid: Xid,
@@ -139,7 +139,7 @@ impl Assembler {
             tables: BTreeMap::new(),
             warned_of_moves: false,
             open: None,
-            given_out: None,
+            last_returned: None,
             known: KnownHistory::default(),
             last_commit_lsn: Lsn::ZERO,
             received: 0,
@@ -147,7 +147,7 @@ impl Assembler {
     }
 
     /// Forgets the state of the last connection: table layouts, and a transaction without its end.
-    pub fn connected(&mut self, history: History) {
+    pub fn begin_connection(&mut self, history: History) {
         self.history = history;
         self.tables.clear();
         self.open = None;
@@ -155,8 +155,8 @@ impl Assembler {
     }
 
     /// Forgets which changes were returned. Another reader had the slot, and events that it did not confirm come again.
-    pub fn forget(&mut self) {
-        self.given_out = None;
+    pub fn forget_returned_changes(&mut self) {
+        self.last_returned = None;
     }
 
     /// Returns whether a transaction has begun and not ended. During that time, no keepalive position may be confirmed.
@@ -167,7 +167,7 @@ impl Assembler {
 
     /// Returns the commit LSN of the current transaction.
     #[must_use]
-    pub fn begun(&self) -> Option<Lsn> {
+    pub fn current_commit_lsn(&self) -> Option<Lsn> {
         self.open.as_ref().map(|open| open.commit_lsn)
     }
 
@@ -176,17 +176,17 @@ impl Assembler {
     /// # Errors
     ///
     /// The change is not allowed here; nothing after it may be confirmed.
-    pub fn step(&mut self, change: SourceChange, size: usize) -> Result<Step, Fault> {
-        self.received = self.received.min(BUFFER) + size;
+    pub fn handle_change(&mut self, change: SourceChange, size: usize) -> Result<AssemblerStep, Fault> {
+        self.received = self.received.min(MAX_BUFFER_OVERHEAD) + size;
         match change {
-            SourceChange::Insert { table, row } => self.insert(table, &row),
-            SourceChange::Begin { commit_lsn, commit_time, xid } => self.begin(commit_lsn, commit_time, xid),
-            SourceChange::Commit { commit_lsn, end_lsn } => self.commit(commit_lsn, end_lsn),
+            SourceChange::Insert { table, row } => self.handle_insert(table, &row),
+            SourceChange::Begin { commit_lsn, commit_time, xid } => self.handle_begin(commit_lsn, commit_time, xid),
+            SourceChange::Commit { commit_lsn, end_lsn } => self.handle_commit(commit_lsn, end_lsn),
             SourceChange::Layout(layout) => {
-                self.layout(&layout);
-                Ok(Step::Nothing)
+                self.handle_layout(&layout);
+                Ok(AssemblerStep::Nothing)
             }
-            SourceChange::Update { table } => self.ignore(&[table], Operation::Update),
+            SourceChange::Update { table } => self.handle_non_event(&[table], Operation::Update),
             SourceChange::Delete { table, key } => {
                 if let Some(Some(known)) = self.tables.get(&table)
                     && known.has_partitions()
@@ -194,85 +194,87 @@ impl Assembler {
                 {
                     open.removed = Some((known.origin, key));
                 }
-                self.ignore(&[table], Operation::Delete)
+                self.handle_non_event(&[table], Operation::Delete)
             }
-            SourceChange::Truncate { tables } => self.ignore(&tables, Operation::Truncate),
+            SourceChange::Truncate { tables } => self.handle_non_event(&tables, Operation::Truncate),
             SourceChange::Unrelated { count } => {
-                self.open.as_mut().ok_or_else(|| broken("changes outside a transaction"))?.ordinal += count;
-                Ok(Step::Nothing)
+                self.open.as_mut().ok_or_else(|| protocol_violation("changes outside a transaction"))?.ordinal += count;
+                Ok(AssemblerStep::Nothing)
             }
-            SourceChange::Message { transactional, prefix, content } => self.message(transactional, &prefix, &content),
+            SourceChange::Message { transactional, prefix, content } => {
+                self.handle_logical_message(transactional, &prefix, &content)
+            }
         }
     }
 
-    fn layout(&mut self, layout: &TableLayout) {
+    fn handle_layout(&mut self, layout: &TableLayout) {
         let mut origins = self.composer.origins.iter().enumerate();
         let found = origins.find(|(_, origin)| layout.outbox.as_ref() == Some(&origin.name));
-        let known = found.map(|(index, origin)| Known {
+        let known = found.map(|(index, origin)| OutboxRelation {
             origin: index,
             mapping: Mapping::new(origin, layout),
             id_column: layout.columns.iter().position(|column| column.name == origin.columns.id),
             moves: layout.moves,
         });
-        if let Some(Known { origin, mapping: Ok(mapping), .. }) = &known {
+        if let Some(OutboxRelation { origin, mapping: Ok(mapping), .. }) = &known {
             self.composer.origins[*origin].has_tenant = mapping.has_tenant();
         }
         self.tables.insert(layout.table, known);
     }
 
-    fn begin(&mut self, commit_lsn: Lsn, commit_time: Timestamp, xid: Xid) -> Result<Step, Fault> {
+    fn handle_begin(&mut self, commit_lsn: Lsn, commit_time: Timestamp, xid: Xid) -> Result<AssemblerStep, Fault> {
         if self.open.is_some() {
-            return Err(broken("a Begin inside a transaction"));
+            return Err(protocol_violation("a Begin inside a transaction"));
         }
         if commit_lsn <= self.last_commit_lsn {
             let last = self.last_commit_lsn;
-            return Err(broken(&format!("a transaction of commit LSN {commit_lsn} after one of {last}")));
+            return Err(protocol_violation(&format!("a transaction of commit LSN {commit_lsn} after one of {last}")));
         }
-        self.known.begin(commit_lsn, commit_time)?;
-        self.open = Some(Transaction { commit_lsn, commit_time, xid, ordinal: 0, removed: None, events: false });
-        Ok(Step::Nothing)
+        self.known.check_begin(commit_lsn, commit_time)?;
+        self.open = Some(OpenTransaction { commit_lsn, commit_time, xid, ordinal: 0, removed: None, events: false });
+        Ok(AssemblerStep::Nothing)
     }
 
-    fn commit(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<Step, Fault> {
-        let Some(open) = self.open.take() else { return Err(broken("a Commit without a Begin")) };
+    fn handle_commit(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<AssemblerStep, Fault> {
+        let Some(open) = self.open.take() else { return Err(protocol_violation("a Commit without a Begin")) };
         if commit_lsn != open.commit_lsn {
             let begin = open.commit_lsn;
-            return Err(broken(&format!("a Commit of commit LSN {commit_lsn} for a Begin of {begin}")));
+            return Err(protocol_violation(&format!("a Commit of commit LSN {commit_lsn} for a Begin of {begin}")));
         }
         self.last_commit_lsn = open.commit_lsn;
         // A transaction without events does not prove that the publication contained the table. A keepalive will.
         if !open.events {
-            return Ok(Step::Nothing);
+            return Ok(AssemblerStep::Nothing);
         }
-        Ok(if self.known.is_proven() { Step::Commit(end_lsn) } else { Step::Nothing })
+        Ok(if self.known.is_verified() { AssemblerStep::Commit(end_lsn) } else { AssemblerStep::Nothing })
     }
 
-    fn ignore(&mut self, tables: &[Oid], operation: Operation) -> Result<Step, Fault> {
+    fn handle_non_event(&mut self, tables: &[Oid], operation: Operation) -> Result<AssemblerStep, Fault> {
         self.next_ordinal("a change")?;
         let is_outbox = |oid| matches!(self.tables.get(oid), Some(Some(_)));
-        Ok(if tables.iter().any(is_outbox) { Step::Ignored(operation) } else { Step::Nothing })
+        Ok(if tables.iter().any(is_outbox) { AssemblerStep::Ignored(operation) } else { AssemblerStep::Nothing })
     }
 
-    fn insert(&mut self, table: Oid, row: &Tuple) -> Result<Step, Fault> {
+    fn handle_insert(&mut self, table: Oid, row: &Tuple) -> Result<AssemblerStep, Fault> {
         let (position, commit_time) = self.next_ordinal("an Insert")?;
         let known = match self.tables.get(&table) {
-            None => return Err(broken(&format!("an Insert into relation {table} before its Relation"))),
-            Some(None) => return Ok(Step::Nothing),
+            None => return Err(protocol_violation(&format!("an Insert into relation {table} before its Relation"))),
+            Some(None) => return Ok(AssemblerStep::Nothing),
             Some(Some(known)) => known,
         };
         let (index, origin) = (known.origin, &self.composer.origins[known.origin]);
         if let Some(open) = &mut self.open {
             open.events = true;
             if known.has_partitions() && known.was_moved(row, open, origin, &mut self.warned_of_moves) {
-                return Ok(Step::Ignored(Operation::Update));
+                return Ok(AssemblerStep::Ignored(Operation::Update));
             }
         }
-        if !is_new(&mut self.given_out, position) {
-            return Ok(Step::Seen);
+        if !is_new(&mut self.last_returned, position) {
+            return Ok(AssemblerStep::Seen);
         }
-        self.known.has_events(position.commit_lsn, commit_time);
+        self.known.record_commit(position.commit_lsn, commit_time);
         let row = match &known.mapping {
-            // Its position and its time are those of the catch-up, so only the row can say how old it is.
+            // The position and commit time come from the catch-up, so only the row can tell the event's age.
             Ok(mapping) if position.is_from_table() => {
                 let (mut packed, error) = mapping.pack(origin, row);
                 packed.age = mapping.age(row);
@@ -281,63 +283,72 @@ impl Assembler {
             Ok(mapping) => mapping.pack(origin, row),
             Err(error) => (Mapping::incomplete(origin, known.id_column, row), Some(error.clone())),
         };
-        Ok(self.event(index, row, (position, commit_time)))
+        Ok(self.compose_event(index, row, (position, commit_time)))
     }
 
     /// Handles a logical message. A transactional one counts as a change; any other belongs to no transaction.
-    fn message(&mut self, transactional: bool, prefix: &Bytes, content: &Bytes) -> Result<Step, Fault> {
+    fn handle_logical_message(
+        &mut self,
+        transactional: bool,
+        prefix: &Bytes,
+        content: &Bytes,
+    ) -> Result<AssemblerStep, Fault> {
         let is_event = self.prefix.as_ref().is_some_and(|of_events| of_events == prefix);
         if !transactional {
-            return Ok(if is_event { Step::Ignored(Operation::Message) } else { Step::Nothing });
+            return Ok(if is_event { AssemblerStep::Ignored(Operation::Message) } else { AssemblerStep::Nothing });
         }
         let (position, commit_time) = self.next_ordinal("a transactional message")?;
         if !is_event {
-            return Ok(Step::Nothing);
+            return Ok(AssemblerStep::Nothing);
         }
         let index = self.composer.origins.len() - 1;
         if let Some(open) = &mut self.open {
             // The server sends messages whatever the publication contains.
             open.events |= index == 0;
         }
-        if !is_new(&mut self.given_out, position) {
-            return Ok(Step::Seen);
+        if !is_new(&mut self.last_returned, position) {
+            return Ok(AssemblerStep::Seen);
         }
-        self.known.has_events(position.commit_lsn, commit_time);
+        self.known.record_commit(position.commit_lsn, commit_time);
         let row = logical_message::parse(content, &self.composer.origins[index]);
-        Ok(self.event(index, row, (position, commit_time)))
+        Ok(self.compose_event(index, row, (position, commit_time)))
     }
 
     /// Creates the message of an event, according to the configuration.
-    fn event(
+    fn compose_event(
         &mut self,
         origin: usize,
         (row, error): (PackedRow, Option<EventError>),
         (position, commit_time): (Position, Timestamp),
-    ) -> Step {
+    ) -> AssemblerStep {
         let received = std::mem::take(&mut self.received);
         let made = match error {
-            None => self.composer.make(&row, position, commit_time, SubjectBy::Route),
+            None => self.composer.compose(&row, position, commit_time, SubjectBy::Route),
             Some(error) => Err(error),
         };
         match made {
-            Ok(Made::Message(composed)) => Step::Event(Arc::new(composed.of(row, position, commit_time, received))),
-            Ok(Made::Dropped(id)) => Step::Dropped(id),
+            Ok(ComposeOutcome::Message(composed)) => {
+                AssemblerStep::Event(Arc::new(composed.into_message(row, position, commit_time, received)))
+            }
+            Ok(ComposeOutcome::Dropped(id)) => AssemblerStep::Dropped(id),
             Err(error) => {
-                let fault = refused(&self.composer.origins[origin], position, error);
-                Step::Refused(Box::new(RefusedEvent { position, commit_time, raw: row.into(), fault }))
+                let fault = unpublishable_event(&self.composer.origins[origin], position, error);
+                AssemblerStep::Refused(Box::new(RefusedEvent { position, commit_time, raw: row.into(), fault }))
             }
         }
     }
 
     fn next_ordinal(&mut self, what: &str) -> Result<(Position, Timestamp), Fault> {
-        let Some(open) = &mut self.open else { return Err(broken(&format!("{what} outside a transaction"))) };
+        let Some(open) = &mut self.open else {
+            return Err(protocol_violation(&format!("{what} outside a transaction")));
+        };
         let position = Position { history: self.history, commit_lsn: open.commit_lsn, ordinal: open.ordinal };
         open.ordinal += 1;
         Ok((position, open.commit_time))
     }
 }
 
-impl Known {
+impl OutboxRelation {
     fn has_partitions(&self) -> bool {
         self.moves != Moves::Never
     }
@@ -345,7 +356,7 @@ impl Known {
     /// Returns whether an UPDATE has moved a row to another partition: then its event was already published when it was
     /// written. If this is not certain, the row counts as a new event, because it may have been copied or restored, and
     /// one warning is logged.
-    fn was_moved(&self, row: &Tuple, open: &mut Transaction, origin: &EventOrigin, warned: &mut bool) -> bool {
+    fn was_moved(&self, row: &Tuple, open: &mut OpenTransaction, origin: &EventOrigin, warned: &mut bool) -> bool {
         let Ok(mapping) = &self.mapping else { return false };
         let key = open.removed.take().filter(|(origin, _)| *origin == self.origin).map(|(_, key)| key);
         let removed = key.as_ref().map(|key| mapping.has_id_of(row, key));
@@ -359,8 +370,8 @@ impl Known {
             // A move changes the partition key, which is a part of the primary key.
             let changed = key.iter().zip(row.iter()).any(|(old, new)| old.as_bytes().is_some() && old != new);
             if changed && !std::mem::replace(warned, true) {
-                let hint =
-                    "give each event a new id, or map outbox.columns.xid, so that the relay can distinguish both cases";
+                let hint = "give each event a new id, or map outbox.columns.xid, so that the relay can tell the two \
+                    cases apart";
                 warn!(
                     table = origin.name,
                     hint,
@@ -394,25 +405,26 @@ impl Known {
 }
 
 /// Notes that an event is returned. `false` if it was already returned over an earlier connection.
-fn is_new(given_out: &mut Option<(Lsn, u64)>, position: Position) -> bool {
-    let place = (position.commit_lsn, position.ordinal);
-    let new = given_out.is_none_or(|last| place > last);
+fn is_new(last_returned: &mut Option<(Lsn, u64)>, position: Position) -> bool {
+    let key = (position.commit_lsn, position.ordinal);
+    let new = last_returned.is_none_or(|last| key > last);
     if new {
-        *given_out = Some(place);
+        *last_returned = Some(key);
     }
     new
 }
 
-/// The most memory that an event may hold beside its own data. Its values are slices of the socket's read buffer. The
-/// rest of that buffer counts for the next event, so that the bytes of the window are the memory that it holds.
-const BUFFER: usize = 64 * 1024;
+/// The maximum memory that an event may keep alive in addition to its own data. Its values are slices of the socket's
+/// read buffer. The rest of the buffer is charged to the next event, so that the window's size reflects real memory
+/// use.
+const MAX_BUFFER_OVERHEAD: usize = 64 * 1024;
 
-fn broken(what: &str) -> Fault {
+fn protocol_violation(what: &str) -> Fault {
     Fault::new(error::PROTOCOL, format!("the replication stream contained {what}"))
         .hint("report this as a bug, with the PostgreSQL version; nothing after this point is confirmed")
 }
 
-fn refused(origin: &EventOrigin, position: Position, error: EventError) -> Fault {
+fn unpublishable_event(origin: &EventOrigin, position: Position, error: EventError) -> Fault {
     let (code, hint) = (error.code(), error.hint());
     let message = format!("the event at {position} in {} cannot be published", origin.shown);
     Fault::new(code, message).hint(hint).cause(error)

@@ -1,4 +1,7 @@
-//! The events that are not confirmed as stored, in commit order, and the position that may be confirmed.
+//! The sliding window of events that are not yet known to be stored, in commit order.
+//!
+//! [`Window`] tracks the low watermark: the position below which everything is stored, and which may be confirmed.
+//! [`WindowBudget`] bounds the window by events and bytes, and so applies backpressure to the source task.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,12 +14,11 @@ use waljet_fault::Fault;
 use crate::dead_letter::Admission;
 use crate::{LastCommit, OutboundMessage, RawEvent, RefusedEvent};
 
-/// The default maximum of unacknowledged events. The broker pauses between two batches, so that this number is an
-/// eighth faster than 1,024 on a local connection. Over a network, it must be at least the event rate times the
-/// round-trip time.
+/// The default limit of unacknowledged events. NATS pauses between two batches, so this value is an eighth faster than
+/// 1,024 on a local connection. Over a network, the limit must be at least the event rate times the round-trip time.
 pub const DEFAULT_MAX_EVENTS: usize = 4096;
 
-/// The default maximum of their bytes: a full window of events of 2 KiB.
+/// The default limit of unacknowledged bytes: a full window of events of 2 KiB.
 pub const DEFAULT_MAX_BYTES: usize = 8 * 1024 * 1024;
 
 /// How much may be unacknowledged at the same time.
@@ -37,25 +39,25 @@ impl Default for WindowOptions {
 
 /// One event of the window.
 #[derive(Debug)]
-pub(crate) struct Entry {
-    /// Its position.
+pub(crate) struct WindowEntry {
+    /// The position of the event.
     pub(crate) position: Position,
-    /// Its ordering key, if it has one.
+    /// The event's ordering key, if it has one.
     pub(crate) key: Option<OrderingKey>,
-    /// Its message; `None` if it can never be published.
+    /// The message to publish; `None` if the event can never be published.
     pub(crate) message: Option<Arc<OutboundMessage>>,
     /// The columns of a row that cannot become a message.
     pub(crate) raw: Option<Box<RawEvent>>,
     /// When its transaction was committed.
     pub(crate) commit_time: Timestamp,
-    /// Set if it is a dead letter that has returned to the lane.
+    /// Set if it is a dead letter that has returned to the window.
     pub(crate) dead_letter: Option<Admission>,
-    /// Whether it is on its way to the store of dead letters, and must not be sent.
+    /// Whether it is on its way to the dead-letter store, and must not be sent.
     pub(crate) to_dead_letters: bool,
     /// Whether it leaves the window without being stored, such as an event that is a dead letter already.
     pub(crate) is_omitted: bool,
     /// Why it cannot be sent.
-    pub(crate) refusal: Option<Box<Refusal>>,
+    pub(crate) refusal: Option<Box<EntryRejection>>,
     /// When it was received.
     pub(crate) received_at: Instant,
     /// When it was last passed to the connection.
@@ -64,13 +66,13 @@ pub(crate) struct Entry {
     pub(crate) attempts: u32,
     /// Whether it is stored. It stays in the window while an earlier entry is not.
     pub(crate) done: bool,
-    /// Whether the broker already had an id at the last attempt. Then this event is stored, or another one with the
+    /// Set if NATS reported a duplicate at the last attempt. Then either this event is stored, or another one with the
     /// same id.
     pub(crate) known_id: Option<KnownId>,
     size: usize,
 }
 
-impl Entry {
+impl WindowEntry {
     fn new(position: Position, commit_time: Timestamp, now: Instant) -> Self {
         Self {
             position,
@@ -92,7 +94,7 @@ impl Entry {
     }
 }
 
-/// Which id the broker already had.
+/// Which id NATS reported as a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KnownId {
     /// The id of this event.
@@ -103,22 +105,22 @@ pub(crate) enum KnownId {
 
 /// Why an event is not sent.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct EntryRejection {
     pub(crate) fault: Fault,
-    /// When to try again: a limit of the broker may have been the reason.
+    /// When to try again: a limit of NATS may have been the reason.
     pub(crate) retry_at: Instant,
 }
 
-/// The window of one lane, in order.
+/// The events that are waiting to be sent or acknowledged, in commit order.
 ///
 /// Entries are numbered from 0 in the order in which they are added, for the whole life of the window. Marks are
 /// between entries: when all entries before a mark are stored, its position may be confirmed.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    entries: VecDeque<Entry>,
+    entries: VecDeque<WindowEntry>,
     /// The number of the front entry.
     front: u64,
-    marks: VecDeque<Mark>,
+    marks: VecDeque<CommitMark>,
     /// The commit LSN of the last added event, until its transaction has ended.
     unfinished: Option<Lsn>,
     /// The transaction of the last entry that left the front: its events up to that one are stored.
@@ -128,7 +130,7 @@ pub(crate) struct Window {
 }
 
 #[derive(Debug)]
-struct Mark {
+struct CommitMark {
     /// Entries with a lower number are before the mark.
     before: u64,
     lsn: Lsn,
@@ -139,50 +141,56 @@ impl Window {
     pub(crate) fn admit(&mut self, message: Arc<OutboundMessage>, now: Instant) {
         let position = message.position;
         let (size, commit_time, key) = (message.size(), message.commit_time, Some(message.key));
-        self.push(Entry { key, message: Some(message), size, ..Entry::new(position, commit_time, now) });
+        self.push(WindowEntry { key, message: Some(message), size, ..WindowEntry::new(position, commit_time, now) });
     }
 
     /// Adds an event at the end that can never be published.
     pub(crate) fn admit_refused(&mut self, event: RefusedEvent, now: Instant) {
         let RefusedEvent { position, commit_time, raw, fault } = event;
-        let refusal = Some(Box::new(Refusal { fault, retry_at: now }));
+        let refusal = Some(Box::new(EntryRejection { fault, retry_at: now }));
         let (size, key) = (raw.size(), raw.key());
-        self.push(Entry { key, raw: Some(Box::new(raw)), refusal, size, ..Entry::new(position, commit_time, now) });
+        self.push(WindowEntry {
+            key,
+            raw: Some(Box::new(raw)),
+            refusal,
+            size,
+            ..WindowEntry::new(position, commit_time, now)
+        });
     }
 
-    /// Adds a dead letter at the end, as if it had been committed at `place`.
+    /// Adds a dead letter at the end, as if it had been committed at `position`.
     pub(crate) fn admit_dead_letter(
         &mut self,
         message: Arc<OutboundMessage>,
-        place: Position,
+        position: Position,
         admission: Admission,
         now: Instant,
     ) {
         let (size, commit_time, key) = (message.size(), message.commit_time, Some(message.key));
-        self.push(Entry {
+        self.push(WindowEntry {
             key,
             message: Some(message),
             size,
             dead_letter: Some(admission),
-            ..Entry::new(place, commit_time, now)
+            ..WindowEntry::new(position, commit_time, now)
         });
     }
 
-    /// Sets a mark after all entries.
-    pub(crate) fn mark(&mut self, lsn: Lsn) {
+    /// Adds a mark after all entries: `lsn` may be confirmed once they are stored.
+    pub(crate) fn add_mark(&mut self, lsn: Lsn) {
         self.unfinished = self.unfinished.filter(|last| *last >= lsn);
         let before = self.end();
         match self.marks.back_mut() {
             // After a reconnect, the server starts at an earlier position. That does not change later marks.
             Some(last) if last.lsn >= lsn => {}
             Some(last) if last.before == before => last.lsn = lsn,
-            _ => self.marks.push_back(Mark { before, lsn }),
+            _ => self.marks.push_back(CommitMark { before, lsn }),
         }
-        self.settle();
+        self.advance_confirmed();
     }
 
     /// Notes that an entry is stored. Returns how many entries and bytes leave the window.
-    pub(crate) fn done(&mut self, number: u64) -> (usize, usize) {
+    pub(crate) fn mark_done(&mut self, number: u64) -> (usize, usize) {
         if let Some(entry) = self.get_mut(number) {
             entry.done = true;
         }
@@ -197,7 +205,7 @@ impl Window {
         }
         self.front += entries as u64;
         self.bytes -= bytes;
-        self.settle();
+        self.advance_confirmed();
         (entries, bytes)
     }
 
@@ -206,8 +214,9 @@ impl Window {
         self.left
     }
 
-    /// Removes the marks after a position that have no event after them, when a connection starts there. The server
-    /// sends these positions again if it still has them. If it does not, it may have gone back to an earlier time.
+    /// Caps the marks when a connection starts at `from`, so that none is past both `from` and the last event. The
+    /// server resends later positions if it still has them. If it does not, it may have been restored to an earlier
+    /// state.
     pub(crate) fn forget_marks(&mut self, from: Lsn) {
         let newest =
             self.entries.iter().rev().find(|entry| entry.dead_letter.is_none()).map(|entry| entry.position.commit_lsn);
@@ -234,7 +243,7 @@ impl Window {
     }
 
     /// Removes the last transaction, which begins at this number. Returns the number of entries and bytes.
-    pub(crate) fn withdraw(&mut self, number: u64) -> (usize, usize) {
+    pub(crate) fn withdraw_from(&mut self, number: u64) -> (usize, usize) {
         // The transaction before it has ended, even if it has no mark.
         self.unfinished = None;
         let at = usize::try_from(number.saturating_sub(self.front)).unwrap_or(usize::MAX).min(self.entries.len());
@@ -248,7 +257,7 @@ impl Window {
     }
 
     /// Returns whether earlier events of this transaction are, or were, in the window.
-    pub(crate) fn continues(&self, number: u64, commit_lsn: Lsn) -> bool {
+    pub(crate) fn continues_transaction(&self, number: u64, commit_lsn: Lsn) -> bool {
         if number <= self.front {
             return self.left.is_some_and(|left| left.lsn == commit_lsn);
         }
@@ -270,11 +279,11 @@ impl Window {
         self.marks.back().map(|mark| mark.lsn).max(self.confirmed).unwrap_or(Lsn::ZERO)
     }
 
-    pub(crate) fn get(&self, number: u64) -> Option<&Entry> {
+    pub(crate) fn get(&self, number: u64) -> Option<&WindowEntry> {
         self.entries.get(usize::try_from(number.checked_sub(self.front)?).ok()?)
     }
 
-    pub(crate) fn get_mut(&mut self, number: u64) -> Option<&mut Entry> {
+    pub(crate) fn get_mut(&mut self, number: u64) -> Option<&mut WindowEntry> {
         self.entries.get_mut(usize::try_from(number.checked_sub(self.front)?).ok()?)
     }
 
@@ -300,7 +309,7 @@ impl Window {
         self.bytes
     }
 
-    pub(crate) fn oldest(&self) -> Option<&Entry> {
+    pub(crate) fn oldest(&self) -> Option<&WindowEntry> {
         self.entries.front()
     }
 
@@ -309,11 +318,11 @@ impl Window {
         self.entries.iter().find(|entry| entry.dead_letter.is_none() && !entry.done).map(|entry| entry.commit_time)
     }
 
-    pub(crate) fn newest(&self) -> Option<&Entry> {
+    pub(crate) fn newest(&self) -> Option<&WindowEntry> {
         self.entries.back()
     }
 
-    fn push(&mut self, entry: Entry) {
+    fn push(&mut self, entry: WindowEntry) {
         if entry.dead_letter.is_none() {
             self.unfinished = Some(entry.position.commit_lsn);
         }
@@ -321,8 +330,8 @@ impl Window {
         self.entries.push_back(entry);
     }
 
-    /// Takes the marks before which everything is stored.
-    fn settle(&mut self) {
+    /// Advances the confirmed position past each mark whose entries are all stored.
+    fn advance_confirmed(&mut self) {
         while self.marks.front().is_some_and(|mark| mark.before <= self.front) {
             let lsn = self.marks.pop_front().map(|mark| mark.lsn);
             self.confirmed = self.confirmed.max(lsn);
@@ -330,47 +339,48 @@ impl Window {
     }
 }
 
-/// The limits of a window, shared by the half that fills it and the half that empties it.
+/// Backpressure: a semaphore over the window's events and bytes. The source task reserves space, and the sink task
+/// releases it.
 ///
 /// An event that exceeds the limit of bytes is allowed if the window is empty.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct WindowBudget {
     options: WindowOptions,
-    used: Mutex<Used>,
+    used: Mutex<Usage>,
     released: Notify,
-    starving: Notify,
+    became_full: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Used {
+struct Usage {
     events: usize,
     bytes: usize,
     /// The size of the event that waits for space.
     waiting: Option<usize>,
 }
 
-impl Budget {
+impl WindowBudget {
     pub(crate) fn new(options: WindowOptions) -> Self {
-        Self { options, used: Mutex::default(), released: Notify::new(), starving: Notify::new() }
+        Self { options, used: Mutex::default(), released: Notify::new(), became_full: Notify::new() }
     }
 
-    /// Waits until there is space for an event of this size, and reserves it. The caller must have handed over all
-    /// events that it reserved before: while it waits, the lane concludes that no more will come.
+    /// Waits until there is space for an event of this size, and reserves it. The caller must first have sent all
+    /// events that it reserved space for: while it waits, the sink task assumes that no more will come.
     ///
     /// # Cancel safety
     ///
     /// A cancelled call reserves nothing.
-    pub(crate) async fn take(&self, size: usize) {
-        if self.try_take(size) {
+    pub(crate) async fn reserve(&self, size: usize) {
+        if self.try_reserve(size) {
             return;
         }
         loop {
             let released = self.released.notified();
-            if self.try_take(size) {
+            if self.try_reserve(size) {
                 return;
             }
             self.lock().waiting = Some(size);
-            self.starving.notify_one();
+            self.became_full.notify_one();
             released.await;
         }
     }
@@ -385,23 +395,23 @@ impl Budget {
     }
 
     /// Reserves space for an event of this size, if there is enough.
-    pub(crate) fn try_take(&self, size: usize) -> bool {
+    pub(crate) fn try_reserve(&self, size: usize) -> bool {
         let mut used = self.lock();
-        let room = self.has_room(&used, size);
-        if room {
+        let fits = self.has_capacity(&used, size);
+        if fits {
             (used.events, used.bytes, used.waiting) = (used.events + 1, used.bytes + size, None);
         }
-        room
+        fits
     }
 
     /// Returns whether an event waits for space that only the current entries can free.
-    pub(crate) fn is_starving(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         let used = self.lock();
-        used.waiting.is_some_and(|size| !self.has_room(&used, size))
+        used.waiting.is_some_and(|size| !self.has_capacity(&used, size))
     }
 
     /// Reserves space for an event that cannot wait, even if there is not enough.
-    pub(crate) fn add(&self, size: usize) {
+    pub(crate) fn force_reserve(&self, size: usize) {
         let mut used = self.lock();
         (used.events, used.bytes) = (used.events + 1, used.bytes + size);
     }
@@ -411,16 +421,16 @@ impl Budget {
     /// # Cancel safety
     ///
     /// A cancelled call misses nothing.
-    pub(crate) async fn starving(&self) {
-        self.starving.notified().await;
+    pub(crate) async fn wait_until_full(&self) {
+        self.became_full.notified().await;
     }
 
-    fn has_room(&self, used: &Used, size: usize) -> bool {
+    fn has_capacity(&self, used: &Usage, size: usize) -> bool {
         let WindowOptions { max_events, max_bytes } = self.options;
         used.events == 0 || (used.events < max_events && used.bytes + size <= max_bytes)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Used> {
+    fn lock(&self) -> MutexGuard<'_, Usage> {
         self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -440,12 +450,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_window_is_not_starving_while_reserved_events_are_still_to_be_handed_over() {
-        let budget = Budget::new(WindowOptions { max_events: 1, max_bytes: 100 });
-        assert!(budget.try_take(10) && !budget.try_take(10));
-        assert!(!budget.is_starving());
+        let budget = WindowBudget::new(WindowOptions { max_events: 1, max_bytes: 100 });
+        assert!(budget.try_reserve(10) && !budget.try_reserve(10));
+        assert!(!budget.is_full());
         tokio::select! {
-            () = budget.take(10) => panic!("there is no space"),
-            () = budget.starving() => assert!(budget.is_starving()),
+            () = budget.reserve(10) => panic!("there is no space"),
+            () = budget.wait_until_full() => assert!(budget.is_full()),
         }
     }
 
@@ -454,7 +464,7 @@ mod tests {
         let mut window = Window::default();
         window.admit(message(10), Instant::now());
         window.admit(message(20), Instant::now());
-        window.withdraw(1);
+        window.withdraw_from(1);
         assert!(window.is_between_transactions());
     }
 
@@ -462,13 +472,13 @@ mod tests {
     async fn a_mark_further_back_does_not_reopen_a_transaction_that_has_ended() {
         let mut window = Window::default();
         window.admit(message(10), Instant::now());
-        window.mark(Lsn(11));
+        window.add_mark(Lsn(11));
         window.admit(message(20), Instant::now());
-        window.mark(Lsn(5));
+        window.add_mark(Lsn(5));
         assert!(!window.is_between_transactions());
-        window.withdraw(1);
+        window.withdraw_from(1);
         assert!(window.is_between_transactions());
-        window.done(0);
+        window.mark_done(0);
         assert_eq!(window.confirmed(), Some(Lsn(11)));
     }
 
@@ -478,13 +488,13 @@ mod tests {
         let now = Instant::now();
         window.admit(message(10), now);
         window.admit(message(10), now);
-        window.mark(Lsn(11));
+        window.add_mark(Lsn(11));
         window.admit(message(20), now);
-        window.mark(Lsn(21));
-        assert_eq!(window.done(1).0, 0);
-        assert_eq!(window.done(2).0, 0);
+        window.add_mark(Lsn(21));
+        assert_eq!(window.mark_done(1).0, 0);
+        assert_eq!(window.mark_done(2).0, 0);
         assert_eq!(window.confirmed(), None);
-        assert_eq!(window.done(0).0, 3);
+        assert_eq!(window.mark_done(0).0, 3);
         assert_eq!(window.confirmed(), Some(Lsn(21)));
         assert_eq!((window.len(), window.bytes()), (0, 0));
     }
@@ -493,9 +503,9 @@ mod tests {
     async fn an_open_transaction_confirms_nothing_of_itself() {
         let mut window = Window::default();
         window.admit(message(10), Instant::now());
-        assert_eq!(window.done(0).0, 1);
+        assert_eq!(window.mark_done(0).0, 1);
         assert_eq!(window.confirmed(), None);
-        window.mark(Lsn(11));
+        window.add_mark(Lsn(11));
         assert_eq!(window.confirmed(), Some(Lsn(11)));
     }
 
@@ -503,9 +513,9 @@ mod tests {
     async fn a_new_connection_must_repeat_positions_without_later_events() {
         let mut window = Window::default();
         window.admit(message(10), Instant::now());
-        window.mark(Lsn(15));
-        window.done(0);
-        window.mark(Lsn(50));
+        window.add_mark(Lsn(15));
+        window.mark_done(0);
+        window.add_mark(Lsn(50));
         window.forget_marks(Lsn(30));
         assert_eq!(window.confirmed(), Some(Lsn(30)));
         // An event that was received proves that the server had the position.
@@ -513,9 +523,9 @@ mod tests {
         assert_eq!(window.confirmed(), Some(Lsn(11)));
         // An entry that is not stored still holds back later marks.
         window.admit(message(40), Instant::now());
-        window.mark(Lsn(60));
+        window.add_mark(Lsn(60));
         window.forget_marks(Lsn(5));
-        assert_eq!((window.done(1).0, window.confirmed()), (1, Some(Lsn(41))));
+        assert_eq!((window.mark_done(1).0, window.confirmed()), (1, Some(Lsn(41))));
     }
 
     #[tokio::test]
@@ -523,20 +533,20 @@ mod tests {
         let mut window = Window::default();
         window.admit(message(10), Instant::now());
         for lsn in 11..100_000 {
-            window.mark(Lsn(lsn));
+            window.add_mark(Lsn(lsn));
         }
         assert_eq!(window.marks.len(), 1);
-        window.done(0);
+        window.mark_done(0);
         assert_eq!(window.confirmed(), Some(Lsn(99_999)));
     }
 
     #[tokio::test]
     async fn an_event_larger_than_the_limit_is_allowed_alone() {
-        let budget = Budget::new(WindowOptions { max_events: 2, max_bytes: 10 });
-        assert!(budget.try_take(100));
-        assert!(!budget.try_take(1));
+        let budget = WindowBudget::new(WindowOptions { max_events: 2, max_bytes: 10 });
+        assert!(budget.try_reserve(100));
+        assert!(!budget.try_reserve(1));
         budget.release(1, 100);
-        assert!(budget.try_take(5) && budget.try_take(5) && !budget.try_take(0));
+        assert!(budget.try_reserve(5) && budget.try_reserve(5) && !budget.try_reserve(0));
     }
 
     proptest! {
@@ -553,7 +563,7 @@ mod tests {
                     window.admit(message(transaction as u64), now);
                     owner.push(transaction);
                 }
-                window.mark(Lsn(transaction as u64 + 1));
+                window.add_mark(Lsn(transaction as u64 + 1));
             }
             let mut pending: Vec<usize> = (0..owner.len()).collect();
             let mut random = fastrand::Rng::with_seed(seed);
@@ -565,7 +575,7 @@ mod tests {
                     break;
                 }
                 let number = pending.swap_remove(random.usize(..pending.len()));
-                window.done(number as u64);
+                window.mark_done(number as u64);
             }
             prop_assert_eq!(window.bytes(), 0);
         }

@@ -1,4 +1,5 @@
-//! Connects a recorder to the stored journal: it continues that journal, or begins a new one of the right kind.
+//! Attaches a recorder to the stored journal when the stream is opened: it either continues that journal, or begins a
+//! new one of the right kind (refillable or record-only).
 
 use tracing::{debug, info};
 use waljet_event::Timestamp;
@@ -9,13 +10,16 @@ use super::pending_record::PendingRecord;
 use super::record::lost_last_event;
 use super::recorder::{Notes, PAGE, Written};
 use super::republish::unfinished_repair;
-use super::{Change, Head, Mismatch, Opening, PageWriter, Recorder, Source, Status, StreamState, find_holes};
+use super::{
+    Head, JournalChange, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder, StreamState, find_holes,
+};
 use crate::StoredEvent;
 use crate::stream_mark::stream_went_back;
 
-/// The most sequences that a checkpoint waits for at the start. More are left to the [upkeep](super::upkeep).
+/// The maximum number of unjournaled messages that delay the first checkpoint. A longer backlog is left to the
+/// background [upkeep](super::upkeep).
 const READ_AT_START: u64 = 16 * PAGE;
-/// How far the numbers of a record may be ahead of the stream's sequences before it is rebuilt from the stream.
+/// How far a record-only journal's numbers may be ahead of the stream's sequences before it is rebuilt from the stream.
 const MAX_LEAD: u64 = 16 * PAGE;
 
 impl Recorder {
@@ -24,9 +28,9 @@ impl Recorder {
         let mut notes = self.notes();
         notes.has_lanes = has_lanes;
         match notes.status {
-            Status::Off => false,
-            Status::Unavailable => true,
-            status => (status == Status::RecordOnly) == (has_lanes || notes.is_stream_unsuitable),
+            JournalStatus::Off => false,
+            JournalStatus::Unavailable => true,
+            status => (status == JournalStatus::RecordOnly) == (has_lanes || notes.is_stream_unsuitable),
         }
     }
 
@@ -35,7 +39,7 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A fault of a server that may pass, or the loss.
+    /// A transient fault of a server, or the loss that was found.
     pub(crate) async fn check_before_change(
         &self,
         has_lanes: bool,
@@ -57,7 +61,7 @@ impl Recorder {
             let holes = find_holes(journal, stream, now).await?;
             Ok(holes.map(|holes| holes.as_lost_end(tail).unwrap_or_else(|| holes.into_fault())))
         };
-        find_loss.await.or_else(|fault| self.do_without(fault).map(|()| None))?.map_or(Ok(()), Err)
+        find_loss.await.or_else(|fault| self.continue_without_journal(fault).map(|()| None))?.map_or(Ok(()), Err)
     }
 
     /// Like [`attach_to`](Self::attach_to), for a caller that has not opened the stream.
@@ -69,7 +73,7 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A gap, or a fault of a server that may pass. A journal that was on stays on then, or a checkpoint could pass it.
+    /// A gap, or a transient fault of a server. An active journal then stays active, or a checkpoint could overtake it.
     pub(crate) async fn attach_to(&self, opening: Opening<'_>, mismatch: Mismatch) -> Result<(), Fault> {
         let mut written = self.written.lock().await;
         let attach = async {
@@ -84,23 +88,25 @@ impl Recorder {
             let has_lanes = opening.has_lanes.unwrap_or(was_record);
             let mut notes = Notes { has_lanes, is_stream_unsuitable: state.unsuitable.is_some(), ..Notes::default() };
             let (head, up_to) = if has_lanes || notes.is_stream_unsuitable {
-                notes.status = Status::RecordOnly;
+                notes.status = JournalStatus::RecordOnly;
                 let had_journal = stored.is_some();
-                // A record that has outlived its stream is numbered far ahead of the new one, and would not expire.
+                // A record-only journal that outlived its stream is numbered far ahead of the new one, and would never
+                // expire.
                 let can_rebuild = mismatch == Mismatch::IsGap && !notes.is_stream_unsuitable;
                 let stored = stored.filter(|head| !can_rebuild || head.end <= state.last + MAX_LEAD);
                 self.attach_record((stored, had_journal), &state, opening, &mut notes.record).await?
             } else {
                 let head = self.continue_or_begin(stored, &state, opening, mismatch).await?;
-                (notes.status, notes.planned_to) = (Status::On, head.reach());
-                // What replaces a record is built at once, since no checkpoint may be due for a long time.
+                (notes.status, notes.planned_to) = (JournalStatus::On, head.reach());
+                // The journal that replaces a record-only one is built at once: no checkpoint may be due for a long
+                // time.
                 let is_built = was_record || state.last > head.end + READ_AT_START;
                 let up_to = if is_built { state.last } else { head.end };
                 (head, up_to)
             };
-            let next = if notes.status == Status::On { state.last } else { up_to } + 1;
+            let next = if notes.status == JournalStatus::On { state.last } else { up_to } + 1;
             if let Some(rules) = self.id_rule.as_ref().and_then(|rule| rule.added_to(&head.id_rules, next)) {
-                self.journal.change(Change::IdRules(rules)).await?;
+                self.journal.change(JournalChange::IdRules(rules)).await?;
             }
             *written = Written { created: state.created, up_to };
             let before = std::mem::replace(&mut *self.notes(), notes).status;
@@ -111,17 +117,17 @@ impl Recorder {
         drop(written);
         match attached {
             // Each kind of journal compares the stream in its own way.
-            Ok(before) if before != self.status() && [before, self.status()].contains(&Status::RecordOnly) => {
+            Ok(before) if before != self.status() && [before, self.status()].contains(&JournalStatus::RecordOnly) => {
                 *self.compared.lock().await = None;
                 self.holes.send_replace(None);
                 Ok(())
             }
             Ok(_) => Ok(()),
-            Err(fault) => self.do_without(fault),
+            Err(fault) => self.continue_without_journal(fault),
         }
     }
 
-    /// Returns the head of a record, and the number after which new pages begin.
+    /// Attaches a record-only journal. Returns its head, and the number after which new pages begin.
     async fn attach_record(
         &self,
         (stored, had_journal): (Option<Head>, bool),
@@ -130,15 +136,15 @@ impl Recorder {
         pending: &mut PendingRecord,
     ) -> Result<(Head, u64), Fault> {
         // Events were published while the journal was unavailable.
-        if let Some(head) = stored.filter(|_| self.status() != Status::Unavailable)
+        if let Some(head) = stored.filter(|_| self.status() != JournalStatus::Unavailable)
             && let Some((head, last)) = self.continue_record(head, state, opening).await?
         {
             *pending = PendingRecord::after(last);
             let end = head.end;
             return Ok((head, end));
         }
-        // The source sends the events after the checkpoint again. The upkeep reads the earlier ones from the stream,
-        // unless that removes messages from its middle.
+        // The source resends the events after the checkpoint. The upkeep reads earlier ones from the stream, unless the
+        // stream removes messages from its middle.
         let known = opening.known.filter(|known| known.created == state.created && !opening.is_takeover);
         let up_to = known.map_or(state.last, |known| known.last_sequence.min(state.last));
         let floor = if state.unsuitable.is_some() { up_to + 1 } else { state.first };
@@ -160,13 +166,16 @@ impl Recorder {
             let relation = compare(&*self.journal, &head, &*self.stream, state).await?;
             if relation != Relation::Other && head.reach() > state.last && mismatch == Mismatch::IsGap {
                 let (name, last, reach) = (&state.name, state.last, head.reach());
-                return Err(stream_went_back(format!("stream {name:?} ends at {last}, but its journal at {reach}")));
+                return Err(stream_went_back(format!(
+                    "stream {name:?} has lost messages: it ends at {last}, but its journal of published events ends at \
+                     {reach}"
+                )));
             }
             // A new stream needs no refill if the journal has no event yet.
             let continues = relation == Relation::Same || relation == Relation::New && state.history == head.history;
             if continues && head.end <= state.last {
                 if head.created != state.created {
-                    self.journal.change(Change::Continue(state.created.clone(), 0)).await?;
+                    self.journal.change(JournalChange::Continue(state.created.clone(), 0)).await?;
                 }
                 return Ok(head);
             }
@@ -174,7 +183,8 @@ impl Recorder {
         self.begin(Head { floor: state.first, ..Head::default() }, state, (had_journal, opening.is_takeover)).await
     }
 
-    /// Replaces the journal by an empty one with this floor and kind. At a takeover, it begins at the stream's end.
+    /// Replaces the journal with an empty one of this floor and kind. If the relay takes over another publisher's
+    /// stream, the journal begins at the end of the stream.
     async fn begin(
         &self,
         head: Head,
@@ -182,25 +192,27 @@ impl Recorder {
         (had_journal, is_takeover): (bool, bool),
     ) -> Result<Head, Fault> {
         let mut history = state.history.clone();
-        // The stream was made for a refill that does not happen. Its sequences now go to other events.
+        // The stream was created for a refill that will not happen, so its sequences will go to other events.
         if had_journal && history != state.created {
             match self.stream.announce(None).await {
                 Ok(()) => history.clone_from(&state.created),
-                Err(fault) => debug!(error = fault.summary(), "the stream still says that it continues a lost one"),
+                Err(fault) => {
+                    debug!(error = fault.summary(), "the stream is still marked as the successor of a lost one");
+                }
             }
         }
         let skips_history = is_takeover && !state.is_empty() && self.cache.is_none();
         let floor = if skips_history { state.last + 1 } else { head.floor };
         let (stream, created) = (state.name.clone(), state.created.clone());
         let head = Head { stream, created, history, floor, end: floor - 1, ..head };
-        self.journal.change(Change::Begin(Box::new(head.clone()))).await?;
+        self.journal.change(JournalChange::Begin(Box::new(head.clone()))).await?;
         if skips_history {
-            // This page tells a catch-up that none of the earlier messages is an event that the journal has forgotten.
-            let history = PageWriter::new(state.first, Source::ReadBack).finish(state.last);
+            // This empty page tells a catch-up that none of the earlier messages is an event of this relay.
+            let history = PageWriter::new(state.first, PageSource::ReadBack).finish(state.last);
             self.journal.add(&history, &head.created).await?;
         }
         if had_journal {
-            info!(floor, "the journal begins anew, with the messages that the stream has");
+            info!(floor, "the journal of published events begins anew, with the messages that are in the stream");
         }
         Ok(head)
     }

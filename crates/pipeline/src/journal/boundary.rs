@@ -1,7 +1,8 @@
-//! The boundary: which rows need no catch-up although the journal has forgotten their events.
+//! The *boundary*: a high watermark for each outbox table. Rows within it were published, and need no catch-up even
+//! though the journal has dropped their entries.
 //!
-//! The snapshot of the checkpoint shows that, too, but its transaction ids mean nothing after a dump. The boundary has
-//! only values of the rows themselves.
+//! The checkpoint's snapshot shows the same, but its transaction ids are meaningless after a dump and restore. The
+//! boundary uses only column values of the rows themselves.
 //!
 //! ```text
 //!  sequences:  1 ············ settled_to ─────────────── floor ─────────────── end
@@ -9,34 +10,35 @@
 //!              or within the limits      a catch-up reads      stores again
 //! ```
 //!
-//! A page stays until the boundary covers it. So the two together know every published row, however late the boundary
-//! is drawn. Drawing it may read whole tables, but is due only when the floor has passed the last one.
+//! A page is kept until the boundary covers it, so pages and boundary together account for every published row, however
+//! late the boundary is updated. An update may scan whole tables, but is due only when the floor has passed the
+//! boundary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
 
-use super::{Change, Journal};
+use super::{Journal, JournalChange};
 use crate::Checkpoint;
 
 /// What a journal knows about the rows of events for which it has no page. Its JSON is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Boundary {
-    /// The rows of the events up to this sequence are gone, or were there when the limits were read.
+    /// The rows of the events up to this sequence are deleted, or existed when the limits were read.
     #[serde(skip)]
     pub settled_to: u64,
     /// `None` until the boundary is first drawn.
-    pub limits: Option<Limits>,
-    /// The ids of events within the limits that were open dead letters in the broker, which can lose them.
+    pub limits: Option<TableLimits>,
+    /// The ids of events within the limits that were open dead letters in NATS, which may lose them.
     pub except: BTreeSet<String>,
-    /// What a catch-up has taken from the checkpoint before it replaced that.
+    /// The snapshot that a catch-up copied from the checkpoint before it replaced the checkpoint.
     pub inherited: Option<InheritedSnapshot>,
 }
 
 /// The limit of each table that allows one. A key names the table and the columns, so it fits no other settings.
-pub type Limits = BTreeMap<String, Limit>;
+pub type TableLimits = BTreeMap<String, Limit>;
 
 /// The highest values in a table. Times are in microseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -44,18 +46,19 @@ pub type Limits = BTreeMap<String, Limit>;
 pub enum Limit {
     /// The table had no rows.
     Empty,
-    /// Its rows are numbered in the order of their inserts.
+    /// The table has a column that numbers its rows in insertion order.
     Sequence {
         /// The highest number.
         last: i64,
         /// The latest time, if all rows have one. It tells new rows from old ones if the numbers begin again.
         created_at: Option<i64>,
     },
-    /// Its rows have only times. An earlier time proves nothing, since it may be that of a later commit.
+    /// The table's rows have only timestamps. An earlier timestamp proves nothing, since the row may have committed
+    /// later.
     Time(i64),
 }
 
-/// The snapshot of a checkpoint that may come from another cluster. Release 0.4.0 leaves nothing else in a dump.
+/// The snapshot of a checkpoint, possibly from another cluster. A dump from release 0.4.0 has no other evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct InheritedSnapshot {
     /// The system identifier of its cluster.
@@ -70,12 +73,12 @@ pub struct InheritedSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {
     /// The limits.
-    pub limits: Limits,
+    pub limits: TableLimits,
     /// A transaction that began when all writers of rows within the limits had ended. `None` if there are no rows.
     pub witness: Option<u64>,
 }
 
-/// The servers, as the drawing of a boundary sees them.
+/// The reads from PostgreSQL and NATS that updating a boundary needs.
 pub trait Surveyor {
     /// Reads the stored checkpoint.
     fn checkpoint(&self) -> impl Future<Output = Result<Option<Checkpoint>, Fault>>;
@@ -86,12 +89,12 @@ pub trait Surveyor {
     /// Reads the limits. They include the row of every event that was published before.
     fn survey(&self) -> impl Future<Output = Result<Survey, Fault>>;
 
-    /// Reads the ids for [`Boundary::except`], or fails if the broker has lost dead letters since this checkpoint.
+    /// Reads the ids for [`Boundary::except`], or fails if NATS has lost dead letters since this checkpoint.
     fn dead_letters_in_broker(&self, checkpoint: &Checkpoint) -> impl Future<Output = Result<Vec<String>, Fault>>;
 }
 
 impl Boundary {
-    /// Reads the stored form. One that this release does not understand covers nothing, and is drawn again.
+    /// Parses the stored form. A boundary that this release cannot parse covers nothing, and is computed again.
     #[must_use]
     pub fn from_json(json: Option<&str>, settled_to: u64) -> Self {
         serde_json::from_str(json.unwrap_or("{}")).map(|read| Self { settled_to, ..read }).unwrap_or_default()
@@ -113,8 +116,8 @@ impl Boundary {
         Ok(boundary.limits.is_none() || floor > boundary.settled_to + 1)
     }
 
-    /// Reads the limits of the tables, and stores them once the checkpoint shows all rows within them. Stores nothing
-    /// if the checkpoint has a gap, or another history meanwhile.
+    /// Reads the limits of the tables, and stores them once the checkpoint's snapshot shows all rows within them.
+    /// Stores nothing if the checkpoint records a gap or changes its history meanwhile.
     ///
     /// # Errors
     ///
@@ -137,7 +140,7 @@ impl Boundary {
             if witness.is_none_or(|witness| later.visible.as_ref().is_some_and(|visible| visible.shows(witness))) {
                 let except = servers.dead_letters_in_broker(&later).await?.into_iter().collect();
                 let drawn = Self { settled_to, limits: Some(limits), except, inherited: None };
-                return journal.change(Change::Boundary(Some(drawn))).await;
+                return journal.change(JournalChange::Boundary(Some(drawn))).await;
             }
             servers.checkpoint_changed().await;
         }

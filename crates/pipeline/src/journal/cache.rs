@@ -1,22 +1,25 @@
-//! A stream that has only the newest messages. Its readers get the others from the journal and the outbox.
+//! Uses a stream as a size-bounded cache of the newest messages, as the built-in store of `waljet serve` does. Readers
+//! get older messages from the journal and the outbox.
 //!
 //! ```text
 //!  sequences:  1 ········ floor ─────────────── first ─────────── end of the pages ─────── last
 //!              expired          only in the database    in both                    only in the stream
 //! ```
 //!
-//! - `fill` lets a refill begin near the end.
-//! - `eviction` makes room for the lane.
-//! - `late` finds the readers that cannot read the journal, and have come too late for evicted events.
-//! - `read_back` tells the lane about the evicted events that its source sends again.
+//! - `fill` limits a refill to the newest events.
+//! - `eviction` removes the oldest messages to free capacity for the sink task.
+//! - `late` finds readers that cannot read the journal and need events that were already evicted.
+//! - `read_back` tells the sink task which of the events that its source resends were stored and then evicted.
+//!
+//! An *embedded consumer* is a service that uses the Rust library without a dispatcher. It can read only the stream.
 //!
 //! See `docs/contributing/decisions/0024`.
 
+mod credits;
 mod eviction;
 mod fill;
 mod late;
 mod read_back;
-mod room;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -31,35 +34,35 @@ use waljet_event::Position;
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint, shell_operand};
 
-pub use self::room::{Capacity, ReplayRoom};
-pub(crate) use self::room::{Room, stored_size};
-use super::{Call, Entry, StreamState};
+pub use self::credits::{Capacity, ReplayCreditSource};
+pub(crate) use self::credits::{CreditSource, stored_size};
+use super::{Call, JournalEntry, StreamState};
 use crate::log_fault;
 
-/// The limit of a stream that is a cache, and what keeps it above that.
+/// The size limit of a stream that is a cache, and the state of its eviction.
 #[derive(Debug)]
 pub struct Cache {
     capacity: Capacity,
     database: Box<dyn Backing>,
-    /// The messages before this sequence were evicted, and nobody has deleted them.
+    /// The messages before this sequence were evicted, as opposed to deleted by a user.
     evicted_before: AtomicU64,
-    /// Whether an idle lane should make room.
+    /// Whether the sink task should evict even if it is idle.
     is_crowded: AtomicBool,
-    holder: watch::Sender<Option<Holder>>,
+    holder: watch::Sender<Option<EvictionBlocker>>,
     shortfall: watch::Sender<Option<Shortfall>>,
     late_reader: watch::Sender<Option<LateReader>>,
-    /// The consumers of NATS that were created up to this time have found all events, or were noticed.
+    /// NATS consumers created up to this time have found all events, or were already reported.
     clients_known_until: AtomicI64,
     has_warned: AtomicBool,
-    /// The crates without a dispatcher that were there before the first eviction, or were noticed since then.
-    known_crates: OnceLock<Mutex<BTreeSet<String>>>,
+    /// The embedded consumers that existed before the first eviction, or were reported since then.
+    known_embedded: OnceLock<Mutex<BTreeSet<String>>>,
     /// Where the first generation has read the stream back from.
     first_from: OnceLock<Position>,
 }
 
 /// The database behind a cache.
 pub trait Backing: Debug + Send + Sync {
-    /// Reads how far the readers have come. After a fault that is no [`Action::Retry`], nothing is evicted.
+    /// Reads the positions of all readers. After any fault other than an [`Action::Retry`], nothing is evicted.
     fn readers(&self) -> Call<'_, Vec<ReaderPosition>>;
 
     /// Returns the lowest ack floor among the durable consumers that a refill restores. They read only the stream.
@@ -68,25 +71,25 @@ pub trait Backing: Debug + Send + Sync {
     }
 
     /// Returns for each entry whether a table has the row of its event.
-    fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>>;
+    fn has_rows<'a>(&'a self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>>;
 }
 
-/// How far a consumer or a target has come. The slowest one is the least.
+/// The position of a consumer or a target. The slowest reader sorts first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReaderPosition {
-    /// It needs no message up to this sequence.
+    /// The reader needs no message up to this sequence.
     pub done_to: u64,
     /// `consumer` or `target`.
     pub kind: String,
-    /// Its name.
+    /// The name of the consumer or target.
     pub name: String,
-    /// Whether it is a crate without a dispatcher, which cannot read the journal.
+    /// Whether the reader is an embedded consumer, which cannot read the journal.
     pub reads_only_stream: bool,
     /// The replays whose copies it accepts.
     pub replays: Vec<String>,
 }
 
-/// Evicted events that a crate without a dispatcher needs. A stream cannot grow at its front, so only a new one helps.
+/// Evicted events that an embedded consumer needs. Messages cannot be prepended, so only a new stream can provide them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortfall {
     /// The name of the consumer.
@@ -95,12 +98,13 @@ pub struct Shortfall {
     pub sequences: Range<u64>,
 }
 
-/// A reader of the stream alone that has begun while the stream lacked kept events. Scripts rely on the member names.
+/// A reader that cannot use the journal, and that started after older events were evicted. Scripts rely on the field
+/// names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct LateReader {
     /// The name of the consumer.
     pub name: String,
-    /// How it gets those events.
+    /// How the consumer can get the evicted events.
     pub hint: Hint,
 }
 
@@ -112,20 +116,20 @@ impl LateReader {
     }
 }
 
-/// A reader that keeps a cache above its limit. Scripts rely on the member names.
+/// A reader that prevents eviction, and so keeps a cache above its limit. Scripts rely on the field names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub struct Holder {
+pub struct EvictionBlocker {
     /// `consumer` or `target`; or `journal`, without a name, if no reader could get the messages back.
     pub kind: String,
-    /// Its name.
+    /// The name of the consumer or target.
     pub name: String,
-    reason: Reason,
+    reason: BlockerReason,
 }
 
 /// Why the database cannot give a message to a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Reason {
+enum BlockerReason {
     NoDispatcher,
     Durable,
     Replay,
@@ -133,18 +137,18 @@ enum Reason {
     NoPage,
 }
 
-impl Holder {
+impl EvictionBlocker {
     /// Says who needs the messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let why = match self.reason {
-            Reason::NoDispatcher => "is behind, and cannot read from PostgreSQL without a dispatcher",
-            Reason::Durable => "is a durable consumer of NATS, and is behind",
-            Reason::Replay => "still needs the copies of a replay",
-            Reason::NoRow => "still needs events that have no row in the outbox",
-            Reason::NoPage => "lacks some messages",
+            BlockerReason::NoDispatcher => "is behind, and cannot read from PostgreSQL without a dispatcher",
+            BlockerReason::Durable => "is a durable consumer of NATS, and is behind",
+            BlockerReason::Replay => "still needs the copies of a replay",
+            BlockerReason::NoRow => "still needs events that have no row in the outbox",
+            BlockerReason::NoPage => "lacks some messages",
         };
-        let who = if self.reason == Reason::NoPage {
+        let who = if self.reason == BlockerReason::NoPage {
             "the journal".to_owned()
         } else {
             format!("{} {:?}", self.kind, self.name)
@@ -152,20 +156,22 @@ impl Holder {
         format!("{who} {why}, so the built-in store grows beyond serve.max_store")
     }
 
-    /// Says how to end that.
+    /// Returns a hint on how to let the eviction continue.
     #[must_use]
     pub fn hint(&self) -> Hint {
         let remove = match self.reason {
-            Reason::NoPage => return hint!("to see which ones it has: {}", command("check")),
-            Reason::Durable => format!("nats consumer rm STREAM {}", shell_operand(&self.name)).into(),
+            BlockerReason::NoPage => {
+                return hint!("to see which messages the journal covers, run: {}", command("check"));
+            }
+            BlockerReason::Durable => format!("nats consumer rm STREAM {}", shell_operand(&self.name)).into(),
             _ => command(format!("{}s remove {}", self.kind, shell_operand(&self.name))),
         };
-        hint!("let it catch up; if nobody needs it: {}", remove)
+        hint!("wait for it to catch up, or remove it if it is no longer needed: {}", remove)
     }
 }
 
 impl Cache {
-    /// Connects to nothing.
+    /// Creates a cache without connecting to any server.
     #[must_use]
     pub fn new(capacity: Capacity, database: impl Backing + 'static) -> Self {
         Self {
@@ -178,14 +184,14 @@ impl Cache {
             late_reader: watch::Sender::new(None),
             clients_known_until: AtomicI64::new(0),
             has_warned: AtomicBool::new(false),
-            known_crates: OnceLock::new(),
+            known_embedded: OnceLock::new(),
             first_from: OnceLock::new(),
         }
     }
 
-    /// Returns a view of the reader that keeps it above its limit.
+    /// Watches which reader keeps the cache above its limit.
     #[must_use]
-    pub fn holder(&self) -> watch::Receiver<Option<Holder>> {
+    pub fn holder(&self) -> watch::Receiver<Option<EvictionBlocker>> {
         self.holder.subscribe()
     }
 
@@ -206,16 +212,17 @@ impl Cache {
         self.clients_known_until.fetch_max(time.0, Ordering::Relaxed);
     }
 
-    /// Returns whether an idle lane should make room: a replay may fill the stream, or a holder may have caught up.
+    /// Returns whether an idle sink task should evict: a replay may be filling the stream, or a reader may have caught
+    /// up.
     pub(crate) fn is_crowded(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed)
     }
 
-    /// Takes the present state of the stream.
+    /// Updates the cache's flags from the current state of the stream.
     pub(super) fn observe(&self, state: &StreamState) {
-        let has_room = self.capacity.has_room(state);
-        self.is_crowded.store(!has_room, Ordering::Relaxed);
-        if has_room {
+        let has_capacity = self.capacity.has_capacity(state);
+        self.is_crowded.store(!has_capacity, Ordering::Relaxed);
+        if has_capacity {
             self.report(None);
         }
     }
@@ -227,12 +234,12 @@ impl Cache {
 
     async fn readers(&self) -> Result<Vec<ReaderPosition>, Fault> {
         let readers = self.database.readers().await?;
-        let crates = readers.iter().filter(|reader| reader.reads_only_stream);
-        self.known_crates.get_or_init(|| Mutex::new(crates.map(|reader| reader.name.clone()).collect()));
+        let embedded = readers.iter().filter(|reader| reader.reads_only_stream);
+        self.known_embedded.get_or_init(|| Mutex::new(embedded.map(|reader| reader.name.clone()).collect()));
         Ok(readers)
     }
 
-    fn report(&self, holder: Option<Holder>) {
+    fn report(&self, holder: Option<EvictionBlocker>) {
         if self.holder.send_replace(holder.clone()).is_none()
             && let Some(holder) = holder
         {
@@ -240,7 +247,7 @@ impl Cache {
         }
     }
 
-    /// Turns a fault that may last into `None`: a growing store is better than events that stand still.
+    /// Turns a non-transient fault into `None`, because letting the store grow is better than blocking events.
     fn unless_lasting<T>(&self, result: Result<T, Fault>) -> Result<Option<T>, Fault> {
         match result {
             Err(fault) if fault.action != Action::Retry => {

@@ -1,16 +1,17 @@
-//! What a catch-up asks of the journal, before and after it publishes.
+//! The journal operations of a catch-up (publishing missed events from the outbox table), before and after it
+//! publishes.
 
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
 
 use super::comparison::{Relation, compare};
 use super::record::{covers, last_row_entry};
-use super::{Change, Head, Journal, Mismatch, Opening, Recorder};
+use super::{Head, Journal, JournalChange, Mismatch, Opening, Recorder};
 use crate::StreamMark;
 
 impl Recorder {
-    /// Returns the journal with its head, if the stream has got all its events, and all up to its last `seen` state.
-    /// The journal then reaches the stream's end.
+    /// Returns the journal and its head, if the stream has received all journaled events and all messages up to its
+    /// last `seen` state. The journal is then extended to the end of the stream.
     ///
     /// # Errors
     ///
@@ -54,17 +55,19 @@ impl Recorder {
         Ok(self.journal.head().await?.map(|head| (&*self.journal, head)))
     }
 
-    /// Keeps the boundary from hiding the rows of a catch-up that cannot use the journal, if that has to be repeated.
+    /// Removes the boundary for a catch-up that cannot use the journal. Otherwise it would hide rows if the catch-up
+    /// had to be repeated.
     pub(crate) async fn remove_boundary(&self) -> Result<(), Fault> {
         match unless_unavailable(self.journal.boundary().await)? {
-            Some(_) => self.journal.change(Change::Boundary(None)).await,
+            Some(_) => self.journal.change(JournalChange::Boundary(None)).await,
             None => Ok(()),
         }
     }
 
-    /// Writes what the passes have left out, since no checkpoint may be ahead of the journal.
+    /// Journals the events that the catch-up's passes have not journaled yet, since no checkpoint may be ahead of the
+    /// journal.
     ///
-    /// Their last plan stays. If a pass could not save its end, only that plan shows that the stream has lost its events.
+    /// The last plan is kept. If a pass could not save its end, only that plan would reveal a loss of its events.
     pub(crate) async fn finish_catch_up(&self, before: Option<&StreamMark>, now: &StreamMark) -> Result<(), Fault> {
         let is_takeover = now.event.is_none() && before.is_none_or(|before| before.event.is_none());
         // No event of the passes is sent again.
@@ -74,7 +77,7 @@ impl Recorder {
     }
 }
 
-/// Takes a journal whose tables or privileges are missing for none.
+/// Treats a journal whose tables or privileges are missing as absent.
 fn unless_unavailable<T>(read: Result<Option<T>, Fault>) -> Result<Option<T>, Fault> {
     read.or_else(|fault| if fault.action == Action::Halt { Ok(None) } else { Err(fault) })
 }

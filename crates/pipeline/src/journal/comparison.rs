@@ -1,22 +1,22 @@
-//! Whether a stream has the sequences that a journal describes.
+//! Compares a stream with the journal, to tell whether the journaled sequences still hold the journaled events.
 
 use waljet_fault::Fault;
 
 use super::removals::has_restarted;
-use super::{Entry, Head, Journal, JournaledStream, Page, StreamState, sequences};
+use super::{Head, Journal, JournalEntry, JournalPage, JournaledStream, StreamState, sequences};
 use crate::error::JOURNAL;
 
 /// How many sequences before the stream's end are searched for an event of the journal.
 const SEARCHED: u64 = 100_000;
 
-/// What a stream is to a journal.
+/// How a stream relates to a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
-    /// It has the journal's events, as far as it goes.
+    /// The stream has the journal's events, up to its last sequence.
     Same,
-    /// It is another stream, and has given out no sequence at or above the floor.
+    /// The stream was recreated, and has not used any sequence at or above the floor.
     New,
-    /// It has given sequences of the journal to other messages.
+    /// The stream has used journaled sequences for other messages.
     Other,
 }
 
@@ -32,7 +32,7 @@ pub(super) async fn compare(
     }
     if let Some(entry) = last_entry(journal, head, state.last.min(head.end)).await? {
         match entry_at(stream, state, entry.sequence).await? {
-            // This counts more than the creation time, which older servers change if the stream was edited.
+            // A matching event outweighs the creation time, which older servers change when a stream is edited.
             Some(Some(found)) if found.is_same_event(&entry) => return Ok(Relation::Same),
             Some(_) => return Ok(Relation::Other),
             None => {}
@@ -41,7 +41,7 @@ pub(super) async fn compare(
     Ok(match state.created == head.created {
         true => Relation::Same,
         false if state.is_empty() && state.last < head.floor => Relation::New,
-        // It was made for a refill, which has left the last sequence empty, or whose messages have expired.
+        // The stream was created for a refill that left the last sequence empty, or whose messages have expired.
         false if state.history == head.history => Relation::Same,
         false => Relation::Other,
     })
@@ -56,7 +56,7 @@ async fn entry_at(
     stream: &dyn JournaledStream,
     state: &StreamState,
     sequence: u64,
-) -> Result<Option<Option<Entry>>, Fault> {
+) -> Result<Option<Option<JournalEntry>>, Fault> {
     let found = stream.entry_at(sequence).await?;
     if found.is_none() && !stream.state().await?.has_reached(&state.created, state.last) {
         let what = format!("stream {:?} lost messages while it was compared with its journal", state.name);
@@ -66,7 +66,7 @@ async fn entry_at(
 }
 
 /// Finds the last entry at or before a sequence.
-async fn last_entry(journal: &dyn Journal, head: &Head, up_to: u64) -> Result<Option<Entry>, Fault> {
+async fn last_entry(journal: &dyn Journal, head: &Head, up_to: u64) -> Result<Option<JournalEntry>, Fault> {
     let mut before = up_to;
     while before >= head.floor.max(up_to.saturating_sub(SEARCHED)) {
         let Some(page) = journal.pages(before, 0).await?.pop().filter(|page| page.first() <= before) else { break };
@@ -84,12 +84,13 @@ pub(super) async fn valid_plan(
     head: &Head,
     stream: &dyn JournaledStream,
     state: &StreamState,
-) -> Result<Option<Page>, Fault> {
+) -> Result<Option<JournalPage>, Fault> {
     let last = state.last;
     let Some(plan) = head.plan.as_ref().filter(|plan| plan.last() > head.end.max(last)) else { return Ok(None) };
     let entries = plan.entries().unwrap_or_default();
     let planned = |sequence| entries.iter().find(|entry| entry.sequence == sequence);
-    let is_followed = |entry: &Entry| planned(entry.sequence).is_some_and(|planned| planned.is_same_event(entry));
+    let is_followed =
+        |entry: &JournalEntry| planned(entry.sequence).is_some_and(|planned| planned.is_same_event(entry));
     let is_valid = if last >= plan.first() {
         match entry_at(stream, state, last).await? {
             Some(found) => found.is_some_and(|entry| is_followed(&entry)),

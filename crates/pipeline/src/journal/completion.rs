@@ -1,16 +1,17 @@
 //! Writes the end of the journal before its stream is discarded.
 //!
-//! Readers are up to a second ahead of the journal, and know finished events by their sequences and positions. After a
-//! failover, only a catch-up could bring these events back, with other positions, and they would take effect again.
+//! Readers are up to a second ahead of the journal, and identify processed events by sequence and position. If those
+//! events were not journaled, only a catch-up could restore them after a failover. They would get new positions, and be
+//! processed a second time.
 
 use waljet_fault::Fault;
 
 use super::comparison::{Relation, compare};
 use super::recorder::PAGE;
-use super::{Journal, JournaledStream, OutboxRows, PageWriter, Source};
+use super::{Journal, JournaledStream, OutboxRows, PageSource, PageWriter};
 
-/// Adds the events after the journal's end, up to the first one that the database has lost. The stream has the order of
-/// the commits, so the database has no effect of a later one. No relay may publish meanwhile.
+/// Journals the stream's events after the end of the journal, up to the first one that the database has lost. The
+/// stream is in commit order, so the database has no effect of any later event. No relay may publish meanwhile.
 ///
 /// # Errors
 ///
@@ -30,7 +31,7 @@ pub async fn complete(
         let last = state.last.min(first + PAGE - 1);
         let (entries, row_times): (Vec<_>, Vec<_>) = stream.entries(first..=last).await?.into_iter().unzip();
         let kept = rows.exist(&entries).await?.into_iter().take_while(|exists| *exists).count();
-        let mut writer = PageWriter::new(first, Source::ReadBack);
+        let mut writer = PageWriter::new(first, PageSource::ReadBack);
         entries.iter().zip(row_times).take(kept).for_each(|(entry, row_time)| writer.push(entry, row_time));
         let page = writer.finish(entries.get(kept).map_or(last, |lost| lost.sequence - 1));
         if page.range.is_empty() || !journal.add(&page, &head.created).await? || page.last() < last {

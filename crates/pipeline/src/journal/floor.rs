@@ -1,14 +1,14 @@
-//! Finds and raises the journal's floor.
+//! Finds and raises the journal's *floor*, the low watermark below which a refill restores nothing.
 //!
-//! Events that are older than `retention.keep` raise it only up to the first one whose row exists. The entries of later
-//! deleted rows are still removed, many at a time, unless another relay shares the stream.
+//! Events older than `retention.keep` raise the floor only up to the first event whose row still exists. Entries of
+//! later deleted rows are removed in bulk, unless another relay shares the stream.
 
 use std::time::Duration;
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Change, Head, Journal};
+use super::{Head, Journal, JournalChange};
 
 /// How many bytes of pages are read at once.
 pub(super) const READ_BYTES: usize = 256 * 1024;
@@ -23,7 +23,7 @@ pub(super) fn growing(bytes: &mut usize) -> usize {
 pub(super) async fn raise_floor(journal: &dyn Journal, floor: u64) -> Result<(), Fault> {
     let entries = journal.pages(floor - 1, 0).await?.pop().and_then(|page| page.entries()).unwrap_or_default();
     let below = entries.iter().find(|entry| entry.sequence == floor - 1);
-    journal.change(Change::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await
+    journal.change(JournalChange::RaiseFloor(floor, below.map(|entry| entry.stored_at))).await
 }
 
 /// Returns the sequence after the last event that was first stored longer ago than `age`, or the floor.

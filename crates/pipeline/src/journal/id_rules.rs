@@ -1,4 +1,4 @@
-//! The settings with which the ids of the journal's events were made. A row can only be found with these.
+//! Records which settings derived the event ids from the row ids. Finding an event's row needs the same settings.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub struct IdRule {
 }
 
 impl IdRule {
-    /// Takes the present settings.
+    /// Creates a rule from the current settings.
     #[must_use]
     pub fn of(outbox: &OutboxOptions) -> Self {
         Self {
@@ -27,16 +27,16 @@ impl IdRule {
         }
     }
 
-    /// Applies it to the tables that are configured now.
+    /// Maps the rule to the tables that are configured now.
     #[must_use]
     pub fn for_tables(&self, outbox: &OutboxOptions) -> TableIds {
         let names: Vec<String> = outbox.tables.iter().map(ToString::to_string).collect();
-        // A table that has come while another one has gone was renamed.
+        // If one table has appeared and another has disappeared, assume a rename.
         let mut renamed = self.tables.iter().filter(|(name, _)| !names.contains(name)).map(|(_, ids)| ids);
         names.iter().map(|name| self.tables.get(name).or_else(|| renamed.next()).cloned()).collect()
     }
 
-    /// Returns the rules in which this one applies from a sequence on. `None` if it does so already.
+    /// Returns `rules` with this rule in effect from a sequence on; `None` if it already is.
     pub(super) fn added_to(&self, rules: &[Self], from: u64) -> Option<Vec<Self>> {
         let applies = rules.last().is_some_and(|last| last.tables == self.tables && last.from <= from);
         let earlier = rules.iter().filter(|rule| rule.from < from).cloned();

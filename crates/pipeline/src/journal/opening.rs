@@ -1,4 +1,4 @@
-//! What the caller knows and has decided when it attaches a journal to a stream.
+//! The parameters for attaching a journal to a stream.
 
 use waljet_event::Lsn;
 
@@ -7,9 +7,9 @@ use crate::StreamMark;
 /// What happens if the journal has events that the stream lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mismatch {
-    /// That is a gap, which a refill closes.
+    /// The missing events are reported as a gap, which a refill closes.
     IsGap,
-    /// The journal begins anew: an operator or a catch-up has given these sequences up.
+    /// A new journal begins, because an operator or a catch-up has abandoned these sequences.
     IsAccepted,
 }
 

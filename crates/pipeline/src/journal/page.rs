@@ -1,12 +1,12 @@
-//! A page of the journal: the events of a range of sequences, in about 22 bytes for each.
+//! The binary format of a journal page: the events of a range of sequences, delta-encoded in about 22 bytes each.
 //!
-//! The first byte is the [`Source`]. Each entry has a byte of flags, the fields that the flags name, the id, and its
-//! shape. Numbers are LEB128. All but the id are differences from the entry before, in zigzag form.
+//! The first byte is the [`PageSource`]. Each entry has a byte of flags, the fields that the flags name, the id, and
+//! its shape. Numbers are LEB128. All but the id are differences from the entry before, in zigzag form.
 //!
 //! | bits | meaning | fields |
 //! | --- | --- | --- |
 //! | 0, 1 | the form of the id | text: length and bytes; UUID: 16 bytes; number |
-//! | 2, 3 | the [`Origin`] | |
+//! | 2, 3 | the [`EntryOrigin`] | |
 //! | 4 | sequences without an event come before it | their number |
 //! | 5 | it is not the next change of the same transaction | commit LSN, ordinal, commit time |
 //! | 6 | it has another history | system identifier, timeline |
@@ -28,8 +28,8 @@ const OTHER_TIME: u8 = 1 << 7;
 
 /// What the journal knows about a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entry {
-    /// Its sequence in the stream.
+pub struct JournalEntry {
+    /// The message's sequence in the stream.
     pub sequence: u64,
     /// The id of its event.
     pub id: ByteString,
@@ -40,24 +40,24 @@ pub struct Entry {
     /// When the message was first stored.
     pub stored_at: Timestamp,
     /// Where the event came from.
-    pub origin: Origin,
-    /// A checksum of the subject and the size of the headers, which shows other settings. 0 if it is not known.
+    pub origin: EntryOrigin,
+    /// A checksum of the subject and the size of the headers, to detect changed settings. 0 if it is not known.
     pub shape: u8,
 }
 
 /// Where the event of a message came from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Origin {
+pub enum EntryOrigin {
     /// From the relay's source.
     #[default]
     Row,
     /// From a dead letter that an operator has retried.
     Retried,
-    /// From the store of dead letters, where it has waited behind one.
+    /// From the dead-letter store, where it has waited behind one.
     Parked,
 }
 
-impl Origin {
+impl EntryOrigin {
     /// Reads the value of the header `Waljet-Dead-Letter`.
     #[must_use]
     pub fn of(header: Option<&str>) -> Self {
@@ -79,22 +79,23 @@ impl Origin {
     }
 }
 
-impl Entry {
+impl JournalEntry {
     /// Describes a message.
     pub(crate) fn of(message: &OutboundMessage, is_dead_letter: bool, sequence: u64, stored_at: Timestamp) -> Self {
-        let origin = if is_dead_letter { Origin::of(message.headers.get(headers::DEAD_LETTER)) } else { Origin::Row };
+        let origin =
+            if is_dead_letter { EntryOrigin::of(message.headers.get(headers::DEAD_LETTER)) } else { EntryOrigin::Row };
         let OutboundMessage { position, commit_time, .. } = *message;
         Self { sequence, id: message.id.clone(), position, commit_time, stored_at, origin, shape: shape(message) }
     }
 
     /// Returns whether both are about the same event. After a failover, a slot sends an event with another timeline.
     pub(crate) fn is_same_event(&self, other: &Self) -> bool {
-        let place = |entry: &Self| (entry.position.commit_lsn, entry.position.ordinal);
-        self.id == other.id && place(self) == place(other)
+        let identity = |entry: &Self| (entry.position.commit_lsn, entry.position.ordinal);
+        self.id == other.id && identity(self) == identity(other)
     }
 }
 
-/// Computes [`Entry::shape`].
+/// Computes [`JournalEntry::shape`].
 pub(crate) fn shape(message: &OutboundMessage) -> u8 {
     let size = message.headers.as_str().len() as u32;
     let sum = message.subject.as_str().bytes().fold(size, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
@@ -103,10 +104,10 @@ pub(crate) fn shape(message: &OutboundMessage) -> u8 {
 
 /// How the entries of a page became known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum PageSource {
     /// This relay has sent the messages.
     Sent = 1,
-    /// They were read from the stream, so another relay may have sent some of them.
+    /// The entries were read from the stream, so another relay may have sent some of the messages.
     ReadBack = 2,
     /// This relay has sent the messages, but their sequences are not known. The entries are numbered in commit order.
     Recorded = 3,
@@ -114,7 +115,7 @@ pub enum Source {
 
 /// The entries of a range of sequences. A sequence without an entry has no event of a relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct JournalPage {
     /// The sequences.
     pub range: RangeInclusive<u64>,
     /// When the oldest outbox row of its events was committed, or written. Cleanup will remove that row first.
@@ -125,7 +126,7 @@ pub struct Page {
     pub bytes: Vec<u8>,
 }
 
-impl Page {
+impl JournalPage {
     /// Returns its first sequence.
     #[must_use]
     pub fn first(&self) -> u64 {
@@ -140,17 +141,17 @@ impl Page {
 
     /// Returns how its entries became known.
     #[must_use]
-    pub fn source(&self) -> Source {
-        let is_first_byte = |source: &Source| self.bytes.first() == Some(&(*source as u8));
-        [Source::Sent, Source::Recorded].into_iter().find(is_first_byte).unwrap_or(Source::ReadBack)
+    pub fn source(&self) -> PageSource {
+        let is_first_byte = |source: &PageSource| self.bytes.first() == Some(&(*source as u8));
+        [PageSource::Sent, PageSource::Recorded].into_iter().find(is_first_byte).unwrap_or(PageSource::ReadBack)
     }
 
     /// Reads the entries. `None` if the page is damaged, or has the form of a later version.
     #[must_use]
-    pub fn entries(&self) -> Option<Vec<Entry>> {
+    pub fn entries(&self) -> Option<Vec<JournalEntry>> {
         let (&source, bytes) = self.bytes.split_first()?;
         let (mut input, mut entries) = (Input(bytes), Vec::new());
-        let mut last = Entry { sequence: self.first().checked_sub(1)?, ..Entry::default() };
+        let mut last = JournalEntry { sequence: self.first().checked_sub(1)?, ..JournalEntry::default() };
         while !input.0.is_empty() {
             last = input.entry(&last).filter(|entry| self.range.contains(&entry.sequence))?;
             entries.push(last.clone());
@@ -158,15 +159,15 @@ impl Page {
         (source == self.source() as u8).then_some(entries)
     }
 
-    /// Returns for how many of these sequences [trimming](super::trim) has removed the entry. Before that, a page of
-    /// sent messages has one for each.
-    pub(super) fn dropped(&self, entries: &[Entry], among: &RangeInclusive<u64>) -> u64 {
+    /// Counts the sequences in `among` whose entries [trimming](super::trim) has removed. An untrimmed page of sent
+    /// messages has an entry for each sequence.
+    pub(super) fn dropped(&self, entries: &[JournalEntry], among: &RangeInclusive<u64>) -> u64 {
         let all = (self.last().min(*among.end()) + 1).saturating_sub(self.first().max(*among.start()));
         let kept = entries.iter().filter(|entry| among.contains(&entry.sequence)).count() as u64;
-        if self.source() == Source::Sent { all - kept } else { 0 }
+        if self.source() == PageSource::Sent { all - kept } else { 0 }
     }
 
-    /// Returns its beginning, up to a sequence. `None` if it begins later.
+    /// Returns the prefix of the page that ends at `last`; `None` if the page does not contain that sequence.
     pub(super) fn up_to(&self, last: u64) -> Option<Self> {
         let mut writer = PageWriter::new(self.first(), self.source());
         self.entries()?.iter().filter(|entry| entry.sequence <= last).for_each(|entry| writer.push(entry, None));
@@ -192,7 +193,7 @@ impl Page {
 /// Writes a page, entry by entry.
 #[derive(Debug)]
 pub struct PageWriter {
-    page: Page,
+    page: JournalPage,
     position: Position,
     commit_time: Timestamp,
 }
@@ -200,20 +201,21 @@ pub struct PageWriter {
 impl PageWriter {
     /// Begins a page at a sequence, which is at least 1.
     #[must_use]
-    pub fn new(first: u64, source: Source) -> Self {
-        let page = Page { range: first..=first - 1, oldest_row_at: None, stored_at: None, bytes: vec![source as u8] };
+    pub fn new(first: u64, source: PageSource) -> Self {
+        let page =
+            JournalPage { range: first..=first - 1, oldest_row_at: None, stored_at: None, bytes: vec![source as u8] };
         Self { page, position: Position::default(), commit_time: Timestamp::default() }
     }
 
     /// Returns what is written so far.
     #[must_use]
-    pub fn page(&self) -> &Page {
+    pub fn page(&self) -> &JournalPage {
         &self.page
     }
 
     /// Adds an entry after the last one. `row_time` is when its row was written, if a catch-up has published it.
-    pub fn push(&mut self, entry: &Entry, row_time: Option<Timestamp>) {
-        let Entry { sequence, position, commit_time, stored_at, .. } = *entry;
+    pub fn push(&mut self, entry: &JournalEntry, row_time: Option<Timestamp>) {
+        let JournalEntry { sequence, position, commit_time, stored_at, .. } = *entry;
         let empty = sequence - self.page.last() - 1;
         let is_next = (position.commit_lsn, position.ordinal, commit_time)
             == (self.position.commit_lsn, self.position.ordinal.wrapping_add(1), self.commit_time);
@@ -245,7 +247,7 @@ impl PageWriter {
         (self.position, self.commit_time) = (position, commit_time);
         (self.page.range, self.page.stored_at) = (self.page.first()..=sequence, Some(stored_at));
         // A dead letter is old when it is published. Its store has it, so its row must not raise the floor.
-        if entry.origin == Origin::Row {
+        if entry.origin == EntryOrigin::Row {
             let time = row_time.unwrap_or(commit_time);
             self.page.oldest_row_at = Some(self.page.oldest_row_at.map_or(time, |oldest| oldest.min(time)));
         }
@@ -253,8 +255,8 @@ impl PageWriter {
 
     /// Ends the page at this sequence, or at its last entry if that is later.
     #[must_use]
-    pub fn finish(self, last: u64) -> Page {
-        Page { range: self.page.first()..=last.max(self.page.last()), ..self.page }
+    pub fn finish(self, last: u64) -> JournalPage {
+        JournalPage { range: self.page.first()..=last.max(self.page.last()), ..self.page }
     }
 }
 
@@ -289,7 +291,7 @@ fn put_id(bytes: &mut Vec<u8>, id: &str) -> u8 {
 /// Reads a UUID in the form in which PostgreSQL writes it.
 pub(crate) fn uuid(id: &str) -> Option<u128> {
     let text: &[u8; 36] = id.as_bytes().try_into().ok()?;
-    // Without a branch for each digit: they are random, so the processor would guess wrong for every third one.
+    // Branchless: the digits are random, so the CPU would mispredict a branch for every third one.
     let (mut value, mut is_valid) = (0_u128, [8, 13, 18, 23].iter().all(|dash| text[*dash] == b'-'));
     for part in [&text[..8], &text[9..13], &text[14..18], &text[19..23], &text[24..]] {
         for byte in part {
@@ -304,7 +306,7 @@ pub(crate) fn uuid(id: &str) -> Option<u128> {
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
-    fn entry(&mut self, before: &Entry) -> Option<Entry> {
+    fn entry(&mut self, before: &JournalEntry) -> Option<JournalEntry> {
         let flags = self.byte()?;
         let has = |flag: u8| flags & flag != 0;
         let empty = if has(AFTER_EMPTY) { self.number()? } else { 0 };
@@ -319,9 +321,17 @@ impl Input<'_> {
             position.history = History { system_id: self.number()?, timeline: self.number()?.try_into().ok()? };
         }
         let stored_at = if has(OTHER_TIME) { Timestamp(self.after(before.stored_at.0)?) } else { before.stored_at };
-        let origin = *[Origin::Row, Origin::Retried, Origin::Parked].get(usize::from(flags >> 2 & 3))?;
+        let origin = *[EntryOrigin::Row, EntryOrigin::Retried, EntryOrigin::Parked].get(usize::from(flags >> 2 & 3))?;
         let sequence = before.sequence.checked_add(empty)?.checked_add(1)?;
-        Some(Entry { sequence, id: self.id(flags & 3)?, position, commit_time, stored_at, origin, shape: self.byte()? })
+        Some(JournalEntry {
+            sequence,
+            id: self.id(flags & 3)?,
+            position,
+            commit_time,
+            stored_at,
+            origin,
+            shape: self.byte()?,
+        })
     }
 
     fn id(&mut self, form: u8) -> Option<ByteString> {
@@ -377,26 +387,26 @@ mod tests {
 
     use super::*;
 
-    fn written(entries: &[Entry], last: u64) -> Page {
-        let mut writer = PageWriter::new(5, Source::Sent);
+    fn written(entries: &[JournalEntry], last: u64) -> JournalPage {
+        let mut writer = PageWriter::new(5, PageSource::Sent);
         entries.iter().for_each(|entry| writer.push(entry, None));
         writer.finish(last)
     }
 
-    fn entry() -> impl Strategy<Value = Entry> {
+    fn entry() -> impl Strategy<Value = JournalEntry> {
         let id = prop_oneof!["[0-9a-fA-G]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "[+-]?[0-9]{1,21}", ".{0,40}"];
         let number = || prop_oneof![0_u64..3, any::<u64>()];
-        let place = (number(), 0_u32..2, number(), number());
-        (id, place, number(), number(), 0_usize..3, any::<u8>()).prop_map(
-            |(id, place, commit, stored, origin, shape)| {
-                let (system_id, timeline, lsn, ordinal) = place;
-                Entry {
+        let identity = (number(), 0_u32..2, number(), number());
+        (id, identity, number(), number(), 0_usize..3, any::<u8>()).prop_map(
+            |(id, identity, commit, stored, origin, shape)| {
+                let (system_id, timeline, lsn, ordinal) = identity;
+                JournalEntry {
                     sequence: 0,
                     id: id.into(),
                     position: Position { history: History { system_id, timeline }, commit_lsn: Lsn(lsn), ordinal },
                     commit_time: Timestamp(commit.cast_signed()),
                     stored_at: Timestamp(stored.cast_signed()),
-                    origin: [Origin::Row, Origin::Retried, Origin::Parked][origin],
+                    origin: [EntryOrigin::Row, EntryOrigin::Retried, EntryOrigin::Parked][origin],
                     shape,
                 }
             },
@@ -409,16 +419,16 @@ mod tests {
             let mut sequence = 4;
             let numbered = steps.into_iter().map(|(entry, step)| {
                 sequence += step;
-                Entry { sequence, ..entry }
+                JournalEntry { sequence, ..entry }
             });
-            let entries: Vec<Entry> = numbered.collect();
-            let plan = Page::from_plan(&written(&entries, 100).to_plan());
+            let entries: Vec<JournalEntry> = numbered.collect();
+            let plan = JournalPage::from_plan(&written(&entries, 100).to_plan());
             prop_assert_eq!(plan.and_then(|plan| plan.entries()), Some(entries));
         }
 
         #[test]
         fn any_bytes_give_entries_or_none(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-            let page = Page { bytes: [vec![1], bytes].concat(), ..written(&[], 9) };
+            let page = JournalPage { bytes: [vec![1], bytes].concat(), ..written(&[], 9) };
             prop_assert!(page.entries().is_none_or(|entries| entries.len() <= 5));
         }
     }
@@ -427,9 +437,16 @@ mod tests {
     fn the_stored_form_stays_as_it_is() {
         let position = Position { history: History { system_id: 7, timeline: 1 }, commit_lsn: Lsn(300), ordinal: 0 };
         let (commit_time, stored_at) = (Timestamp(1), Timestamp(2));
-        let first =
-            Entry { sequence: 5, id: "42".into(), position, commit_time, stored_at, shape: 9, ..Entry::default() };
-        let next = Entry { sequence: 7, id: "a".into(), position: Position { ordinal: 1, ..position }, ..first };
+        let first = JournalEntry {
+            sequence: 5,
+            id: "42".into(),
+            position,
+            commit_time,
+            stored_at,
+            shape: 9,
+            ..JournalEntry::default()
+        };
+        let next = JournalEntry { sequence: 7, id: "a".into(), position: Position { ordinal: 1, ..position }, ..first };
         assert_eq!(written(&[first, next], 7).bytes, [1, 0xe2, 0xd8, 4, 0, 2, 7, 1, 4, 42, 9, 0x10, 1, 1, b'a', 9]);
     }
 }

@@ -1,8 +1,8 @@
-//! The entries of a record-only journal between their acknowledgement and their write.
+//! The write buffer of a record-only journal: entries that were acknowledged by NATS but not yet written to PostgreSQL.
 
 use std::collections::VecDeque;
 
-use super::{Entry, Origin, Page, PageWriter};
+use super::{EntryOrigin, JournalEntry, JournalPage, PageWriter};
 
 /// The entries that are not written yet.
 #[derive(Debug, Default)]
@@ -11,26 +11,26 @@ pub(super) struct PendingRecord {
     pub(super) pages: VecDeque<(PageWriter, u64)>,
     /// How many of the first pages are being written, and must not grow.
     pub(super) sealed: usize,
-    /// The last entry of the stored record when the relay started. The source sends the events up to it again.
-    stored_last: Option<Entry>,
+    /// The last stored entry when the relay started. The source may resend the events up to this one.
+    stored_last: Option<JournalEntry>,
     /// The sequence of the last event that the stream has acknowledged.
     pub(super) last_event: Option<u64>,
 }
 
 impl PendingRecord {
-    pub(super) fn after(stored_last: Option<Entry>) -> Self {
+    pub(super) fn after(stored_last: Option<JournalEntry>) -> Self {
         Self { stored_last, ..Self::default() }
     }
 
-    pub(super) fn pages(&self) -> impl Iterator<Item = &Page> {
+    pub(super) fn pages(&self) -> impl Iterator<Item = &JournalPage> {
         self.pages.iter().map(|(writer, _)| writer.page())
     }
 
     /// Returns whether the stored record has this event already. The time tells a repeated event from a new one in a
     /// restored cluster, whose positions are lower again.
-    pub(super) fn is_stored(&self, entry: &Entry) -> bool {
+    pub(super) fn is_stored(&self, entry: &JournalEntry) -> bool {
         self.stored_last.as_ref().is_some_and(|last| {
-            entry.origin == Origin::Row
+            entry.origin == EntryOrigin::Row
                 && !entry.position.is_from_table()
                 && entry.position.history.system_id == last.position.history.system_id
                 && entry.position.at_or_before(&last.position)

@@ -8,26 +8,26 @@ use tokio::sync::mpsc;
 use waljet_event::{Lsn, Position, headers};
 use waljet_fault::{Action, Fault};
 
-use super::{Change, Journal, JournaledStream};
+use super::{Journal, JournalChange, JournaledStream};
 use crate::error::REFILL;
 use crate::{Ack, Opened, OutboundMessage, Placement, PublisherMode, Sink};
 
-/// The most bytes of messages in flight, beside the last one.
+/// The maximum number of bytes in flight, not counting the last message.
 const BYTES_IN_FLIGHT: usize = 8 * 1024 * 1024;
 
-/// What the next sequences of the stream get.
+/// What to do with the next sequences of the stream.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum RefillStep {
     /// The next sequence gets this message.
     Store(Arc<OutboundMessage>),
-    /// These sequences stay empty. So many of them had a message that nobody has deleted.
+    /// Leaves these sequences empty. The number says how many of them had a message that was lost, not deleted.
     LeaveEmpty(RangeInclusive<u64>, u64),
 }
 
 /// Why the publisher has ended before the last step.
 #[derive(Debug)]
 pub(super) enum Interruption {
-    /// A message was refused for good, was a duplicate, or got another sequence.
+    /// A message was rejected for good, was a duplicate, or got another sequence.
     NotStored,
     /// The message of this sequence exceeds the stream's limit.
     TooLarge(u64, Box<Fault>),
@@ -47,7 +47,7 @@ pub(super) async fn open(sink: &mut impl Sink) -> Result<Opened, Fault> {
 }
 
 /// Sends steps to a sink, and checks the sequence of each acknowledgement.
-pub(super) struct Publisher<'a, K> {
+pub(super) struct RefillPublisher<'a, K> {
     sink: &'a mut K,
     stream: &'a dyn JournaledStream,
     /// The last sequence that is stored or empty.
@@ -60,7 +60,7 @@ pub(super) struct Publisher<'a, K> {
     is_empty: bool,
     /// `None` while the sink has no generation that begins at the right sequence.
     generation: Option<Generation>,
-    /// The journal that learns which sequences stay empty, unless another relay writes it, and the name of this gap.
+    /// The journal in which to record the sequences that stay empty, and the name of this gap. `None` on a standby.
     pub(super) journal: Option<(&'a dyn Journal, String)>,
 }
 
@@ -73,20 +73,20 @@ struct Generation {
     bytes: usize,
 }
 
-impl<'a, K: Sink> Publisher<'a, K> {
+impl<'a, K: Sink> RefillPublisher<'a, K> {
     pub(super) fn new(sink: &'a mut K, stream: &'a dyn JournaledStream, last: u64, is_empty: bool) -> Self {
         Self { sink, stream, reached: last, stored: 0, missing: 0, is_empty, generation: None, journal: None }
     }
 
-    /// Returns how many of its messages a stream has that ends at `last`. Some may have been in flight at an interruption.
+    /// Counts the refilled messages in a stream that ends at `last`, including those in flight at an interruption.
     pub(super) fn stored_up_to(&self, last: u64) -> u64 {
         self.stored + last.saturating_sub(self.reached).min(self.in_flight() as u64)
     }
 
-    /// Takes steps until no more come, and all are done. `on_progress` gets the last sequence that is done.
+    /// Executes steps until the channel closes and all are done. `on_progress` receives the last finished sequence.
     pub(super) async fn run(
         &mut self,
-        mut steps: mpsc::Receiver<Vec<Step>>,
+        mut steps: mpsc::Receiver<Vec<RefillStep>>,
         mut on_progress: impl FnMut(u64) + Send,
     ) -> Result<(), Interruption> {
         loop {
@@ -101,8 +101,8 @@ impl<'a, K: Sink> Publisher<'a, K> {
             let Some(next) = next else { return self.drain().await };
             for step in next {
                 match step {
-                    Step::Store(message) => self.store(&message).await?,
-                    Step::LeaveEmpty(range, missing) => self.leave_empty(range, missing).await?,
+                    RefillStep::Store(message) => self.store(&message).await?,
+                    RefillStep::LeaveEmpty(range, missing) => self.leave_empty(range, missing).await?,
                 }
             }
             if self.in_flight() > 0 {
@@ -125,7 +125,7 @@ impl<'a, K: Sink> Publisher<'a, K> {
         let Some(generation) = &mut self.generation else { return Ok(()) };
         let token = self.reached - generation.base + generation.sizes.len() as u64;
         match self.sink.send(token, message, Placement::ALONE).await {
-            // A message that was just within the broker's limit must not be lost because of one more header.
+            // A message that was just within the size limit must not be lost because of one more header.
             Err(fault) if fault.action == Action::DeadLetter => {
                 let headers = message.headers.iter().filter(|(name, _)| *name != headers::FIRST_STORED).collect();
                 let shorter = Arc::new(OutboundMessage { headers, ..OutboundMessage::clone(message) });
@@ -154,10 +154,10 @@ impl<'a, K: Sink> Publisher<'a, K> {
         self.drain().await?;
         self.generation = None;
         let last = *range.end();
-        // First, so that the relay does not take these sequences for holes if the refill is killed.
+        // Record this first, so that the relay does not mistake these sequences for holes if the refill is killed.
         if let Some((journal, gap)) = self.journal.as_ref().filter(|_| missing > 0) {
             journal
-                .change(Change::GiveUp { gap: gap.clone(), events: missing, sequences: vec![range.clone()] })
+                .change(JournalChange::GiveUp { gap: gap.clone(), events: missing, sequences: vec![range.clone()] })
                 .await?;
         }
         if self.is_empty {
@@ -205,12 +205,12 @@ impl<'a, K: Sink> Publisher<'a, K> {
     }
 }
 
-/// Explains why the sink has not even sent a message.
+/// Explains why the sink rejected a message without sending it.
 fn refused(sequence: u64, message: &OutboundMessage, cause: Fault) -> Interruption {
     if cause.action != Action::DeadLetter {
         return Interruption::Fault(cause);
     }
     let hint = "raise max_payload of the server or max_msg_size of the stream, or shorten the event's row";
-    let what = format!("event {:?} does not fit into the stream any more", &*message.id);
+    let what = format!("event {:?} does not fit into the stream any more, so it cannot be restored", &*message.id);
     Interruption::TooLarge(sequence, Box::new(Fault::new(REFILL, what).hint(hint).cause(cause)))
 }

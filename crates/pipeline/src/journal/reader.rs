@@ -1,4 +1,4 @@
-//! Gives the message at any kept sequence, from the journal and the outbox.
+//! Rebuilds the message at any retained sequence, from the journal and the outbox.
 
 use std::iter::Enumerate;
 use std::ops::RangeInclusive;
@@ -6,7 +6,7 @@ use std::vec;
 
 use waljet_fault::Fault;
 
-use super::{Entry, Journal, JournaledStream, Originals, Page, Source, sequences};
+use super::{Journal, JournalEntry, JournalPage, JournaledStream, Originals, PageSource, sequences};
 use crate::OutboundMessage;
 
 /// How many bytes of pages are read together: about 24,000 events, whose rows then take one query. A table without an
@@ -20,16 +20,16 @@ const STREAM_STEP: u64 = 8192;
 /// It also returns the events whose messages were [deleted](super::Head::deleted), since a replay repairs that. No call
 /// may be cancelled.
 #[derive(Debug)]
-pub struct Reader<'a> {
+pub struct JournalReader<'a> {
     journal: &'a dyn Journal,
     purpose: Purpose<'a>,
     next: u64,
     last: u64,
     unknown: u64,
-    /// The sequences of those of the last pages that were [read back](Source::ReadBack).
+    /// The ranges of the last-read pages that were built by [reading the stream](PageSource::ReadBack).
     read_back: Vec<RangeInclusive<u64>>,
     /// The entries whose rows are being read.
-    looked_up: Enumerate<vec::IntoIter<Entry>>,
+    pending_entries: Enumerate<vec::IntoIter<JournalEntry>>,
 }
 
 #[derive(Debug)]
@@ -37,20 +37,20 @@ enum Purpose<'a> {
     /// All events of this relay that the journal or the stream knows.
     Events(Option<&'a dyn JournaledStream>),
     /// The entries of all relays, up to the first sequence that is neither in a page nor in the plan.
-    Refill(Option<Page>),
+    Refill(Option<JournalPage>),
 }
 
-impl<'a> Reader<'a> {
+impl<'a> JournalReader<'a> {
     /// Prepares to read a range. Where the journal has no page, the headers of `stream` say which event a sequence has.
     #[must_use]
     pub fn new(journal: &'a dyn Journal, stream: Option<&'a dyn JournaledStream>, range: RangeInclusive<u64>) -> Self {
-        let ((next, last), looked_up) = (range.into_inner(), Vec::new().into_iter().enumerate());
+        let ((next, last), pending_entries) = (range.into_inner(), Vec::new().into_iter().enumerate());
         let purpose = Purpose::Events(stream);
-        Self { journal, purpose, next: next.max(1), last, unknown: 0, read_back: Vec::new(), looked_up }
+        Self { journal, purpose, next: next.max(1), last, unknown: 0, read_back: Vec::new(), pending_entries }
     }
 
     /// Prepares to read a range for a refill.
-    pub(super) fn for_refill(journal: &'a dyn Journal, plan: Option<Page>, range: RangeInclusive<u64>) -> Self {
+    pub(super) fn for_refill(journal: &'a dyn Journal, plan: Option<JournalPage>, range: RangeInclusive<u64>) -> Self {
         Self { purpose: Purpose::Refill(plan), ..Self::new(journal, None, range) }
     }
 
@@ -63,10 +63,10 @@ impl<'a> Reader<'a> {
     pub async fn next_message(
         &mut self,
         originals: &mut impl Originals,
-        wanted: &(dyn Fn(&Entry) -> bool + Sync),
-    ) -> Result<Option<(Entry, Option<OutboundMessage>)>, Fault> {
+        wanted: &(dyn Fn(&JournalEntry) -> bool + Sync),
+    ) -> Result<Option<(JournalEntry, Option<OutboundMessage>)>, Fault> {
         loop {
-            if let Some((index, entry)) = self.looked_up.next() {
+            if let Some((index, entry)) = self.pending_entries.next() {
                 let message = originals.message(index, &entry).await?;
                 return Ok(Some((entry, message)));
             }
@@ -75,7 +75,7 @@ impl<'a> Reader<'a> {
             if !entries.is_empty() {
                 Box::pin(originals.look_up(&entries)).await?;
             }
-            self.looked_up = entries.into_iter().enumerate();
+            self.pending_entries = entries.into_iter().enumerate();
         }
     }
 
@@ -84,12 +84,13 @@ impl<'a> Reader<'a> {
     /// # Errors
     ///
     /// Any fault of a server.
-    pub async fn next_entries(&mut self) -> Result<Option<Vec<Entry>>, Fault> {
+    pub async fn next_entries(&mut self) -> Result<Option<Vec<JournalEntry>>, Fault> {
         let range = self.next..=self.last;
         if range.is_empty() {
             return Ok(None);
         }
-        // A reader of a few sequences needs only a few pages. An entry has fewer bytes than this, unless its id is long.
+        // A reader of a few sequences needs only a few pages. An entry has fewer bytes than this, unless its id is
+        // long.
         let bytes = usize::try_from((self.last - self.next).saturating_mul(64)).unwrap_or(usize::MAX);
         let (mut pages, mut entries) = (self.journal.pages(self.next, bytes.min(PAGE_BYTES)).await?, Vec::new());
         if let Purpose::Refill(plan) = &mut self.purpose
@@ -102,7 +103,7 @@ impl<'a> Reader<'a> {
             let Some(all) = page.range.contains(&self.next).then(|| page.entries()).flatten() else { break };
             self.unknown += page.dropped(&all, &range);
             entries.extend(all.into_iter().filter(|entry| range.contains(&entry.sequence)));
-            self.read_back.extend((page.source() == Source::ReadBack).then(|| page.range.clone()));
+            self.read_back.extend((page.source() == PageSource::ReadBack).then(|| page.range.clone()));
             self.next = page.last() + 1;
         }
         let has_page = self.next > *range.start();
@@ -124,18 +125,22 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns how the entry became known that was returned last.
-    pub(super) fn source(&self, entry: &Entry) -> Source {
-        if sequences::contains(&self.read_back, entry.sequence) { Source::ReadBack } else { Source::Sent }
+    pub(super) fn source(&self, entry: &JournalEntry) -> PageSource {
+        if sequences::contains(&self.read_back, entry.sequence) { PageSource::ReadBack } else { PageSource::Sent }
     }
 
-    /// Returns how many sequences it has passed of which neither the journal nor the stream knows the event.
+    /// Returns how many of the sequences so far have an event that neither the journal nor the stream knows.
     #[must_use]
     pub fn unknown(&self) -> u64 {
         self.unknown
     }
 
     /// Reads the next sequences from the stream, at most up to `last`.
-    async fn without_page(&mut self, stream: Option<&dyn JournaledStream>, last: u64) -> Result<Vec<Entry>, Fault> {
+    async fn without_page(
+        &mut self,
+        stream: Option<&dyn JournaledStream>,
+        last: u64,
+    ) -> Result<Vec<JournalEntry>, Fault> {
         let first = self.next;
         let Some(stream) = stream else {
             (self.next, self.unknown) = (last + 1, self.unknown + last + 1 - first);

@@ -1,12 +1,13 @@
 //! The record-only journal, for a relay whose stream cannot be refilled: in `lanes` mode, or if the stream removes
 //! messages from its middle, as a work queue does.
 //!
-//! Such a journal lists the published events in commit order. An event is added when it leaves the window, so the record
-//! needs neither the event's sequence nor its message, which a consumer may have removed already.
+//! A record-only journal, or *record* for short, lists the published events in commit order. An event is added when it
+//! leaves the window, so the record needs neither its sequence nor its message, which a consumer may already have
+//! removed.
 //!
 //! Entries are numbered consecutively, and each page is extended to the sequence that the stream had reached. So an
-//! entry's number is not the sequence of its message, but **no message has a higher sequence than the end of its page.**
-//! That keeps the checkpoint, the cleanup and the boundary working with either kind of journal.
+//! entry's number is not the sequence of its message, but **no message has a higher sequence than the end of its
+//! page.** That keeps the checkpoint, the cleanup and the boundary working with either kind of journal.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use super::floor::{first_younger, raise_floor};
 use super::recorder::{Compared, NOTED_PAGES, Written, is_full};
 use super::removals::{first_within_limits, has_restarted, verified};
 use super::{
-    Change, Entry, Head, Journal, JournaledStream, Mismatch, Opening, Origin, Page, PageWriter, Recorder, Source,
-    Status, StreamState,
+    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalPage, JournalStatus, JournaledStream, Mismatch,
+    Opening, PageSource, PageWriter, Recorder, StreamState,
 };
 use crate::stream_mark::stream_went_back;
 use crate::{StoredEvent, StreamMark};
@@ -29,7 +30,7 @@ const CONSUMED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Recorder {
     /// Adds stored events to the record, in commit order. `stream` is the last known state of the stream.
-    pub(crate) fn record(&self, entries: impl Iterator<Item = (Entry, Option<Timestamp>)>, stream: &StreamMark) {
+    pub(crate) fn record(&self, entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>, stream: &StreamMark) {
         let pending = &mut self.notes().record;
         pending.last_event = stream.event.map(|event| event.sequence);
         let reached = stream.last_sequence.max(pending.last_event.unwrap_or(0));
@@ -38,10 +39,10 @@ impl Recorder {
                 continue;
             }
             if pending.pages.len() == pending.sealed {
-                pending.pages.push_back((PageWriter::new(1, Source::Recorded), reached));
+                pending.pages.push_back((PageWriter::new(1, PageSource::Recorded), reached));
             }
             let Some((writer, page_reached)) = pending.pages.back_mut() else { return };
-            writer.push(&Entry { sequence: writer.page().last() + 1, ..entry }, row_time);
+            writer.push(&JournalEntry { sequence: writer.page().last() + 1, ..entry }, row_time);
             *page_reached = reached;
             if is_full(writer.page()) {
                 pending.sealed = pending.pages.len();
@@ -78,9 +79,9 @@ impl Recorder {
     }
 
     /// Writes a page after the last one, and extends it to the sequence `reached`.
-    async fn append(&self, written: &mut Written, mut page: Page, reached: u64) -> Result<(), Fault> {
+    async fn append(&self, written: &mut Written, mut page: JournalPage, reached: u64) -> Result<(), Fault> {
         let entries = page.last();
-        while self.status() == Status::RecordOnly && (entries > 0 || written.up_to < reached) {
+        while self.status() == JournalStatus::RecordOnly && (entries > 0 || written.up_to < reached) {
             let first = written.up_to + 1;
             page.range = first..=(written.up_to + entries).max(reached);
             if self.journal.add(&page, &written.created).await? {
@@ -90,7 +91,7 @@ impl Recorder {
             // The response to an earlier write was lost, or another relay has written meanwhile.
             let continues = |head: &Head| head.is_record_only && head.created == written.created && head.end >= first;
             let Some(head) = self.journal.head().await?.filter(continues) else {
-                self.notes().status = Status::Unavailable;
+                self.notes().status = JournalStatus::Unavailable;
                 break;
             };
             let found = self.journal.pages(first, 0).await?.pop();
@@ -113,7 +114,7 @@ impl Recorder {
         head: Head,
         state: &StreamState,
         Opening { known, confirmed, .. }: Opening<'_>,
-    ) -> Result<Option<(Head, Option<Entry>)>, Fault> {
+    ) -> Result<Option<(Head, Option<JournalEntry>)>, Fault> {
         // Older servers change the creation time of an edited stream, and the caller has ruled out a loss.
         let created = known.map_or(&state.created, |known| &known.created);
         if head.stream != state.name || ![created, &state.created].contains(&&head.created) {
@@ -125,7 +126,7 @@ impl Recorder {
         }
         if !head.is_record_only || head.created != state.created || head.lost_from.is_some() {
             let (stream, created) = (state.name.clone(), state.created.clone());
-            self.journal.change(Change::RecordOnly { stream, created, lost_from: None }).await?;
+            self.journal.change(JournalChange::RecordOnly { stream, created, lost_from: None }).await?;
         }
         if !head.is_record_only {
             info!(stream = state.name, "the stream cannot be refilled now, so the journal only records the events");
@@ -157,7 +158,7 @@ impl Recorder {
         let lacks_last_event = self.lacks_last_event(&state).await?;
         let witness = witness(&state, lacks_last_event);
         if head.servers.as_ref() != Some(&witness) && self.stream.state().await?.servers == state.servers {
-            self.journal.change(Change::Holes(witness, Vec::new())).await?;
+            self.journal.change(JournalChange::Holes(witness, Vec::new())).await?;
         }
         *compared = Some(Compared { lacks_last_event, ..Compared::new(state) });
         Ok(())
@@ -169,10 +170,10 @@ impl Recorder {
         Ok(self.stream.entry_at(sequence).await?.is_none())
     }
 
-    /// Removes the expired entries, and notes whether somebody has removed the last event on purpose.
+    /// Removes the expired entries, and records whether the last event was deleted on purpose.
     pub(super) async fn maintain_record(&self, state: &StreamState, now: Timestamp) -> Result<(), Fault> {
         let mut compared = self.compared.lock().await;
-        // After a restart of NATS, the lane checks the stream first.
+        // After a restart of NATS, the sink task checks the stream first.
         let Some(seen) = compared.as_mut().filter(|seen| seen.state.servers == state.servers) else { return Ok(()) };
         // A work queue changes with each consumed message, but its entries expire by age alone.
         let has_changed = match state.removes_consumed {
@@ -190,7 +191,7 @@ impl Recorder {
         }
         let lacks_last_event = self.lacks_last_event(state).await?;
         if lacks_last_event != seen.lacks_last_event && self.stream.state().await?.servers == state.servers {
-            self.journal.change(Change::Holes(witness(state, lacks_last_event), Vec::new())).await?;
+            self.journal.change(JournalChange::Holes(witness(state, lacks_last_event), Vec::new())).await?;
             seen.lacks_last_event = lacks_last_event;
         }
         seen.state = state.clone();
@@ -207,24 +208,24 @@ impl Recorder {
     }
 }
 
-/// Returns the value of [`Head::servers`]: the run of NATS in which the stream has the last event, or nothing.
+/// Returns the value for [`Head::servers`]: the current run of NATS if the stream has the last event, otherwise empty.
 fn witness(state: &StreamState, lacks_last_event: bool) -> String {
     if lacks_last_event { String::new() } else { state.servers.clone() }
 }
 
 /// Returns a page without entries.
-pub(super) fn empty_page(first: u64, last: u64) -> Page {
-    PageWriter::new(first, Source::Recorded).finish(last)
+pub(super) fn empty_page(first: u64, last: u64) -> JournalPage {
+    PageWriter::new(first, PageSource::Recorded).finish(last)
 }
 
 /// Returns whether a journal has each event that the stream had acknowledged in a `known` state. It does not if the
 /// relay has published without a journal since. `last` is the journal's last entry, and `confirmed` the position from
 /// which the source sends events again.
-pub(super) fn covers(head: &Head, last: Option<&Entry>, known: Option<&StreamMark>, confirmed: Lsn) -> bool {
+pub(super) fn covers(head: &Head, last: Option<&JournalEntry>, known: Option<&StreamMark>, confirmed: Lsn) -> bool {
     let Some((known, event)) = known.and_then(|known| Some((known, known.event?))) else { return true };
     // If the numbers of a record are ahead of the sequences, only the positions can be compared. An event that has
     // overtaken an earlier one is neither confirmed nor recorded yet.
-    let is_missing = |last: &Entry| {
+    let is_missing = |last: &JournalEntry| {
         event.position.commit_lsn < confirmed
             && last.position.history == event.position.history
             && !event.position.at_or_before(&last.position)
@@ -234,13 +235,14 @@ pub(super) fn covers(head: &Head, last: Option<&Entry>, known: Option<&StreamMar
 }
 
 /// Reads the last entry that is not a dead letter, among the last pages.
-pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result<Option<Entry>, Fault> {
+pub(super) async fn last_row_entry(journal: &dyn Journal, head: &Head) -> Result<Option<JournalEntry>, Fault> {
     const SEARCHED_PAGES: usize = 8;
     let mut end = head.end;
     for _ in 0..SEARCHED_PAGES {
         let Some(page) = journal.pages(end, 0).await?.pop().filter(|page| page.first() <= end) else { break };
         let entries = page.entries().unwrap_or_default();
-        if let Some(last) = entries.into_iter().rfind(|entry| entry.origin == Origin::Row && !entry.id.is_empty()) {
+        if let Some(last) = entries.into_iter().rfind(|entry| entry.origin == EntryOrigin::Row && !entry.id.is_empty())
+        {
             return Ok(Some(last));
         }
         end = page.first() - 1;
@@ -283,7 +285,7 @@ mod tests {
     fn a_record_that_is_ahead_of_the_stream_needs_only_the_confirmed_events() {
         let at = |commit_lsn| Position { commit_lsn: Lsn(commit_lsn), ..Position::default() };
         let head = Head { end: 12, is_record_only: true, ..Head::default() };
-        let last = Entry { position: at(100), ..Entry::default() };
+        let last = JournalEntry { position: at(100), ..JournalEntry::default() };
         let event = Some(StoredEvent { sequence: 10, position: at(300) });
         let known = StreamMark { stream: "S".into(), created: "now".into(), last_sequence: 10, event };
         assert!(covers(&head, Some(&last), Some(&known), Lsn(200)));

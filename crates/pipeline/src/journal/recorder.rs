@@ -1,9 +1,9 @@
 //! Writes the journal while the relay publishes.
 //!
-//! Usually the acknowledgements show the sequence of each event, and the lane notes them in memory. They do not after a
-//! crash, a lost acknowledgement, or a message of another publisher. Those sequences are read from the stream.
-//! If it has lost one of them by then, the journal ends before it, and so holds the checkpoint back: only the source
-//! still knows that event.
+//! Usually the acknowledgements show the sequence of each event, and the sink task buffers them in memory as *notes*.
+//! After a crash, a lost acknowledgement or another publisher's message, the sequences are read from the stream
+//! instead. If the stream has lost one of these messages by then, the journal ends before it. That holds the checkpoint
+//! back, because only the source still has the event.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -19,19 +19,20 @@ use waljet_fault::{Action, Fault};
 
 use super::pending_record::PendingRecord;
 use super::{
-    Cache, Change, Copies, Entry, Holes, IdRule, Journal, JournaledStream, Messages, Page, PageWriter, Source,
-    StreamState, removals, sequences,
+    Cache, Copies, Holes, IdRule, Journal, JournalChange, JournalEntry, JournalPage, JournaledStream, Messages,
+    PageSource, PageWriter, StreamState, removals, sequences,
 };
 use crate::error::JOURNAL;
 
-/// The most sequences of a page. A full page is written at once, so that a long transaction needs no more memory.
+/// The maximum number of sequences in a page. A full page is written at once, which bounds memory in long transactions.
 pub(super) const PAGE: u64 = 4096;
-/// The most bytes of a page, beside its last entry. Ids can be long.
+/// The maximum size of a page, not counting its last entry. Ids can be long.
 const PAGE_BYTES: usize = 256 * 1024;
-/// The most pages in memory. While the database is away, later events are not noted, and are read from the stream then.
+/// The maximum number of buffered pages. While the database is down, further events are dropped from the buffer, and
+/// are read from the stream later.
 pub(super) const NOTED_PAGES: usize = 32;
 
-/// The journal of a running relay.
+/// Buffers and writes the journal of a running relay.
 #[derive(Debug)]
 pub struct Recorder {
     pub(super) journal: Box<dyn Journal>,
@@ -46,12 +47,12 @@ pub struct Recorder {
     pub(super) holes: watch::Sender<Option<Holes>>,
     pub(super) compared: tokio::sync::Mutex<Option<Compared>>,
     pub(super) id_rule: Option<IdRule>,
-    /// Whether the broker's store can outlive a power cut, and so can have holes.
+    /// Whether the NATS store can outlive a power cut, and so can have holes.
     pub(super) has_disk: bool,
     pub(super) cache: Option<Cache>,
 }
 
-/// The last comparison of the stream with the journal. While the stream says the same, the database is not asked.
+/// The result of the last comparison of stream and journal. While the stream is unchanged, the database is not queried.
 #[derive(Debug)]
 pub(super) struct Compared {
     pub(super) state: StreamState,
@@ -78,7 +79,7 @@ pub(super) struct Written {
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {
-    pub(super) status: Status,
+    pub(super) status: JournalStatus,
     pub(super) pages: VecDeque<PageWriter>,
     /// The last sequence of the stored plan.
     pub(super) planned_to: u64,
@@ -92,15 +93,15 @@ pub(super) struct Notes {
 
 /// Whether the journal is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Status {
-    /// Not yet.
+pub(crate) enum JournalStatus {
+    /// The journal is not attached yet.
     #[default]
     Off,
-    /// Its tables or the privileges for them are missing.
+    /// The journal's tables, or the privileges for them, are missing.
     Unavailable,
-    /// It has the sequence of each event.
+    /// The journal has the sequence of each event.
     On,
-    /// It only [records](super::record) the events.
+    /// The journal only [records](super::record) the events, without their sequences.
     RecordOnly,
 }
 
@@ -110,9 +111,9 @@ pub(crate) enum Status {
 pub enum JournalMode {
     /// The relay has no journal.
     Off,
-    /// It records which events were published.
+    /// The journal records which events were published.
     Record,
-    /// It can also restore lost messages at their old sequences.
+    /// The journal can also restore lost messages at their old sequences.
     Refill,
 }
 
@@ -138,16 +139,16 @@ impl ModeView {
     pub fn get(&self) -> Option<JournalMode> {
         let notes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match notes.status {
-            Status::Off => None,
-            Status::Unavailable => Some(JournalMode::Off),
-            Status::On if !notes.is_stream_unsuitable => Some(JournalMode::Refill),
-            Status::On | Status::RecordOnly => Some(JournalMode::Record),
+            JournalStatus::Off => None,
+            JournalStatus::Unavailable => Some(JournalMode::Off),
+            JournalStatus::On if !notes.is_stream_unsuitable => Some(JournalMode::Refill),
+            JournalStatus::On | JournalStatus::RecordOnly => Some(JournalMode::Record),
         }
     }
 }
 
 impl Recorder {
-    /// Makes a recorder; connects to nothing.
+    /// Creates a recorder without connecting to any server.
     #[must_use]
     pub fn new(journal: impl Journal + 'static, stream: impl JournaledStream + 'static) -> Self {
         let (journal, stream) = (Box::new(journal), Box::new(stream));
@@ -167,19 +168,19 @@ impl Recorder {
         }
     }
 
-    /// Says that the stream is a cache. Each start fills a new one, so no power cut can leave holes in it.
+    /// Declares the stream to be a cache. Each start fills a new one, so a power cut cannot leave holes in it.
     #[must_use]
     pub fn with_cache(self, cache: Cache) -> Self {
         Self { has_disk: false, cache: Some(cache), ..self }
     }
 
-    /// Returns that cache.
+    /// Returns the cache, if the stream is one.
     #[must_use]
     pub fn cache(&self) -> Option<&Cache> {
         self.cache.as_ref()
     }
 
-    /// Lets it note how the ids of new events are made.
+    /// Makes the recorder store how the ids of new events are derived.
     #[must_use]
     pub fn with_id_rule(self, rule: IdRule) -> Self {
         Self { id_rule: Some(rule), ..self }
@@ -197,7 +198,7 @@ impl Recorder {
         ModeView(Arc::clone(&self.notes))
     }
 
-    pub(crate) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> JournalStatus {
         self.notes().status
     }
 
@@ -206,7 +207,7 @@ impl Recorder {
         self.notes().planned_to
     }
 
-    /// Takes the last sequence of the stored checkpoint.
+    /// Sets the last sequence of the stored checkpoint.
     pub(crate) fn set_checkpointed(&self, sequence: u64) {
         self.checkpointed.store(sequence, Ordering::Relaxed);
     }
@@ -222,14 +223,14 @@ impl Recorder {
         *self.notes() = Notes::default();
     }
 
-    /// Notes that the stream has stored these events. Each comes with the time of its row, if a catch-up publishes it.
-    pub(crate) fn note(&self, entries: impl Iterator<Item = (Entry, Option<Timestamp>)>) {
+    /// Buffers entries for events that the stream has stored. An entry of a catch-up comes with the time of its row.
+    pub(crate) fn note(&self, entries: impl Iterator<Item = (JournalEntry, Option<Timestamp>)>) {
         let mut notes = self.notes();
-        if notes.status != Status::On {
+        if notes.status != JournalStatus::On {
             return;
         }
         for (entry, row_time) in entries {
-            let continues = |page: &Page| page.last() + 1 == entry.sequence && !is_full(page);
+            let continues = |page: &JournalPage| page.last() + 1 == entry.sequence && !is_full(page);
             if !notes.pages.back().is_some_and(|writer| continues(writer.page())) {
                 if !notes.pages.is_empty() {
                     self.page_is_full.notify_one();
@@ -237,7 +238,7 @@ impl Recorder {
                 if notes.pages.len() == NOTED_PAGES {
                     return;
                 }
-                notes.pages.push_back(PageWriter::new(entry.sequence, Source::Sent));
+                notes.pages.push_back(PageWriter::new(entry.sequence, PageSource::Sent));
             }
             notes.pages.back_mut().into_iter().for_each(|writer| writer.push(&entry, row_time));
         }
@@ -248,7 +249,7 @@ impl Recorder {
         loop {
             let full = {
                 let notes = self.notes();
-                let last = notes.pages.iter().map(PageWriter::page).rfind(|page| is_full(page)).map(Page::last);
+                let last = notes.pages.iter().map(PageWriter::page).rfind(|page| is_full(page)).map(JournalPage::last);
                 // Each write of a record includes all its pending pages.
                 last.or(notes.record.pages().any(is_full).then_some(0))
             };
@@ -263,15 +264,18 @@ impl Recorder {
     ///
     /// # Errors
     ///
-    /// A fault of a server that may pass. No checkpoint may include this sequence then.
+    /// A transient fault of a server. No checkpoint may include this sequence then.
     pub(crate) async fn write_up_to(&self, sequence: u64) -> Result<(), Fault> {
         let mut written = self.written.lock().await;
-        if self.status() == Status::RecordOnly {
-            return self.write_record(&mut written, sequence).await.or_else(|fault| self.do_without(fault));
+        if self.status() == JournalStatus::RecordOnly {
+            return self
+                .write_record(&mut written, sequence)
+                .await
+                .or_else(|fault| self.continue_without_journal(fault));
         }
-        while self.status() == Status::On && written.up_to < sequence {
+        while self.status() == JournalStatus::On && written.up_to < sequence {
             if let Err(fault) = self.write_page(&mut written, sequence).await {
-                return self.do_without(fault);
+                return self.continue_without_journal(fault);
             }
         }
         Ok(())
@@ -282,12 +286,12 @@ impl Recorder {
         self.written.lock().await.up_to
     }
 
-    /// Returns whether the lane has stored events since the last page was written.
+    /// Returns whether the sink task has stored events since the last page was written.
     pub(super) fn has_notes(&self) -> bool {
         !self.notes().pages.is_empty()
     }
 
-    /// Writes all that is noted.
+    /// Writes all buffered entries.
     pub(crate) async fn write_notes(&self) -> Result<(), Fault> {
         let last = self.notes().pages.back().map_or(0, |writer| writer.page().last());
         self.write_up_to(last).await
@@ -302,10 +306,10 @@ impl Recorder {
         if is_added {
             written.up_to = last;
         } else {
-            // The answer to an earlier write was lost, or another relay has written meanwhile.
+            // The response to an earlier write was lost, or another relay has written meanwhile.
             match self.journal.head().await?.filter(|head| head.created == written.created && head.end >= next) {
                 Some(head) => written.up_to = head.end,
-                None => self.notes().status = Status::Unavailable,
+                None => self.notes().status = JournalStatus::Unavailable,
             }
         }
         self.notes().pages.retain(|writer| writer.page().last() > written.up_to);
@@ -314,18 +318,20 @@ impl Recorder {
 
     /// Returns the noted page that begins at a sequence. If there is none, the error is the last sequence to read from
     /// the stream instead.
-    fn noted_page(&self, first: u64, wanted: u64) -> Result<Page, u64> {
+    fn noted_page(&self, first: u64, wanted: u64) -> Result<JournalPage, u64> {
         let mut notes = self.notes();
         notes.pages.retain(|writer| writer.page().first() >= first);
         let Some(page) = notes.pages.front().map(PageWriter::page).filter(|page| page.first() == first).cloned() else {
-            // Beside another publisher, few acknowledgements follow each other. One read is better than many short ones.
-            let is_long = |page: &&Page| is_full(page) || page.last() >= wanted;
-            let next_noted = notes.pages.iter().map(PageWriter::page).find(is_long).map_or(u64::MAX, Page::first);
+            // With another publisher, few acknowledgements are consecutive. One long read is better than many short
+            // ones.
+            let is_long = |page: &&JournalPage| is_full(page) || page.last() >= wanted;
+            let next_noted =
+                notes.pages.iter().map(PageWriter::page).find(is_long).map_or(u64::MAX, JournalPage::first);
             return Err(wanted.min(next_noted - 1).min(first + PAGE - 1));
         };
         // The page stays until it is written, but must not grow meanwhile.
         if notes.pages.len() == 1 {
-            notes.pages.push_back(PageWriter::new(page.last() + 1, Source::Sent));
+            notes.pages.push_back(PageWriter::new(page.last() + 1, PageSource::Sent));
         }
         if page.range.is_empty() { Err(wanted.min(first + PAGE - 1)) } else { Ok(page) }
     }
@@ -333,7 +339,8 @@ impl Recorder {
     /// Like [`Journal::add`], for a page that is made from the messages of the stream.
     pub(super) async fn add_from_stream(&self, range: RangeInclusive<u64>, created: &str) -> Result<bool, Fault> {
         let Messages { events, copies } = self.stream.messages(range.clone()).await?;
-        // Afterwards, so that a message that was lost meanwhile does not count as one that never existed.
+        // Read the state afterwards, so that a message that was lost meanwhile is not mistaken for one that never
+        // existed.
         let state = self.stream.state().await?;
         if !state.has_reached(created, *range.end()) {
             let what = format!("stream {:?} lost messages before the journal had them", state.name);
@@ -343,61 +350,64 @@ impl Recorder {
             let first = (*range.start()).max(self.checkpointed.load(Ordering::Relaxed) + 1);
             removals::check_explained(&*self.journal, &*self.stream, &state, first..=*range.end()).await?;
         }
-        let mut writer = PageWriter::new(*range.start(), Source::ReadBack);
+        let mut writer = PageWriter::new(*range.start(), PageSource::ReadBack);
         events.iter().for_each(|(entry, row_time)| writer.push(entry, *row_time));
         let is_added = self.journal.add(&writer.finish(*range.end()), created).await?;
-        // After the page, which keeps these sequences from going to events. Without this note, a refill needs consent.
+        // Write this after the page, which reserves these sequences. Without it, a refill needs the operator's
+        // approval.
         if is_added && !copies.is_empty() {
             let mut by_replay = Copies::new();
             for (sequence, replay) in copies {
                 sequences::extend(by_replay.entry(replay).or_default(), [sequence]);
             }
-            self.journal.change(Change::Copies(by_replay)).await?;
+            self.journal.change(JournalChange::Copies(by_replay)).await?;
         }
         Ok(is_added)
     }
 
-    /// Tells an idle lane if a replay has published the stream's last message. A busy one learns that from its
-    /// acknowledgements.
-    pub(super) async fn look_for_copies(&self, last: u64) -> Result<(), Fault> {
+    /// Signals an idle sink task if a replay has published the stream's last message. A busy sink task learns that from
+    /// its acknowledgements.
+    pub(super) async fn detect_copies(&self, last: u64) -> Result<(), Fault> {
         if last > self.written_up_to().await && !self.stream.messages(last..=last).await?.copies.is_empty() {
             self.notes().has_new_copies = true;
         }
         Ok(())
     }
 
-    /// Returns once that the stream ends with copies which the journal lacks.
+    /// Returns and clears the flag that says that the stream ends with replayed copies which the journal lacks.
     pub(crate) fn take_new_copies(&self) -> bool {
         std::mem::take(&mut self.notes().has_new_copies)
     }
 
-    /// Writes the journal up to the stream's last sequence, and then the entries of the next messages, if there are any.
-    pub(crate) async fn plan(&self, last: u64, plan: Option<Page>) -> Result<(), Fault> {
+    /// Writes the journal up to the stream's last sequence, and then the entries of the next messages, if there are
+    /// any.
+    pub(crate) async fn plan(&self, last: u64, plan: Option<JournalPage>) -> Result<(), Fault> {
         self.write_up_to(last).await?;
-        if self.status() != Status::On {
+        if self.status() != JournalStatus::On {
             return Ok(());
         }
-        let planned_to = plan.as_ref().map_or(0, Page::last);
-        // Before the write, since the store may have it even if its answer is lost.
+        let planned_to = plan.as_ref().map_or(0, JournalPage::last);
+        // Set this before the write, which may succeed even if its response is lost.
         let before = self.planned_to();
         self.notes().planned_to = before.max(planned_to);
-        self.journal.change(Change::Plan(plan)).await.or_else(|fault| self.do_without(fault))?;
+        self.journal.change(JournalChange::Plan(plan)).await.or_else(|fault| self.continue_without_journal(fault))?;
         self.notes().planned_to = planned_to;
         Ok(())
     }
 
     /// Lets the relay work without a journal if only an operator can fix a fault.
-    pub(super) fn do_without(&self, fault: Fault) -> Result<(), Fault> {
+    pub(super) fn continue_without_journal(&self, fault: Fault) -> Result<(), Fault> {
         if fault.action != Action::Halt {
             return Err(fault);
         }
         let before = {
             let mut notes = self.notes();
-            let unavailable = Notes { status: Status::Unavailable, has_lanes: notes.has_lanes, ..Notes::default() };
+            let unavailable =
+                Notes { status: JournalStatus::Unavailable, has_lanes: notes.has_lanes, ..Notes::default() };
             std::mem::replace(&mut *notes, unavailable)
         };
-        // At the start, the checks have said so.
-        if matches!(before.status, Status::On | Status::RecordOnly) {
+        // At startup, the checks have already reported this.
+        if matches!(before.status, JournalStatus::On | JournalStatus::RecordOnly) {
             warn!(
                 code = %JOURNAL,
                 error = fault.summary(),
@@ -413,6 +423,6 @@ impl Recorder {
     }
 }
 
-pub(super) fn is_full(page: &Page) -> bool {
+pub(super) fn is_full(page: &JournalPage) -> bool {
     page.last() + 1 - page.first() >= PAGE || page.bytes.len() >= PAGE_BYTES
 }

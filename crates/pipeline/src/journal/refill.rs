@@ -1,4 +1,4 @@
-//! Stores the messages again that a stream has lost, each at its old sequence.
+//! *Refill*: restores the messages that a stream has lost from the journal and the outbox, each at its old sequence.
 //!
 //! A refill keeps no state: it always continues after the stream's last sequence. So it can be killed at any moment,
 //! and the stream can lose messages again meanwhile.
@@ -19,25 +19,25 @@ use waljet_fault::{Fault, hint};
 use self::walk::Walk;
 use super::comparison::{Relation, compare, valid_plan};
 use super::floor::first_younger;
-use super::publisher::{Interruption, Publisher, open};
-use super::{Cache, Change, Copies, Head, Journal, JournaledStream, Originals, StreamState, removals};
+use super::publisher::{Interruption, RefillPublisher, open};
+use super::{Cache, Copies, Head, Journal, JournalChange, JournaledStream, Originals, StreamState, removals};
 use crate::error::REFILL;
 use crate::{Opened, PublisherMode, Sink};
 
 /// How many batches of messages can wait for the publisher.
 const BATCHES: usize = 8;
-/// The most sequences that are skipped at the beginning of a shared stream. Each takes two requests, since a purge could
-/// remove a message that another publisher has just stored.
+/// The most sequences that are skipped at the beginning of a shared stream. Each takes two requests, since a purge
+/// could remove a message that another publisher has just stored.
 const MAX_SKIPPED_IN_SHARED: u64 = 100_000;
 
-/// The servers of a refill.
+/// Restores the lost messages of a stream.
 #[derive(Debug)]
 pub struct Refill<'a, K, O> {
     /// The journal.
     pub journal: &'a dyn Journal,
     /// The stream.
     pub stream: &'a dyn JournaledStream,
-    /// The way for messages to that stream.
+    /// The sink that publishes to the stream.
     pub sink: K,
     /// The rows and the dead letters.
     pub originals: O,
@@ -47,30 +47,30 @@ pub struct Refill<'a, K, O> {
 
 /// What the operator allows a refill to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consent {
-    /// It may only store the newest messages again, and only if all their rows exist.
+pub enum RefillPolicy {
+    /// The refill may only restore the newest messages, and only if all their rows exist.
     None,
-    /// It may also fill a new stream, and leave the sequences of missing events empty.
+    /// The refill may also fill a new stream, and leave the sequences of missing events empty.
     Given,
-    /// The same, and no other relay can have published to the stream.
+    /// Like `Given`, and the server belongs to this process, so no other relay can have published to the stream.
     OwnBroker,
 }
 
-/// What a refill has to reach, and what it may do for that.
+/// The target of a refill, and what it may do to reach it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct RefillOptions {
     /// The last sequence of the checkpoint.
     pub(super) confirmed: u64,
-    pub(super) consent: Consent,
-    /// Whether the stream is only a spare one, while another relay publishes and writes the journal.
+    pub(super) policy: RefillPolicy,
+    /// Whether this is a standby's spare stream, while another relay publishes and writes the journal.
     pub(super) stands_by: bool,
-    /// The present time, for the age of the events.
+    /// The current time, for the age of the events.
     pub(super) now: Timestamp,
 }
 
 /// How far a refill has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Progress {
+pub struct RefillProgress {
     /// The sequences that it has filled, or left empty.
     pub done: u64,
     /// The sequences that the stream has lost.
@@ -96,12 +96,12 @@ pub(super) struct Refilled {
 
 /// Why a refill cannot reach the checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum RefillBlockReason {
     /// There is no journal of this stream, or the stream allows none.
     NoJournal,
     /// The stream is new, and the operator has not said that it is the right one.
     NewStream,
-    /// So many lost messages have no row, and the operator has not agreed to do without them.
+    /// This number of lost messages have no row, and the operator has not agreed to continue without them.
     MissingRows(u64),
     /// The journal has no page for this sequence.
     NotCovered(u64),
@@ -109,7 +109,7 @@ pub enum Obstacle {
     MayBeOfAnotherRelay(u64),
     /// Other messages have got sequences of the journal, or nothing in the stream rules that out.
     SequencesAreUsed,
-    /// The stream is refilled, but the broker has also lost dead letters.
+    /// The stream is refilled, but NATS has also lost dead letters.
     DeadLettersAreLost,
     /// The publisher mode or the stream's settings allow no refill, and the journal only records the events.
     RecordOnly,
@@ -117,7 +117,7 @@ pub enum Obstacle {
     StreamIsShared,
 }
 
-impl Obstacle {
+impl RefillBlockReason {
     /// Returns whether the lost events can be [published at new sequences](Refill::republish) instead.
     #[must_use]
     pub fn allows_new_sequences(self) -> bool {
@@ -125,7 +125,7 @@ impl Obstacle {
     }
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for RefillBlockReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoJournal => f.write_str("the relay has no journal of this stream"),
@@ -133,67 +133,80 @@ impl fmt::Display for Obstacle {
                 f.write_str("the stream is new, so this may be the wrong server, or a copy of the database")
             }
             Self::MissingRows(count) => write!(f, "the outbox has no rows for {count} of the lost messages"),
-            Self::NotCovered(sequence) => write!(f, "the journal does not know message {sequence}"),
+            Self::NotCovered(sequence) => {
+                write!(f, "the journal of published events has no entry for message {sequence}")
+            }
             Self::MayBeOfAnotherRelay(sequence) => {
                 write!(f, "the outbox has no row for message {sequence}, which another relay may have published")
             }
             Self::SequencesAreUsed => f.write_str("other messages may have taken the sequences of the lost ones"),
             Self::DeadLettersAreLost => f.write_str("NATS has lost dead letters, too, which the journal does not have"),
-            Self::RecordOnly => f.write_str("its settings or the publisher mode do not allow that"),
-            Self::StreamIsShared => f.write_str("that would require removing messages of other publishers"),
+            Self::RecordOnly => {
+                f.write_str("its settings or the publisher mode do not allow restoring messages at their old sequences")
+            }
+            Self::StreamIsShared => {
+                f.write_str("restoring the old sequences would require removing messages of other publishers")
+            }
         }
     }
 }
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Refills the stream. An [`Obstacle`] may come after some messages were stored.
+    /// Refills the stream. An [`RefillBlockReason`] may come after some messages were stored.
     ///
     /// # Errors
     ///
     /// A fault of a server. The refill can then be repeated.
     pub(super) async fn run(
         &mut self,
-        terms: Terms,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<Result<Refilled, Obstacle>, Fault> {
+        options: RefillOptions,
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<Result<Refilled, RefillBlockReason>, Fault> {
         let Opened { mode, tail, .. } = open(&mut self.sink).await?;
         if mode == PublisherMode::Lanes {
-            return Ok(Err(Obstacle::RecordOnly));
+            return Ok(Err(RefillBlockReason::RecordOnly));
         }
         let (mut refilled, mut refused) = (Refilled::default(), None);
         loop {
-            let Some(head) = self.journal.head().await? else { return Ok(Err(Obstacle::NoJournal)) };
+            let Some(head) = self.journal.head().await? else { return Ok(Err(RefillBlockReason::NoJournal)) };
             self.stream.remove_fillers().await?;
             let state = self.stream.state().await?;
-            let is_new = match self.examine(&head, &state, terms).await? {
+            let is_new = match self.examine(&head, &state, options).await? {
                 Ok(is_new) => is_new,
-                Err(obstacle) => return Ok(Err(obstacle)),
+                Err(block_reason) => return Ok(Err(block_reason)),
             };
             if state.is_shared {
-                let holes = removals::find_holes(self.journal, self.stream, terms.now).await?;
+                let holes = removals::find_holes(self.journal, self.stream, options.now).await?;
                 let skips_many = state.is_empty() && head.floor > state.last + MAX_SKIPPED_IN_SHARED;
                 if skips_many || holes.is_some_and(|holes| holes.as_lost_end(tail).is_some()) {
-                    return Ok(Err(Obstacle::StreamIsShared));
+                    return Ok(Err(RefillBlockReason::StreamIsShared));
                 }
             }
             refilled.has_changed |= head.created != state.created || head.reach() > state.last;
             (refilled.stream, refilled.created) = (state.name.clone(), state.created.clone());
-            // If the first message is refused twice, it is at fault, and not a late message of an earlier try.
-            let tries = refused.filter(|(sequence, _)| *sequence == state.last + 1).map_or(0, |(_, tries)| tries);
-            let unstorable = (tries >= 2).then_some(state.last + 1);
-            // The limits of a built-in server never change, so only an edited row can exceed them. And an event that
-            // was only planned may never have fitted. The relay makes it a dead letter.
+            // If the first message is rejected twice, the cause is that message, and not a late one from an earlier
+            // attempt.
+            let attempts =
+                refused.filter(|(sequence, _)| *sequence == state.last + 1).map_or(0, |(_, attempts)| attempts);
+            let unstorable = (attempts >= 2).then_some(state.last + 1);
+            // The limits of a built-in server never change, so only an edited row can exceed them. An event that was
+            // only planned may never have fitted, and the relay makes it a dead letter.
             let needs_former_limit =
-                |sequence| terms.consent != Consent::OwnBroker && sequence <= head.end.max(terms.confirmed);
-            match self.attempt((&head, &state), Attempt { terms, is_new, unstorable }, &mut refilled, on_progress).await
+                |sequence| options.policy != RefillPolicy::OwnBroker && sequence <= head.end.max(options.confirmed);
+            match self
+                .attempt((&head, &state), Attempt { options, is_new, unstorable }, &mut refilled, on_progress)
+                .await
             {
                 Ok(ended) => return Ok(ended.map(|()| refilled)),
                 Err(Interruption::Fault(fault)) => return Err(fault),
                 Err(Interruption::TooLarge(sequence, fault)) if needs_former_limit(sequence) => return Err(*fault),
-                Err(_) if unstorable.is_some() && tries > 2 => {
-                    return Err(Fault::new(REFILL, format!("stream {:?} does not take the next message", state.name)));
+                Err(_) if unstorable.is_some() && attempts > 2 => {
+                    return Err(Fault::new(
+                        REFILL,
+                        format!("stream {:?} rejects the next message to be restored", state.name),
+                    ));
                 }
-                Err(_) => refused = Some((state.last + 1, tries + 1)),
+                Err(_) => refused = Some((state.last + 1, attempts + 1)),
             }
         }
     }
@@ -207,25 +220,30 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     pub async fn fill_spare(
         &mut self,
         (confirmed, now): (u64, Timestamp),
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<Result<(), Obstacle>, Fault> {
-        let terms = Terms { confirmed, consent: Consent::OwnBroker, stands_by: true, now };
-        Ok(self.run(terms, on_progress).await?.map(drop))
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<Result<(), RefillBlockReason>, Fault> {
+        let options = RefillOptions { confirmed, policy: RefillPolicy::OwnBroker, stands_by: true, now };
+        Ok(self.run(options, on_progress).await?.map(drop))
     }
 
     /// Returns whether the stream is a new one, if it can be refilled.
-    async fn examine(&self, head: &Head, state: &StreamState, terms: Terms) -> Result<Result<bool, Obstacle>, Fault> {
+    async fn examine(
+        &self,
+        head: &Head,
+        state: &StreamState,
+        options: RefillOptions,
+    ) -> Result<Result<bool, RefillBlockReason>, Fault> {
         if head.stream != state.name {
-            return Ok(Err(Obstacle::NoJournal));
+            return Ok(Err(RefillBlockReason::NoJournal));
         }
         if head.is_record_only || state.unsuitable.is_some() {
-            return Ok(Err(Obstacle::RecordOnly));
+            return Ok(Err(RefillBlockReason::RecordOnly));
         }
         Ok(match compare(self.journal, head, self.stream, state).await? {
             Relation::Same => Ok(false),
-            Relation::New if terms.consent != Consent::None => Ok(true),
-            Relation::New => Err(Obstacle::NewStream),
-            Relation::Other => Err(Obstacle::SequencesAreUsed),
+            Relation::New if options.policy != RefillPolicy::None => Ok(true),
+            Relation::New => Err(RefillBlockReason::NewStream),
+            Relation::Other => Err(RefillBlockReason::SequencesAreUsed),
         })
     }
 
@@ -234,36 +252,36 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         (head, state): (&Head, &StreamState),
         attempt: Attempt,
         refilled: &mut Refilled,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<Result<(), Obstacle>, Interruption> {
-        let writes = !attempt.terms.stands_by;
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<Result<(), RefillBlockReason>, Interruption> {
+        let writes = !attempt.options.stands_by;
         let plan = if writes { valid_plan(head, self.stream, state).await? } else { None };
-        let end = plan.as_ref().map_or(head.end, |plan| plan.last()).max(attempt.terms.confirmed);
+        let end = plan.as_ref().map_or(head.end, |plan| plan.last()).max(attempt.options.confirmed);
         let floor = match state.max_age {
-            Some(age) => first_younger(self.journal, head, age, attempt.terms.now).await?,
+            Some(age) => first_younger(self.journal, head, age, attempt.options.now).await?,
             None => head.floor,
         };
         if attempt.is_new {
             // A catch-up needs the stream as it is, if the journal cannot fill it.
             if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= floor)
             {
-                return Ok(Err(Obstacle::NotCovered(*missing.end())));
+                return Ok(Err(RefillBlockReason::NotCovered(*missing.end())));
             }
-            self.announce(head, state, attempt.terms.confirmed).await;
+            self.announce(head, state, attempt.options.confirmed).await;
         }
         if writes && (end > state.last || head.created != state.created) {
-            self.journal.change(Change::Continue(state.created.clone(), end)).await?;
+            self.journal.change(JournalChange::Continue(state.created.clone(), end)).await?;
         }
-        self.announce_copies(head, state, attempt.terms).await?;
-        let state = &Box::pin(self.skip_older(head, (floor, state), attempt.terms)).await?;
+        self.announce_copies(head, state, attempt.options).await?;
+        let state = &Box::pin(self.skip_older(head, (floor, state), attempt.options)).await?;
         let (steps, taken) = mpsc::channel(BATCHES);
         let mut walk = Walk::new(head, (floor, state), attempt, steps);
         let first = if state.is_empty() { state.last.max(floor - 1) } else { state.last };
         let show = |reached: u64| {
-            on_progress(Progress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });
+            on_progress(RefillProgress { done: reached.saturating_sub(first), total: end.saturating_sub(first) });
         };
-        let mut publisher = Publisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
-        publisher.journal = writes.then_some((self.journal, format!("not-refilled-{}", attempt.terms.confirmed)));
+        let mut publisher = RefillPublisher::new(&mut self.sink, self.stream, state.last, state.is_empty());
+        publisher.journal = writes.then_some((self.journal, format!("not-refilled-{}", attempt.options.confirmed)));
         let walked = async { Ok(walk.run(self.journal, &mut self.originals, plan, end).await?) };
         let ended = tokio::try_join!(walked, publisher.run(taken, show));
         if matches!(ended, Err(Interruption::NotStored | Interruption::TooLarge(..))) {
@@ -271,31 +289,31 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             refilled.events += publisher.stored_up_to(self.stream.state().await?.last);
             refilled.missing += publisher.missing;
         }
-        let (obstacle, ()) = ended?;
+        let (block_reason, ()) = ended?;
         refilled.events += walk.counts.events;
         refilled.missing += walk.counts.missing;
         refilled.different += walk.counts.different;
-        if let Some(obstacle) = obstacle {
-            return Ok(Err(obstacle));
+        if let Some(block_reason) = block_reason {
+            return Ok(Err(block_reason));
         }
-        // The source sends the other events again, and their sequences may be others now.
+        // The source resends the remaining events, and they may get different sequences.
         if writes && walk.reached() < head.reach() {
             let last = walk.reached();
             // The beginning of the last page, or of the plan, is still true. It stays as the plan.
             let cut = if last < head.end { self.journal.pages(last, 0).await?.pop() } else { head.plan.clone() };
-            self.journal.change(Change::CutAfter(last, cut.and_then(|page| page.up_to(last)))).await?;
+            self.journal.change(JournalChange::CutAfter(last, cut.and_then(|page| page.up_to(last)))).await?;
         }
         Ok(Ok(()))
     }
 
-    /// Moves the beginning of a cache past the events that it does not get. Returns the state of the stream after that.
+    /// Advances the start of a cache past the events that will not be refilled. Returns the new state of the stream.
     async fn skip_older(
         &mut self,
         head: &Head,
         (floor, state): (u64, &StreamState),
-        terms: Terms,
+        options: RefillOptions,
     ) -> Result<StreamState, Fault> {
-        let (lost, spare) = (floor.max(state.last + 1)..=head.end, terms.stands_by.then_some(state));
+        let (lost, spare) = (floor.max(state.last + 1)..=head.end, options.stands_by.then_some(state));
         if let Some(cache) = &self.cache
             && let Some(first) = cache.first_to_fill((self.journal, &mut self.originals), lost, spare).await?
             && first > floor.max(state.first)
@@ -307,21 +325,24 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     }
 
     /// Tells readers which of the sequences that stay empty had only copies.
-    async fn announce_copies(&self, head: &Head, state: &StreamState, terms: Terms) -> Result<(), Fault> {
+    async fn announce_copies(&self, head: &Head, state: &StreamState, options: RefillOptions) -> Result<(), Fault> {
         let mut copies = head.copies.clone();
-        // An older journal does not name its copies. In a shared stream, they may have been another publisher's messages.
-        if terms.consent == Consent::OwnBroker {
+        // An older journal does not name its copies. In a shared stream, they may have been another publisher's
+        // messages.
+        if options.policy == RefillPolicy::OwnBroker {
             let unnamed = removals::without_entries(self.journal, head).await?;
-            if !unnamed.is_empty() && !terms.stands_by {
-                self.journal.change(Change::Copies(Copies::from([(String::new(), unnamed.clone())]))).await?;
+            if !unnamed.is_empty() && !options.stands_by {
+                self.journal.change(JournalChange::Copies(Copies::from([(String::new(), unnamed.clone())]))).await?;
             }
             copies.entry(String::new()).or_default().extend(unnamed);
         }
         if copies.values().flatten().any(|range| *range.end() > state.last)
             && let Err(fault) = self.stream.announce_copies(&copies).await
         {
-            let hint = "a reader that is behind them stops at a gap, unless it has access to the journal";
-            warn!(code = %REFILL, error = fault.summary(), hint, "the stream does not say which sequences had only copies");
+            let hint = "a reader that has not passed these sequences will report missing events and stop, unless it \
+                has access to the journal in PostgreSQL";
+            warn!(code = %REFILL, error = fault.summary(), hint, "could not record in the stream which empty sequences \
+                held only replayed copies");
         }
         Ok(())
     }
@@ -339,17 +360,17 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
                 code = %REFILL,
                 error = fault.summary(),
                 hint = %hint.printed(),
-                "the new stream does not say that it continues the lost one"
+                "the new stream could not be marked as the successor of the lost one"
             );
         }
     }
 }
 
-/// The conditions of one try.
+/// The parameters of one attempt.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
-    terms: Terms,
+    options: RefillOptions,
     is_new: bool,
-    /// A sequence whose message the stream does not take.
+    /// A sequence whose message the stream rejects.
     unstorable: Option<u64>,
 }

@@ -1,8 +1,9 @@
-//! Tells messages that were removed on purpose from those that the broker has lost.
+//! Distinguishes messages that were removed on purpose from messages that NATS has lost.
 //!
-//! After a power cut, nats-server can keep its last sequence, and show the lost messages as deleted. So an absence counts
-//! as a removal only with evidence: a limit of the stream, a note in the journal, or a server that has run without a
-//! break since the message was last seen. Any other one is a *hole*. The journal keeps its entries until a person decides.
+//! After a power cut, nats-server can keep its last sequence, and show the lost messages as deleted. So an absent
+//! message counts as removed only with evidence: a limit of the stream, a note in the journal, or a server that has not
+//! restarted since the message was last seen. Any other absence is a *hole* (silent data loss). The journal keeps the
+//! entries of a hole until an operator decides.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -15,26 +16,28 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint};
 
 use super::floor::{READ_BYTES, first_younger};
-use super::{Change, Entry, Head, Journal, JournaledStream, Page, Source, StreamState, sequences};
+use super::{
+    Head, Journal, JournalChange, JournalEntry, JournalPage, JournaledStream, PageSource, StreamState, sequences,
+};
 use crate::StoredEvent;
 use crate::error::JOURNAL;
 use crate::stream_mark::stream_went_back;
 
-/// How far the broker's clock may be ahead of the relay's.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(60);
+/// How far the NATS clock may be ahead of the relay's.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// The events that a stream lacks without a known reason. Scripts rely on the member names.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Holes {
     /// The name of the stream.
     pub stream: String,
-    /// How many they are.
+    /// How many events are missing.
     pub events: u64,
     /// The sequence of the first one.
     pub first_sequence: u64,
     /// The sequence of the last one.
     pub last_sequence: u64,
-    /// How to repair or accept that, with the flags of the process that has found them.
+    /// How to repair or accept the holes, with the flags of the process that found them.
     #[serde(default)]
     pub hint: Hint,
     /// Whether the stream also has messages of others, and so must not be replaced.
@@ -50,28 +53,28 @@ impl Holes {
         let (stream, is_in_shared_stream) = (state.name.clone(), state.is_shared);
         let hint = if is_in_shared_stream {
             hint!(
-                "{} says whether it can publish them again; otherwise publish copies with {} if consumers need them, \
-                 and continue with {}",
+                "run {} to see whether it can publish them again; otherwise publish copies with {} if consumers need \
+                 them, and continue with {}",
                 command("repair"),
                 command("replay --since TIME --yes"),
                 AcceptGap
             )
         } else {
-            hint!("{}; but if they were removed on purpose: {}", how_to_replace(), AcceptGap)
+            hint!("{}; but if the events were removed on purpose, run: {}", how_to_replace(), AcceptGap)
         };
         let (events, sequences) = (sequences::count(ranges), ranges.to_vec());
         Some(Self { stream, events, first_sequence, last_sequence, hint, is_in_shared_stream, sequences })
     }
 
-    /// Describes them as a fault.
+    /// Describes the holes as a fault.
     #[must_use]
     pub fn into_fault(self) -> Fault {
         let remedy = if self.is_in_shared_stream { AcceptGap } else { ReplaceStream };
         Fault::new(JOURNAL, self.describe()).hint(self.hint).asking_for(remedy)
     }
 
-    /// Returns a gap if these include the newest events of a shared stream, whose last event is `tail` now. A repair can
-    /// publish them again in order, as long as the relay has published nothing newer.
+    /// Returns a gap if these include the newest events of a shared stream, whose last event is `tail` now. A repair
+    /// can publish them again in order, as long as the relay has published nothing newer.
     pub(super) fn as_lost_end(&self, tail: Option<StoredEvent>) -> Option<Fault> {
         let is_at_end = tail.is_none_or(|tail| tail.sequence < self.last_sequence);
         (self.is_in_shared_stream && is_at_end).then(|| stream_went_back(self.describe()))
@@ -82,7 +85,8 @@ impl Holes {
         self.events - sequences::count(&sequences::after(&self.sequences, sequence.saturating_sub(1)))
     }
 
-    /// If these holes were accepted, a catch-up would give their events second sequences.
+    /// Describes the holes as a fault without offering to accept them: a catch-up would give their events second
+    /// sequences.
     #[must_use]
     pub fn into_fault_of_catch_up(self) -> Fault {
         if self.is_in_shared_stream { self } else { Self { hint: how_to_replace(), ..self } }.into_fault()
@@ -91,10 +95,12 @@ impl Holes {
     /// Returns whether a source that resumes at a position sends one of the last missing events again.
     pub(super) async fn are_sent_again(&self, journal: &dyn Journal, from: &Position) -> Result<bool, Fault> {
         let pages = journal.pages(self.last_sequence, 0).await?;
-        Ok(pages.iter().filter_map(Page::entries).flatten().any(|Entry { sequence, position, .. }| {
-            let follows = position.history == from.history && from.at_or_before(&position);
-            follows && !position.is_from_table() && sequences::contains(&self.sequences, sequence)
-        }))
+        Ok(pages.iter().filter_map(JournalPage::entries).flatten().any(
+            |JournalEntry { sequence, position, .. }| {
+                let follows = position.history == from.history && from.at_or_before(&position);
+                follows && !position.is_from_table() && sequences::contains(&self.sequences, sequence)
+            },
+        ))
     }
 
     /// Says what is missing.
@@ -138,14 +144,14 @@ pub async fn find_holes(
     Ok(Holes::of(&state, &unexplained(journal, (&head, &state), &absent, now).await?))
 }
 
-/// Records that the operator does without the events of the holes that [`find_holes`] has returned.
+/// Records that the operator accepts the loss of the events in the holes that [`find_holes`] has returned.
 ///
 /// # Errors
 ///
 /// Any fault of the database.
 pub async fn accept_holes(journal: &dyn Journal, holes: Holes) -> Result<(), Fault> {
     let (gap, error) = (format!("holes-{}", holes.last_sequence), holes.describe());
-    journal.change(Change::GiveUp { gap, events: holes.events, sequences: holes.sequences }).await?;
+    journal.change(JournalChange::GiveUp { gap, events: holes.events, sequences: holes.sequences }).await?;
     warn!(error, "gap accepted by the operator");
     Ok(())
 }
@@ -154,7 +160,7 @@ pub async fn accept_holes(journal: &dyn Journal, holes: Holes) -> Result<(), Fau
 ///
 /// # Errors
 ///
-/// It has one, or it has an empty sequence and nobody has looked for holes since a restart.
+/// The range has a hole, or it has an empty sequence and no search for holes has run since a restart of NATS.
 pub(super) async fn check_explained(
     journal: &dyn Journal,
     stream: &dyn JournaledStream,
@@ -207,11 +213,16 @@ pub(super) async fn verified(stream: &dyn JournaledStream, state: &StreamState) 
 }
 
 fn of_same_run(state: &StreamState, later: StreamState) -> Result<StreamState, Fault> {
-    let restarted = || Fault::new(JOURNAL, format!("stream {:?} restarted during the search for holes", state.name));
+    let restarted = || {
+        Fault::new(
+            JOURNAL,
+            format!("stream {:?} restarted while the relay was checking it for lost messages", state.name),
+        )
+    };
     ((&later.servers, &later.created) == (&state.servers, &state.created)).then_some(later).ok_or_else(restarted)
 }
 
-/// Returns the sequences that the stream lacks, and that the journal still takes for present.
+/// Returns the sequences that the stream lacks, and that the journal still considers present.
 pub(super) fn unrecorded(
     head: &Head,
     state: &StreamState,
@@ -253,14 +264,14 @@ pub(super) async fn first_within_limits(
 ) -> Result<u64, Fault> {
     let first = match state.max_age {
         _ if state.is_full || state.first <= head.floor => return Ok(state.first),
-        Some(age) => first_younger(journal, head, age.saturating_sub(CLOCK_DIFFERENCE), now).await?,
+        Some(age) => first_younger(journal, head, age.saturating_sub(MAX_CLOCK_SKEW), now).await?,
         None => return Ok(head.floor),
     };
     let all_have_expired = journal
         .pages(first, READ_BYTES)
         .await?
         .iter()
-        .filter_map(Page::entries)
+        .filter_map(JournalPage::entries)
         .flatten()
         .all(|entry| entry.sequence < first);
     Ok(if all_have_expired { state.first } else { first.min(state.first) })
@@ -274,8 +285,8 @@ async fn with_own_entries(
     let (mut found, mut done) = (Vec::new(), 0);
     while let Some(from) = sequences::next(among, done + 1) {
         let pages = journal.pages(from, READ_BYTES).await?;
-        let Some(last) = pages.last().map(Page::last) else { break };
-        let events = pages.iter().filter_map(Page::entries).flatten().filter(|entry| !entry.id.is_empty());
+        let Some(last) = pages.last().map(JournalPage::last) else { break };
+        let events = pages.iter().filter_map(JournalPage::entries).flatten().filter(|entry| !entry.id.is_empty());
         sequences::extend(&mut found, events.map(|entry| entry.sequence).filter(|at| sequences::contains(among, *at)));
         done = last;
     }
@@ -289,7 +300,7 @@ pub(super) async fn without_entries(journal: &dyn Journal, head: &Head) -> Resul
     while let Some(from) = sequences::next(&among, next) {
         let Some(page) = journal.pages(from, 0).await?.into_iter().next() else { break };
         next = page.last() + 1;
-        let Some(entries) = page.entries().filter(|_| page.source() == Source::ReadBack) else { continue };
+        let Some(entries) = page.entries().filter(|_| page.source() == PageSource::ReadBack) else { continue };
         let has_event = |at: &u64| entries.binary_search_by_key(at, |entry| entry.sequence).is_ok();
         sequences::extend(&mut found, page.range.filter(|at| sequences::contains(&among, *at) && !has_event(at)));
     }

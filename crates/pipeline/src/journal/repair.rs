@@ -1,18 +1,18 @@
-//! Closes the gap of a stream that has lost messages: refills it, and lets the checkpoint continue with it.
+//! Repairs a stream that has lost messages: refills it, and updates the checkpoint so that the relay can resume.
 
 use tracing::{info, warn};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::refill::{Refilled, Terms};
-use super::{Change, Consent, Obstacle, Originals, Progress, Refill};
-use crate::broker_view::Comparison;
+use super::refill::{RefillOptions, Refilled};
+use super::{JournalChange, Originals, Refill, RefillBlockReason, RefillPolicy, RefillProgress};
+use crate::broker_view::BrokerComparison;
 use crate::error::{REFILL, STREAM_WENT_BACK};
 use crate::{BrokerView, Checkpoint, DeadLetters, Sink, StreamMark};
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Refills the stream of a checkpoint. Afterwards a relay finds no loss in it. No other relay may publish meanwhile.
-    /// Returns how many lost messages could not be stored again.
+    /// Refills the stream of a checkpoint. Afterwards a relay finds no loss in it. No other relay may publish
+    /// meanwhile. Returns how many lost messages could not be stored again.
     ///
     /// # Errors
     ///
@@ -20,38 +20,42 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     pub async fn repair(
         &mut self,
         (broker, checkpoint): (&impl BrokerView, &Checkpoint),
-        (consent, now): (Consent, Timestamp),
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<Result<u64, Obstacle>, Fault> {
+        (policy, now): (RefillPolicy, Timestamp),
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<Result<u64, RefillBlockReason>, Fault> {
         let dead_letters = broker.dead_letters();
-        // If the dead letters are in the broker, they may be lost, too. A catch-up follows then.
+        // If the dead letters are in NATS, they may be lost, too. A catch-up follows then.
         let lost_dead_letters = dead_letters.went_back().await?;
         let published = if lost_dead_letters { None } else { dead_letters.published().await? };
         let seen = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
         let confirmed = seen.as_ref().map_or(0, |seen| seen.last_sequence);
-        let refilled = match self.run(Terms { confirmed, consent, stands_by: false, now }, on_progress).await? {
+        let refilled = match self.run(RefillOptions { confirmed, policy, stands_by: false, now }, on_progress).await? {
             Ok(refilled) => refilled,
-            Err(obstacle) => return Ok(Err(obstacle)),
+            Err(block_reason) => return Ok(Err(block_reason)),
         };
         report(&refilled);
         let of_this_stream = |mark| StreamMark { created: refilled.created.clone(), ..mark };
         if lost_dead_letters {
-            return Ok(Err(Obstacle::DeadLettersAreLost));
+            return Ok(Err(RefillBlockReason::DeadLettersAreLost));
         }
-        let Comparison { now: stream, loss, .. } = Comparison::of(broker, seen.map(of_this_stream).as_ref()).await?;
+        let BrokerComparison { now: stream, loss, .. } =
+            BrokerComparison::of(broker, seen.map(of_this_stream).as_ref()).await?;
         if loss.is_some() {
             // Even a refill that had nothing to do has seen this stream with the confirmed sequence.
             let has_gone_back = stream.created != refilled.created || stream.last_sequence < confirmed;
             if refilled.has_changed || has_gone_back {
-                return Err(Fault::new(REFILL, "the stream lost messages during the refill"));
+                return Err(Fault::new(
+                    REFILL,
+                    "the stream lost messages during the refill, while the relay was restoring earlier losses",
+                ));
             }
-            return Ok(Err(Obstacle::SequencesAreUsed));
+            return Ok(Err(RefillBlockReason::SequencesAreUsed));
         }
         if let Some(published) = published {
             dead_letters.set_published(&of_this_stream(published)).await?;
         }
         let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK));
-        self.journal.change(Change::Refilled { created: refilled.created, closed_gap }).await?;
+        self.journal.change(JournalChange::Refilled { created: refilled.created, closed_gap }).await?;
         Ok(Ok(refilled.missing))
     }
 }
@@ -61,8 +65,8 @@ fn report(refilled: &Refilled) {
     if events > 0 {
         info!(stream, events, "the stream is refilled: {events} events have their sequences again");
     } else if refilled.has_changed && missing == 0 {
-        // For example, the journal had planned a sequence for an event, and the stream has refused that event.
-        info!(stream, "the stream is compared with its journal: no event has to be stored again");
+        // For example, the journal had planned a sequence for an event, and the stream has rejected that event.
+        info!(stream, "the stream was compared with its journal: no event has to be restored");
     }
     if missing > 0 {
         warn!(
@@ -74,8 +78,8 @@ fn report(refilled: &Refilled) {
     if different > 0 {
         warn!(
             code = %REFILL, stream, different,
-            "{different} refilled messages have another subject or other headers than before: the settings of routes or \
-             headers have changed, or their rows"
+            "{different} refilled messages have a different subject or different headers than before: the route \
+             settings, the header settings or their rows have changed"
         );
     }
 }

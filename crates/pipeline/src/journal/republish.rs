@@ -18,26 +18,26 @@ use super::comparison::{Relation, compare};
 use super::floor::{READ_BYTES, first_younger};
 use super::record::{covers, empty_page, last_row_entry, lost_last_event};
 use super::{
-    Change, Consent, Entry, Head, Journal, JournaledStream, Obstacle, Origin, Originals, Progress, Reader, Refill,
-    StreamState, find_holes,
+    EntryOrigin, Head, Journal, JournalChange, JournalEntry, JournalReader, JournaledStream, Originals, Refill,
+    RefillBlockReason, RefillPolicy, RefillProgress, StreamState, find_holes,
 };
-use crate::broker_view::Comparison;
+use crate::broker_view::BrokerComparison;
 use crate::error::{CATCH_UP_BLIND, REFILL, SAME_ID, STREAM_WENT_BACK};
 use crate::stream_mark::stream_went_back;
 use crate::{BrokerView, Checkpoint, DeadLetters, IdDigest, Opened, Placement, Sink, StoredEvent, StreamMark};
 
 /// What became of the lost events.
 #[derive(Debug, Default)]
-struct Counts {
+struct RepublishCounts {
     published: u64,
     without_row: u64,
-    /// Those whose id another message has taken.
+    /// The events that NATS rejected because another message has the same id.
     duplicates: u64,
 }
 
 impl<K: Sink, O: Originals> Refill<'_, K, O> {
-    /// Publishes the events that the stream of a checkpoint has lost, after `obstacle` has prevented a refill. The sink
-    /// must identify events by their ids. No other relay may publish these events meanwhile.
+    /// Publishes the events that the stream of a checkpoint has lost, after `block_reason` has prevented a refill. The
+    /// sink must identify events by their ids. No other relay may publish these events meanwhile.
     ///
     /// # Errors
     ///
@@ -46,16 +46,16 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     pub async fn republish(
         &mut self,
         (broker, checkpoint): (&impl BrokerView, &Checkpoint),
-        (obstacle, consent, now): (Obstacle, Consent, Timestamp),
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<Result<(), Obstacle>, Fault> {
+        (block_reason, policy, now): (RefillBlockReason, RefillPolicy, Timestamp),
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<Result<(), RefillBlockReason>, Fault> {
         let dead_letters = broker.dead_letters();
         let lost_dead_letters = dead_letters.went_back().await?;
         let published = if lost_dead_letters { None } else { dead_letters.published().await? };
         let seen = StreamMark::latest(checkpoint.stream.as_ref(), published.as_ref());
-        let Comparison { now: found, loss, .. } = Comparison::of(broker, seen.as_ref()).await?;
+        let BrokerComparison { now: found, loss, .. } = BrokerComparison::of(broker, seen.as_ref()).await?;
         let Some(head) = self.journal.head().await?.filter(|head| head.stream == found.stream) else {
-            return Ok(Err(Obstacle::NoJournal));
+            return Ok(Err(RefillBlockReason::NoJournal));
         };
         let has_loss = loss.is_some()
             || checkpoint.has_gap(STREAM_WENT_BACK)
@@ -64,17 +64,17 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             return Ok(Ok(()));
         }
         // While NATS had the dead letters, the catch-up that follows will publish theirs again.
-        let remaining = lost_dead_letters.then_some(Obstacle::DeadLettersAreLost);
+        let remaining = lost_dead_letters.then_some(RefillBlockReason::DeadLettersAreLost);
         let last = last_row_entry(self.journal, &head).await?;
         if !covers(&head, last.as_ref(), checkpoint.stream.as_ref(), checkpoint.confirmed.lsn) {
-            return Ok(Err(Obstacle::NotCovered(head.end + 1)));
+            return Ok(Err(RefillBlockReason::NotCovered(head.end + 1)));
         }
         let state = self.stream.state().await?;
         if state.removes_consumed {
             return Err(consumed_or_lost(self.journal, &head).await?);
         }
-        if consent == Consent::None {
-            return Ok(Err(obstacle));
+        if policy == RefillPolicy::None {
+            return Ok(Err(block_reason));
         }
 
         // Without a known event, the sink would look for the relay's last one only among the newest messages.
@@ -83,22 +83,22 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
         let opened = self.sink.open(&Position::default(), Some(&beginning)).await?;
         // The stream may have lost even older events since an interrupted repair.
         let first = first_lost(self.journal, &head, (&state, &opened), now).await?;
-        let Some(first) = first.into_iter().chain(head.lost_from).min() else { return Ok(Err(obstacle)) };
+        let Some(first) = first.into_iter().chain(head.lost_from).min() else { return Ok(Err(block_reason)) };
         if let Some(missing) = self.journal.last_missing(head.end).await?.filter(|missing| *missing.end() >= first) {
-            return Ok(Err(Obstacle::NotCovered(*missing.end())));
+            return Ok(Err(RefillBlockReason::NotCovered(*missing.end())));
         }
-        // A journal that only records keeps no holes, so this is the last report of the older ones.
+        // A record-only journal does not track holes, so this is the last chance to report the older ones.
         if let Some(holes) = find_holes(self.journal, self.stream, now).await? {
             warn_of_older_events(&holes.stream, holes.count_before(first), first);
         }
         let (stream, created) = (state.name.clone(), state.created.clone());
-        self.journal.change(Change::RecordOnly { stream, created, lost_from: Some(first) }).await?;
+        self.journal.change(JournalChange::RecordOnly { stream, created, lost_from: Some(first) }).await?;
         // The stream was created for a refill, and readers would wait for that.
         if state.history != state.created
             && state.created != head.created
             && let Err(fault) = self.stream.announce(None).await
         {
-            debug!(error = fault.summary(), "the stream still says that it continues a lost one");
+            debug!(error = fault.summary(), "the stream is still marked as the successor of a lost one");
         }
         let counts = self.publish_missing(&head, first, opened, on_progress).await?;
 
@@ -114,29 +114,29 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
             dead_letters.set_published(&mark).await?;
         }
         let closed_gap = checkpoint.gap.clone().filter(|_| checkpoint.has_gap(STREAM_WENT_BACK) && remaining.is_none());
-        self.journal.change(Change::Republished { mark, servers: state.servers, closed_gap }).await?;
+        self.journal.change(JournalChange::Republished { mark, servers: state.servers, closed_gap }).await?;
         Ok(remaining.map_or(Ok(()), Err))
     }
 
     /// Publishes the events from the entry `first` on that the stream lacks.
     ///
-    /// One message is in flight at a time. Beside other publishers, nothing else keeps the order on every server.
+    /// One message is in flight at a time. With other publishers, nothing else keeps the order on every server version.
     async fn publish_missing(
         &mut self,
         head: &Head,
         first: u64,
         Opened { stored, .. }: Opened,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<Counts, Fault> {
-        let (mut counts, mut token, mut sent) = (Counts::default(), 0, HashSet::new());
-        let mut reader = Reader::for_refill(self.journal, head.plan.clone(), first..=head.reach());
+        on_progress: &mut (dyn FnMut(RefillProgress) + Send),
+    ) -> Result<RepublishCounts, Fault> {
+        let (mut counts, mut token, mut sent) = (RepublishCounts::default(), 0, HashSet::new());
+        let mut reader = JournalReader::for_refill(self.journal, head.plan.clone(), first..=head.reach());
         // An entry without an id is an event of another relay.
-        let is_lost = |entry: &Entry| {
+        let is_lost = |entry: &JournalEntry| {
             !entry.id.is_empty() && !head.is_deleted(entry.sequence) && !stored.ids.contains(&IdDigest::of(&entry.id))
         };
         let total = (head.reach() + 1).saturating_sub(first);
         while let Some((entry, message)) = reader.next_message(&mut self.originals, &is_lost).await? {
-            on_progress(Progress { done: entry.sequence - first, total });
+            on_progress(RefillProgress { done: entry.sequence - first, total });
             if !sent.insert(IdDigest::of(&entry.id)) {
                 continue;
             }
@@ -170,7 +170,7 @@ impl<K: Sink, O: Originals> Refill<'_, K, O> {
     }
 }
 
-impl Counts {
+impl RepublishCounts {
     fn report(&self, stream: &str) {
         let Self { published, without_row, duplicates } = *self;
         info!(stream, events = published, "{published} lost events were published again, at new sequences");
@@ -201,7 +201,7 @@ fn warn_of_older_events(stream: &str, events: u64, before: u64) {
 }
 
 /// Turns a permanent rejection into a fault that makes the repair wait for the operator.
-fn unless_rejected(entry: &Entry, fault: Fault) -> Fault {
+fn unless_rejected(entry: &JournalEntry, fault: Fault) -> Fault {
     if fault.action != Action::DeadLetter {
         return fault;
     }
@@ -225,17 +225,18 @@ async fn first_lost(
         None => head.floor,
     };
     let Some(tail) = opened.tail else { return Ok(Some(unexpired)) };
-    let place = |position: &Position| (position.history.system_id, position.commit_lsn, position.ordinal);
+    let identity = |position: &Position| (position.history.system_id, position.commit_lsn, position.ordinal);
     let (mut oldest_present, mut first, mut tail_entry) = (None, None, None);
     let mut pages = journal.pages(head.floor, READ_BYTES).await?;
     while let Some(next) = pages.last().map(|page| page.last() + 1).filter(|_| tail_entry.is_none()) {
         for page in &pages {
             let entries = page.entries().unwrap_or_default();
-            let is_present = |entry: &&Entry| opened.stored.ids.contains(&IdDigest::of(&entry.id));
+            let is_present = |entry: &&JournalEntry| opened.stored.ids.contains(&IdDigest::of(&entry.id));
             oldest_present = oldest_present.or_else(|| entries.iter().find(is_present).map(|entry| entry.sequence));
             tail_entry = tail_entry
-                .or_else(|| entries.into_iter().find(|entry| place(&entry.position) == place(&tail.position)));
-            // The messages of earlier pages were stored before the tail. In this one, lanes may have overtaken each other.
+                .or_else(|| entries.into_iter().find(|entry| identity(&entry.position) == identity(&tail.position)));
+            // The messages of earlier pages were stored before the tail. In this one, `lanes` mode may have reordered
+            // them.
             if tail_entry.is_some() || page.last() >= tail.sequence {
                 first.get_or_insert(page.first());
             }
@@ -294,7 +295,7 @@ pub async fn can_refill(journal: &dyn Journal, head: &Head, stream: &dyn Journal
     {
         return Ok(false);
     }
-    let mut reader = Reader::for_refill(journal, None, head.floor.max(state.last + 1)..=head.end);
+    let mut reader = JournalReader::for_refill(journal, None, head.floor.max(state.last + 1)..=head.end);
     while let Some(entries) = reader.next_entries().await? {
         if entries.iter().any(|entry| entry.id.is_empty()) {
             return Ok(false);
@@ -309,9 +310,9 @@ pub async fn can_refill(journal: &dyn Journal, head: &Head, stream: &dyn Journal
 ///
 /// Any fault of the database.
 pub async fn consumed_or_lost(journal: &dyn Journal, head: &Head) -> Result<Fault, Fault> {
-    let (mut reader, mut oldest) = (Reader::new(journal, None, head.floor..=head.end), None);
+    let (mut reader, mut oldest) = (JournalReader::new(journal, None, head.floor..=head.end), None);
     while let (None, Some(entries)) = (&oldest, reader.next_entries().await?) {
-        oldest = entries.into_iter().find(|entry| entry.origin == Origin::Row);
+        oldest = entries.into_iter().find(|entry| entry.origin == EntryOrigin::Row);
     }
     let what = format!(
         "stream {:?} has lost messages, and it also removes consumed ones, so waljet cannot tell lost events from \

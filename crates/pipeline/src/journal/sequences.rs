@@ -1,4 +1,4 @@
-//! Sets of sequences, as ranges in rising order.
+//! Interval sets: sets of stream sequences, stored as sorted, disjoint ranges.
 
 use std::ops::RangeInclusive;
 
@@ -24,7 +24,7 @@ pub(crate) fn union(ranges: impl IntoIterator<Item = RangeInclusive<u64>>) -> Ve
     ranges
 }
 
-/// Returns the sequences of a set that another one lacks.
+/// Returns the set difference `ranges` minus `others`.
 pub(crate) fn without(ranges: &[RangeInclusive<u64>], others: &[RangeInclusive<u64>]) -> Vec<RangeInclusive<u64>> {
     let mut rest = Vec::new();
     for range in ranges {

@@ -1,4 +1,4 @@
-//! The servers, as the rules of the journal see them.
+//! The traits through which the journal's logic accesses PostgreSQL and NATS, and the data that they exchange.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -10,21 +10,21 @@ use serde_json::{Map, Value};
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Boundary, Entry, IdRule, Page, sequences};
+use super::{Boundary, IdRule, JournalEntry, JournalPage, sequences};
 use crate::{OutboundMessage, StreamMark};
 
-/// A request to a server. None is made for a single event, so they are boxed, and their code is generated once.
+/// The future of a request to a server. Requests are never per event, so boxing is cheap, and avoids monomorphization.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, Fault>> + Send + 'a>>;
 
 /// The sequences of the copies of each replay, by its name. The name is empty if it is not known.
 pub type Copies = BTreeMap<String, Vec<RangeInclusive<u64>>>;
 
-/// What a journal knows beside its pages.
+/// The metadata of a journal: everything except its pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Head {
     /// The name of the stream.
     pub stream: String,
-    /// When that stream was created, as the broker writes it.
+    /// When that stream was created, as NATS writes it.
     pub created: String,
     /// When the first stream with these sequences was created.
     pub history: String,
@@ -36,11 +36,11 @@ pub struct Head {
     pub end: u64,
     /// The sequences that a refill leaves empty, in order: deleted messages, and the copies of replays.
     pub deleted: Vec<RangeInclusive<u64>>,
-    /// The copies among them, and those just below the floor.
+    /// The copies of replays among the deleted sequences, and those just below the floor.
     pub copies: Copies,
     /// The [servers](StreamState::servers) at the last search for holes.
     pub servers: Option<String>,
-    /// The [holes](super::Holes) that it has found.
+    /// The [holes](super::Holes) that the last search has found.
     pub holes: Vec<RangeInclusive<u64>>,
     /// The last known [settings](StreamState::settings) of the stream.
     pub settings: Map<String, Value>,
@@ -49,7 +49,7 @@ pub struct Head {
     /// A refill has stored messages up to this sequence, or is about to.
     pub refilled_to: u64,
     /// Entries that were written before their messages were sent. They count only after the end of the pages.
-    pub plan: Option<Page>,
+    pub plan: Option<JournalPage>,
     /// Whether the database has the checkpoint of another relay that publishes to this stream.
     pub is_shared: bool,
     /// Whether the journal only records the published events, and allows no refill. The numbers of its entries are then
@@ -75,11 +75,11 @@ impl Head {
 
 /// A change of a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum JournalChange {
     /// Removes all pages, and begins with this head.
     Begin(Box<Head>),
     /// Replaces the plan.
-    Plan(Option<Page>),
+    Plan(Option<JournalPage>),
     /// Raises the floor, unless it is higher, and removes the pages below it that the boundary covers.
     /// The time is [`Head::below_floor_at`].
     RaiseFloor(u64, Option<Timestamp>),
@@ -103,15 +103,15 @@ pub enum Change {
         gap: String,
         /// How many events are missing.
         events: u64,
-        /// Their sequences.
+        /// The sequences of the missing events.
         sequences: Vec<RangeInclusive<u64>>,
     },
     /// Replaces the pages of these sequences by one.
-    Compact(Page),
+    Compact(JournalPage),
     /// Says that the journal now describes the stream that was created at this time, and raises [`Head::refilled_to`].
     Continue(String, u64),
     /// Removes the pages that end after this sequence and the deletions after it, and replaces the plan.
-    CutAfter(u64, Option<Page>),
+    CutAfter(u64, Option<JournalPage>),
     /// Lets the relay's checkpoint, which is in the same database, continue with a stream that was refilled.
     Refilled {
         /// When that stream was created.
@@ -128,7 +128,8 @@ pub enum Change {
         /// Replaces [`Head::lost_from`].
         lost_from: Option<u64>,
     },
-    /// Ends a repair that has published the lost events again, and lets the relay's checkpoint continue with the stream.
+    /// Ends a repair that has published the lost events again, and lets the relay's checkpoint continue with the
+    /// stream.
     Republished {
         /// The stream after the repair.
         mark: StreamMark,
@@ -150,15 +151,15 @@ pub trait Journal: Debug + Send + Sync {
     fn boundary(&self) -> Call<'_, Option<(Boundary, u64)>>;
 
     /// Changes the journal, in one transaction.
-    fn change(&self, change: Change) -> Call<'_, ()>;
+    fn change(&self, change: JournalChange) -> Call<'_, ()>;
 
     /// Adds a page about the stream that was created at this time. Returns `false`, and adds nothing, if the journal is
     /// about another stream, has a page with one of these sequences, or is of the wrong kind for the page's source.
-    fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool>;
+    fn add<'a>(&'a self, page: &'a JournalPage, created: &'a str) -> Call<'a, bool>;
 
-    /// Reads pages in order, beginning with the first that does not end before `from`, until they have about so many
+    /// Reads pages in order, beginning with the first that does not end before `from`, until they have about this many
     /// bytes. With 0, it reads one page.
-    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<Page>>;
+    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>>;
 
     /// Returns the last sequences between the floor and `up_to` for which there is no page.
     fn last_missing(&self, up_to: u64) -> Call<'_, Option<RangeInclusive<u64>>>;
@@ -170,11 +171,11 @@ pub trait Journal: Debug + Send + Sync {
 /// The state of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamState {
-    /// Its name.
+    /// The name of the stream.
     pub name: String,
-    /// When it was created, as the broker writes it.
+    /// When it was created, as NATS writes it.
     pub created: String,
-    /// The time that readers take for that: it differs if the stream says that it continues a lost one.
+    /// The creation time that readers use. It differs from `created` if the stream continues a lost one.
     pub history: String,
     /// The sequence of its first message, or of the next one if it has none.
     pub first: u64,
@@ -188,12 +189,12 @@ pub struct StreamState {
     pub max_age: Option<Duration>,
     /// Whether it is at a limit of size or count, at which it removes its oldest messages.
     pub is_full: bool,
-    /// Names the present run of the stream's leader. While it stays the same, no power cut has changed the stream.
+    /// Identifies the current run of the stream's leader. While it is unchanged, no power cut has affected the stream.
     pub servers: String,
-    /// The settings that `waljet init` would not have chosen. Only the broker's adapter knows their form. `None`
-    /// while the stream takes no events: sealing it, for one, changes other settings, too.
+    /// The settings that differ from those of `waljet init`, in a form that only the NATS adapter knows. `None` while
+    /// the stream accepts no events: sealing a stream, for example, changes other settings, too.
     pub settings: Option<Map<String, Value>>,
-    /// The setting by which it removes messages that a refill would bring back, if it has one.
+    /// The name of a setting that makes the stream remove messages which a refill would bring back, if there is one.
     pub unsuitable: Option<String>,
     /// Whether it removes messages once they are consumed.
     pub removes_consumed: bool,
@@ -216,18 +217,18 @@ impl StreamState {
 #[derive(Clone, Debug, Default)]
 pub struct Messages {
     /// The events of relays, each with the time of its row if the message has it.
-    pub events: Vec<(Entry, Option<Timestamp>)>,
+    pub events: Vec<(JournalEntry, Option<Timestamp>)>,
     /// The sequences of the copies that replays have published, each with the name of its replay.
     pub copies: Vec<(u64, String)>,
 }
 
-/// What the journal needs from a stream, beside a [`Sink`](crate::Sink).
+/// What the journal needs from a stream, in addition to a [`Sink`](crate::Sink).
 pub trait JournaledStream: Debug + Send + Sync {
     /// Reads its state.
     fn state(&self) -> Call<'_, StreamState>;
 
-    /// Reads its state after the broker has opened its newest files. Until then, it counts the messages that a power cut
-    /// has taken from them as present.
+    /// Reads the state after nats-server has opened the stream's newest files. Until then, the server counts messages
+    /// that a power cut has destroyed as present.
     fn verified_state(&self) -> Call<'_, StreamState> {
         self.state()
     }
@@ -236,12 +237,12 @@ pub trait JournaledStream: Debug + Send + Sync {
     fn messages(&self, range: RangeInclusive<u64>) -> Call<'_, Messages>;
 
     /// Reads only the [events](Messages::events) in a range of sequences.
-    fn entries(&self, range: RangeInclusive<u64>) -> Call<'_, Vec<(Entry, Option<Timestamp>)>> {
+    fn entries(&self, range: RangeInclusive<u64>) -> Call<'_, Vec<(JournalEntry, Option<Timestamp>)>> {
         Box::pin(async move { Ok(self.messages(range).await?.events) })
     }
 
     /// Reads the message at a sequence. `None` if there is none, and `Some(None)` if it is no event of a relay.
-    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<Entry>>>;
+    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<JournalEntry>>>;
 
     /// Reads the sequences after its first message whose messages were deleted.
     fn deleted(&self) -> Call<'_, Vec<RangeInclusive<u64>>>;
@@ -289,19 +290,19 @@ pub trait JournaledStream: Debug + Send + Sync {
 /// The rows and the dead letters from which a refill makes messages.
 pub trait Originals: Send {
     /// Begins to read the events of these entries.
-    fn look_up(&mut self, entries: &[Entry]) -> impl Future<Output = Result<(), Fault>> + Send;
+    fn look_up(&mut self, entries: &[JournalEntry]) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Makes the message of the entry with this index, as its row is now. `None` if the row is gone. The calls come in
     /// the order of the entries.
     fn message(
         &mut self,
         index: usize,
-        entry: &Entry,
+        entry: &JournalEntry,
     ) -> impl Future<Output = Result<Option<OutboundMessage>, Fault>> + Send;
 }
 
 /// The rows of the outbox tables.
 pub trait OutboxRows: Send {
     /// Returns for each entry whether a table has the row of its event.
-    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>>;
+    fn exist<'a>(&'a mut self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>>;
 }

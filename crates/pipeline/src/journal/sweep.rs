@@ -1,18 +1,19 @@
-//! Names the expired events, so that the cleanup finds their rows without reading the others.
+//! Lists the expired events, so that the outbox cleanup can find their rows without scanning the table.
 //!
-//! They are only candidates: an id may belong to a newer row by now. The guards of the cleanup decide about each row.
+//! The events are only candidates: an id may belong to a newer row by now. The cleanup's own conditions decide about
+//! each row.
 
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
 use super::floor::growing;
-use super::{Entry, Journal};
+use super::{Journal, JournalEntry};
 
-/// For so many microseconds after it was due, a row that the guards keep is tried again: the clocks may differ. Then it
-/// is left to the daily walk, since each try also repeats all later events.
-const PATIENCE: i64 = 120_000_000;
-/// A pass ends when so many rows wait for a later snapshot. Nearly all rows behind them do so, too.
-const MOST_WAITING: u64 = 1000;
+/// For how many microseconds after its expiry a row that the cleanup kept is retried, to allow for clock skew. After
+/// that, it is left to the daily full scan, since each retry also repeats all later events.
+const RETRY_GRACE_MICROS: i64 = 120_000_000;
+/// A pass ends when this many rows wait for a later snapshot, because nearly all rows after them would wait, too.
+const MAX_WAITING: u64 = 1000;
 
 /// One pass over the first pages of a journal.
 #[derive(Debug)]
@@ -39,8 +40,8 @@ impl Sweep {
     /// # Errors
     ///
     /// Any fault of the database.
-    pub async fn next_entries(&mut self, journal: &dyn Journal) -> Result<Option<Vec<Entry>>, Fault> {
-        if self.next > self.last || self.waiting >= MOST_WAITING {
+    pub async fn next_entries(&mut self, journal: &dyn Journal) -> Result<Option<Vec<JournalEntry>>, Fault> {
+        if self.next > self.last || self.waiting >= MAX_WAITING {
             return Ok(None);
         }
         let pages = journal.pages(self.next, growing(&mut self.bytes)).await?;
@@ -48,7 +49,7 @@ impl Sweep {
         Ok(pages.last().map(|page| self.select(entries, page.last())))
     }
 
-    fn select(&mut self, mut entries: Vec<Entry>, end: u64) -> Vec<Entry> {
+    fn select(&mut self, mut entries: Vec<JournalEntry>, end: u64) -> Vec<JournalEntry> {
         if let Some(young) = entries.iter().find(|entry| entry.commit_time >= self.before) {
             self.last = self.last.min(young.sequence - 1);
         }
@@ -57,10 +58,11 @@ impl Sweep {
         entries
     }
 
-    /// Notes that the rows of these events are still there, and how many of them are `waiting` for a later snapshot.
-    /// That has no time limit: after a hold, the first snapshot that the readers pass is as old as the hold.
-    pub fn note_remaining<'a>(&mut self, entries: impl IntoIterator<Item = &'a Entry>, waiting: u64) {
-        let limit = self.before.0.saturating_sub(PATIENCE);
+    /// Records that the rows of these events still exist, and how many of them are `waiting` for a later snapshot.
+    /// Those are retried without a time limit: if readers held the cleanup back, the first snapshot that they pass is
+    /// that old.
+    pub fn note_remaining<'a>(&mut self, entries: impl IntoIterator<Item = &'a JournalEntry>, waiting: u64) {
+        let limit = self.before.0.saturating_sub(RETRY_GRACE_MICROS);
         let first = entries.into_iter().find(|entry| waiting > 0 || entry.stored_at.0 >= limit);
         self.retried = self.retried.or(first.map(|entry| entry.sequence));
         self.waiting += waiting;
@@ -81,8 +83,8 @@ mod tests {
         Timestamp(number.cast_signed() * 60_000_000)
     }
 
-    fn event(sequence: u64) -> Entry {
-        Entry { sequence, commit_time: minute(sequence), stored_at: minute(sequence), ..Entry::default() }
+    fn event(sequence: u64) -> JournalEntry {
+        JournalEntry { sequence, commit_time: minute(sequence), stored_at: minute(sequence), ..JournalEntry::default() }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The journal's rules at their exact limits, which the simulations rarely meet.
+//! Unit tests of the journal's boundary cases, which the simulations rarely hit.
 
 #![allow(clippy::single_range_in_vec_init, reason = "sets of sequences are lists of ranges")]
 
@@ -17,7 +17,7 @@ use waljet_fault::{Code, Fault};
 use super::comparison::{Relation, compare, valid_plan};
 use super::recorder::PAGE;
 use super::*;
-use crate::log::tests::Log;
+use crate::log::tests::TestLog;
 use crate::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, message};
 use crate::{Checkpoint, Confirmed, OutboundMessage, Placement, Sink, Visible, error};
 
@@ -25,8 +25,8 @@ fn event(number: u64) -> OutboundMessage {
     message(Position { commit_lsn: Lsn(8 * number), ..Position::default() }, &number.to_string())
 }
 
-fn entry(sequence: u64) -> Entry {
-    Entry::of(&event(sequence), false, sequence, Timestamp(0))
+fn entry(sequence: u64) -> JournalEntry {
+    JournalEntry::of(&event(sequence), false, sequence, Timestamp(0))
 }
 
 /// The database of a cache that has no readers.
@@ -38,30 +38,30 @@ impl Backing for NoReaders {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn has_rows<'a>(&'a self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+    fn has_rows<'a>(&'a self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>> {
         Box::pin(async { Ok(vec![true; entries.len()]) })
     }
 }
 
-/// A cache that a refill gives two events.
+/// Creates a cache so small that a refill stores two events in it.
 pub(crate) fn cache() -> Cache {
     Cache::new(Capacity(16 * stored_size(&event(1))), NoReaders)
 }
 
-fn page(range: RangeInclusive<u64>) -> Page {
-    let mut writer = PageWriter::new(*range.start(), Source::Sent);
+fn page(range: RangeInclusive<u64>) -> JournalPage {
+    let mut writer = PageWriter::new(*range.start(), PageSource::Sent);
     range.for_each(|sequence| writer.push(&entry(sequence), None));
     writer.finish(0)
 }
 
-pub(crate) struct Servers {
+pub(crate) struct TestServers {
     broker: Broker,
     journal: MemoryJournal,
     pub(crate) recorder: Arc<Recorder>,
 }
 
-impl Servers {
-    /// The stream has so many events, and the journal has read them from there.
+impl TestServers {
+    /// Creates a stream with this many events, and a journal that was built from it.
     pub(crate) async fn with(events: u64) -> Self {
         let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::ZERO, 0);
         let journal = MemoryJournal::new(&MemoryCheckpoints::new(0.0, 0), 0.0, 0);
@@ -93,11 +93,11 @@ impl Servers {
         self.journal.head().await.unwrap().unwrap()
     }
 
-    async fn change(&self, change: Change) {
+    async fn change(&self, change: JournalChange) {
         self.journal.change(change).await.unwrap();
     }
 
-    async fn pages(&self) -> Vec<(RangeInclusive<u64>, Source)> {
+    async fn pages(&self) -> Vec<(RangeInclusive<u64>, PageSource)> {
         self.journal
             .pages(1, usize::MAX)
             .await
@@ -114,7 +114,7 @@ impl Servers {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_transaction_fills_pages_and_a_written_page_does_not_grow() {
-    let servers = Servers::with(0).await;
+    let servers = TestServers::with(0).await;
     let full_page = async || timeout(Duration::from_secs(1), servers.recorder.full_page()).await.ok();
     assert!(!servers.recorder.has_notes());
     servers.note(1..=PAGE - 1);
@@ -127,14 +127,14 @@ async fn a_long_transaction_fills_pages_and_a_written_page_does_not_grow() {
     servers.recorder.write_notes().await.unwrap();
     assert_eq!(
         servers.pages().await,
-        [1..=PAGE, PAGE + 1..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, Source::Sent))
+        [1..=PAGE, PAGE + 1..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, PageSource::Sent))
     );
     assert!(!servers.recorder.has_notes());
 }
 
 #[tokio::test(start_paused = true)]
 async fn sequences_without_notes_are_read_from_the_stream_in_few_pages() {
-    let servers = Servers::with(0).await;
+    let servers = TestServers::with(0).await;
     servers.publish(1..=6).await;
     servers.note(2..=2);
     servers.note(5..=6);
@@ -143,7 +143,7 @@ async fn sequences_without_notes_are_read_from_the_stream_in_few_pages() {
     servers.recorder.write_up_to(PAGE + 7).await.unwrap();
     assert_eq!(
         servers.pages().await,
-        [(1..=4, Source::ReadBack), (5..=6, Source::Sent), (7..=PAGE + 6, Source::ReadBack)]
+        [(1..=4, PageSource::ReadBack), (5..=6, PageSource::Sent), (7..=PAGE + 6, PageSource::ReadBack)]
     );
     assert_eq!(servers.recorder.write_up_to(PAGE + 8).await.unwrap_err().code, error::JOURNAL);
 }
@@ -151,8 +151,8 @@ async fn sequences_without_notes_are_read_from_the_stream_in_few_pages() {
 #[tokio::test(start_paused = true)]
 async fn the_journal_ends_before_a_lost_message_unless_the_checkpoint_has_passed_it() {
     for (checkpointed, is_written) in [(3, false), (4, true)] {
-        let servers = Servers::with(2).await;
-        servers.change(Change::Holes("0".into(), Vec::new())).await;
+        let servers = TestServers::with(2).await;
+        servers.change(JournalChange::Holes("0".into(), Vec::new())).await;
         servers.publish(3..=6).await;
         servers.broker.lose(4..=4);
         servers.recorder.set_checkpointed(checkpointed);
@@ -163,11 +163,11 @@ async fn the_journal_ends_before_a_lost_message_unless_the_checkpoint_has_passed
 
 #[tokio::test(start_paused = true)]
 async fn the_recorder_follows_another_writer_only_for_the_same_stream() {
-    for (created, expected) in [(None, (Status::On, 3)), (Some("later"), (Status::Unavailable, 0))] {
-        let servers = Servers::with(0).await;
+    for (created, expected) in [(None, (JournalStatus::On, 3)), (Some("later"), (JournalStatus::Unavailable, 0))] {
+        let servers = TestServers::with(0).await;
         servers.journal.add(&page(1..=3), &servers.head().await.created).await.unwrap();
         if let Some(created) = created {
-            servers.change(Change::Continue(created.into(), 0)).await;
+            servers.change(JournalChange::Continue(created.into(), 0)).await;
         }
         servers.note(1..=2);
         servers.recorder.write_notes().await.unwrap();
@@ -177,7 +177,7 @@ async fn the_recorder_follows_another_writer_only_for_the_same_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn a_journal_continues_after_another_creation_time_and_begins_anew_after_an_accepted_loss() {
-    let servers = Servers::with(5).await;
+    let servers = TestServers::with(5).await;
     servers.broker.change_creation_time();
     servers.recorder.attach(Mismatch::IsGap).await.unwrap();
     let head = servers.head().await;
@@ -194,20 +194,20 @@ async fn a_journal_continues_after_another_creation_time_and_begins_anew_after_a
         (3, 2, servers.broker.mark().created)
     );
 
-    let log = Log::start();
+    let log = TestLog::start();
     for lines in [&["WARN continuing without a journal"][..], &[]] {
-        servers.recorder.do_without(Fault::new(Code::halt("denied"), "denied")).unwrap();
+        servers.recorder.continue_without_journal(Fault::new(Code::halt("denied"), "denied")).unwrap();
         log.assert_new(lines);
     }
-    assert_eq!(servers.recorder.status(), Status::Unavailable);
+    assert_eq!(servers.recorder.status(), JournalStatus::Unavailable);
     servers.recorder.stop();
-    assert_eq!(servers.recorder.status(), Status::Off);
+    assert_eq!(servers.recorder.status(), JournalStatus::Off);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_journal_without_events_keeps_its_history_only_in_a_stream_that_continues_it() {
     for continues in [true, false] {
-        let servers = Servers::with(0).await;
+        let servers = TestServers::with(0).await;
         let history = servers.head().await.history;
         if continues {
             servers.broker.recreate_for_refill();
@@ -221,7 +221,7 @@ async fn a_journal_without_events_keeps_its_history_only_in_a_stream_that_contin
 
 #[tokio::test(start_paused = true)]
 async fn a_start_leaves_a_long_backlog_of_pages_to_the_upkeep() {
-    let servers = Servers::with(2).await;
+    let servers = TestServers::with(2).await;
     for (more, written) in [(16 * PAGE, 2), (1, 16 * PAGE + 3)] {
         servers.broker.go_back(0, more as usize);
         servers.recorder.attach(Mismatch::IsGap).await.unwrap();
@@ -231,9 +231,9 @@ async fn a_start_leaves_a_long_backlog_of_pages_to_the_upkeep() {
 
 #[tokio::test(start_paused = true)]
 async fn copies_at_the_end_are_reported_until_the_journal_has_them() {
-    let servers = Servers::with(1).await;
+    let servers = TestServers::with(1).await;
     let has_copies = async |last| {
-        servers.recorder.look_for_copies(last).await.unwrap();
+        servers.recorder.detect_copies(last).await.unwrap();
         servers.recorder.take_new_copies()
     };
     servers.publish(2..=2).await;
@@ -246,7 +246,7 @@ async fn copies_at_the_end_are_reported_until_the_journal_has_them() {
 
 #[tokio::test(start_paused = true)]
 async fn the_last_common_event_says_more_about_a_stream_than_its_creation_time() {
-    let servers = Servers::with(2).await;
+    let servers = TestServers::with(2).await;
     // The last page has no event.
     servers.broker.go_back(0, 2);
     servers.recorder.write_up_to(4).await.unwrap();
@@ -267,7 +267,7 @@ async fn the_last_common_event_says_more_about_a_stream_than_its_creation_time()
 
 #[tokio::test(start_paused = true)]
 async fn a_plan_counts_while_the_stream_follows_it_or_has_a_hole_in_its_place() {
-    let servers = Servers::with(1).await;
+    let servers = TestServers::with(1).await;
     let is_valid = async |planned, restarts: Option<&str>, holes: &[_]| {
         let head = Head {
             plan: Some(page(planned)),
@@ -287,7 +287,7 @@ async fn a_plan_counts_while_the_stream_follows_it_or_has_a_hole_in_its_place() 
     assert!(!is_valid(2..=4, Some("1"), &[]).await && !is_valid(2..=4, None, &[]).await);
 }
 
-/// Each change of the checkpoint shows the next of these. Transaction 9 is the witness.
+/// A scripted series of checkpoints: each change reveals the next one. Transaction 9 is the witness.
 struct Checkpoints(RefCell<Vec<Checkpoint>>);
 
 impl Surveyor for Checkpoints {
@@ -312,7 +312,7 @@ async fn a_boundary_waits_for_its_witness_in_the_same_history_and_is_due_when_th
         visible: Some(Visible { snapshot: snapshot.into(), after: Lsn::ZERO }),
         ..Checkpoint::new(Confirmed { history: History { system_id: 7, timeline }, lsn: Lsn(1) }, Timestamp(0))
     };
-    let (servers, good) = (Servers::with(0).await, checkpoint(1, "S a 8", "10:10:"));
+    let (servers, good) = (TestServers::with(0).await, checkpoint(1, "S a 8", "10:10:"));
     let with_gap = Checkpoint { gap: Some("gap".into()), ..good.clone() };
     for later in [with_gap, checkpoint(2, "S a 8", "10:10:"), checkpoint(1, "S b 8", "10:10:"), good] {
         assert!(Boundary::is_due(&servers.journal).await.unwrap());
@@ -321,7 +321,7 @@ async fn a_boundary_waits_for_its_witness_in_the_same_history_and_is_due_when_th
             .unwrap();
     }
     for (floor, is_due) in [(6, false), (7, true)] {
-        servers.change(Change::RaiseFloor(floor, None)).await;
+        servers.change(JournalChange::RaiseFloor(floor, None)).await;
         assert_eq!(Boundary::is_due(&servers.journal).await.unwrap(), is_due);
     }
     let (drawn, _) = servers.journal.boundary().await.unwrap().unwrap();
@@ -340,36 +340,38 @@ fn a_page_can_be_cut_and_counts_its_trimmed_entries() {
 #[test]
 fn origins_shapes_and_uuids_keep_their_stored_forms() {
     assert!(
-        [Origin::Row, Origin::Retried, Origin::Parked].into_iter().all(|origin| Origin::of(origin.header()) == origin)
+        [EntryOrigin::Row, EntryOrigin::Retried, EntryOrigin::Parked]
+            .into_iter()
+            .all(|origin| EntryOrigin::of(origin.header()) == origin)
     );
     assert_eq!(entry(1).shape, 220);
-    assert!(!entry(1).is_same_event(&Entry { id: "2".into(), ..entry(1) }));
-    assert!(!entry(1).is_same_event(&Entry { id: "1".into(), ..entry(2) }));
+    assert!(!entry(1).is_same_event(&JournalEntry { id: "2".into(), ..entry(1) }));
+    assert!(!entry(1).is_same_event(&JournalEntry { id: "1".into(), ..entry(2) }));
     let uuid = |last| page::uuid(&format!("01234567-89ab-cdef-0123-456789abcde{last}"));
     assert_eq!(['f', 'g', ':', 'F'].map(uuid), [Some(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef), None, None, None]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_page_is_limited_by_its_bytes_and_also_if_it_is_read_back() {
-    let servers = Servers::with(0).await;
+    let servers = TestServers::with(0).await;
     servers
         .recorder
-        .note((1..=3).map(|sequence| (Entry { id: "x".repeat(128 * 1024).into(), ..entry(sequence) }, None)));
+        .note((1..=3).map(|sequence| (JournalEntry { id: "x".repeat(128 * 1024).into(), ..entry(sequence) }, None)));
     servers.recorder.write_notes().await.unwrap();
-    assert_eq!(servers.pages().await, [(1..=2, Source::Sent), (3..=3, Source::Sent)]);
+    assert_eq!(servers.pages().await, [(1..=2, PageSource::Sent), (3..=3, PageSource::Sent)]);
 
-    let servers = Servers::with(2).await;
+    let servers = TestServers::with(2).await;
     servers.broker.go_back(0, PAGE as usize + 1);
     servers.recorder.write_up_to(PAGE + 3).await.unwrap();
     assert_eq!(
         servers.pages().await,
-        [1..=2, 3..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, Source::ReadBack))
+        [1..=2, 3..=PAGE + 2, PAGE + 3..=PAGE + 3].map(|range| (range, PageSource::ReadBack))
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_recorder_knows_the_plan() {
-    let servers = Servers::with(2).await;
+    let servers = TestServers::with(2).await;
     servers.recorder.plan(2, Some(page(3..=4))).await.unwrap();
     servers.recorder.stop();
     servers.recorder.attach(Mismatch::IsAccepted).await.unwrap();
@@ -379,7 +381,7 @@ async fn a_new_recorder_knows_the_plan() {
 #[tokio::test(start_paused = true)]
 async fn the_first_journal_takes_the_history_that_the_stream_names() {
     let (broker, journal) =
-        (Servers::with(0).await.broker, MemoryJournal::new(&MemoryCheckpoints::new(0.0, 0), 0.0, 0));
+        (TestServers::with(0).await.broker, MemoryJournal::new(&MemoryCheckpoints::new(0.0, 0), 0.0, 0));
     let history = broker.mark().created;
     broker.recreate_for_refill();
     Recorder::new(journal.clone(), broker).attach(Mismatch::IsGap).await.unwrap();
@@ -389,8 +391,8 @@ async fn the_first_journal_takes_the_history_that_the_stream_names() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_message_among_copies_is_a_hole_unless_the_stream_is_a_cache() {
     for is_cache in [false, true] {
-        let servers = Servers::with(2).await;
-        servers.change(Change::Holes("0".into(), Vec::new())).await;
+        let servers = TestServers::with(2).await;
+        servers.change(JournalChange::Holes("0".into(), Vec::new())).await;
         servers.publish(3..=6).await;
         servers.broker.replay(3);
         servers.broker.lose(4..=4);
@@ -403,12 +405,13 @@ async fn a_lost_message_among_copies_is_a_hole_unless_the_stream_is_a_cache() {
 
 #[test]
 fn a_uuid_takes_sixteen_bytes_and_is_read_as_it_was_written() {
-    let entry = Entry { id: "01234567-89ab-cdef-0123-456789abcdef".into(), origin: Origin::Parked, ..entry(16) };
-    let mut writer = PageWriter::new(16, Source::ReadBack);
+    let entry =
+        JournalEntry { id: "01234567-89ab-cdef-0123-456789abcdef".into(), origin: EntryOrigin::Parked, ..entry(16) };
+    let mut writer = PageWriter::new(16, PageSource::ReadBack);
     writer.push(&entry, None);
     let page = writer.finish(20);
     assert_eq!((page.bytes.len(), page.oldest_row_at, page.dropped(&[], &(1..=20))), (23, None, 0));
-    let plan = Page::from_plan(&page.to_plan()).unwrap();
+    let plan = JournalPage::from_plan(&page.to_plan()).unwrap();
     assert_eq!((plan.entries(), plan.range), (Some(vec![entry]), 16..=20));
-    assert_eq!(Page { bytes: vec![4], ..page }.entries(), None, "it has the form of a later version");
+    assert_eq!(JournalPage { bytes: vec![4], ..page }.entries(), None, "it has the form of a later version");
 }

@@ -1,13 +1,14 @@
-//! Removes the events whose rows are gone from the journal. Only the database says that, and no setting.
+//! Garbage collection for the journal: removes the entries of events whose rows were deleted. It checks the rows
+//! themselves, and does not rely on a retention setting.
 
 use std::time::Duration;
 
 use waljet_fault::Fault;
 
 use super::floor::{READ_BYTES, growing, raise_floor};
-use super::{Change, Entry, Journal, Origin, OutboxRows, Page, PageWriter, Source};
+use super::{EntryOrigin, Journal, JournalChange, JournalEntry, JournalPage, OutboxRows, PageSource, PageWriter};
 
-/// Pages above the floor are only rewritten if that removes so many entries.
+/// Pages above the floor are only rewritten if that removes at least this many entries.
 const WORTH_COMPACTING: usize = 1000;
 
 /// Raises the floor above the first events whose rows are gone, whoever has removed them. The events after the sequence
@@ -48,7 +49,7 @@ async fn pass_rowless(
         let kept = entries.iter().zip(exist).find_map(|(entry, exists)| exists.then_some(entry.sequence));
         let next = kept.unwrap_or(end.min(last) + 1);
         if next > from {
-            journal.change(Change::RowsGone(from..=next - 1)).await?;
+            journal.change(JournalChange::RowsGone(from..=next - 1)).await?;
             raise_floor(journal, next).await?;
         }
         if next == from || kept.is_some() {
@@ -65,12 +66,12 @@ async fn compact(journal: &dyn Journal, rows: &mut dyn OutboxRows, mut from: u64
     while last.saturating_sub(from) >= WORTH_COMPACTING as u64 {
         let mut pages = journal.pages(from, READ_BYTES).await?;
         pages.retain(|page| page.last() <= last);
-        let Some(first) = pages.first().map(Page::first) else { break };
+        let Some(first) = pages.first().map(JournalPage::first) else { break };
         let (entries, end) = consecutive_entries(&pages, first);
-        let (mut writer, mut gone) = (PageWriter::new(first, Source::Sent), 0);
+        let (mut writer, mut gone) = (PageWriter::new(first, PageSource::Sent), 0);
         for (entry, exists) in entries.iter().zip(rows.exist(&entries).await?) {
             // A dead letter needs no row.
-            if exists || entry.origin != Origin::Row {
+            if exists || entry.origin != EntryOrigin::Row {
                 writer.push(entry, None);
             } else {
                 gone += 1;
@@ -79,7 +80,9 @@ async fn compact(journal: &dyn Journal, rows: &mut dyn OutboxRows, mut from: u64
         if gone >= WORTH_COMPACTING {
             let oldest_row_at = pages.iter().filter_map(|page| page.oldest_row_at).min();
             let stored_at = entries.last().map(|entry| entry.stored_at);
-            journal.change(Change::Compact(Page { oldest_row_at, stored_at, ..writer.finish(end) })).await?;
+            journal
+                .change(JournalChange::Compact(JournalPage { oldest_row_at, stored_at, ..writer.finish(end) }))
+                .await?;
         } else if end < from || gone == 0 && !pages.iter().any(is_compacted) {
             // Nobody has deleted rows of this age, so the younger pages need not be read.
             break;
@@ -89,12 +92,12 @@ async fn compact(journal: &dyn Journal, rows: &mut dyn OutboxRows, mut from: u64
     Ok(())
 }
 
-fn is_compacted(page: &Page) -> bool {
+fn is_compacted(page: &JournalPage) -> bool {
     page.entries().is_some_and(|entries| page.dropped(&entries, &page.range) > 0)
 }
 
 /// Returns the entries from a sequence on, up to the first page that is missing or damaged, and where they end.
-fn consecutive_entries(pages: &[Page], from: u64) -> (Vec<Entry>, u64) {
+fn consecutive_entries(pages: &[JournalPage], from: u64) -> (Vec<JournalEntry>, u64) {
     let (mut entries, mut end) = (Vec::new(), from - 1);
     for page in pages {
         let Some(all) = page.entries().filter(|_| page.first() <= end + 1) else { break };

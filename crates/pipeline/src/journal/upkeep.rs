@@ -1,4 +1,5 @@
-//! Keeps the journal in step with what the stream removes, and builds the pages that it lacks.
+//! Background maintenance of the journal: polls the stream, records which messages it has removed or lost, and builds
+//! missing pages from its messages.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,59 +12,61 @@ use waljet_fault::{Action, Fault};
 use super::floor::{first_younger, raise_floor};
 use super::recorder::{Compared, PAGE};
 use super::{
-    Change, Head, Holes, Journal, JournaledStream, Mismatch, Opening, Recorder, Status, StreamState, accept_holes,
-    removals, sequences,
+    Head, Holes, Journal, JournalChange, JournalStatus, JournaledStream, Mismatch, Opening, Recorder, StreamState,
+    accept_holes, removals, sequences,
 };
 use crate::error::JOURNAL;
 use crate::{StoredEvent, log_fault};
 
-/// How often the stream is looked at.
-const EVERY: Duration = Duration::from_secs(3);
-/// After so many looks, a relay checks whether its missing tables or privileges have come.
-const LOOKS_UNTIL_RETRY: u32 = 5;
-/// At one of so many looks, the readers of a cache are compared with its beginning.
-const LOOKS_UNTIL_READERS: u32 = 4;
-/// The broker lists up to so many deleted messages in one answer. For more, the whole stream has to be read.
+/// How often the stream's state is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// After this many polls, a relay without a journal checks whether the missing tables or privileges were added.
+const POLLS_UNTIL_RETRY: u32 = 5;
+/// Once in this many polls, the positions of a cache's readers are compared with its first sequence.
+const POLLS_PER_READER_CHECK: u32 = 4;
+/// The maximum number of deleted messages that NATS lists in one response. For more, the whole stream must be scanned.
 pub const LISTED: u64 = 50_000;
 /// The pause after such a scan of a shared stream, as a multiple of its duration. Each purge of one subject deletes
 /// messages there.
 const SCAN_PAUSE_FACTOR: u32 = 100;
 
-/// What the last look has found.
+/// What the last poll has found.
 #[derive(Debug, Default)]
-struct Known {
-    /// The head at the first look after the journal was attached, with the settings that it has now.
+struct UpkeepState {
+    /// The head at the first poll after the journal was attached, with the current settings.
     head: Option<Head>,
-    /// Up to this sequence, the stream has no copies that the lane does not know.
+    /// Up to this sequence, the stream has no copies that the sink task does not know.
     searched_to: u64,
     /// The stream's last sequence.
     end: u64,
-    /// How many looks there were while a cache began after the floor.
-    looks_at_cache: u32,
+    /// How many polls have found that the cache begins after the floor.
+    cache_polls: u32,
 }
 
 impl Recorder {
-    /// Looks after the journal, beside the relay's work.
-    pub(crate) async fn keep_up(&self, clock: fn() -> Timestamp) -> Infallible {
-        let (mut known, mut has_warned) = (Known::default(), false);
-        for look in (1..=LOOKS_UNTIL_RETRY).cycle() {
-            if timeout(EVERY, self.is_attached.notified()).await.is_ok() {
+    /// Maintains the journal forever, concurrently with publishing.
+    pub(crate) async fn run_upkeep(&self, clock: fn() -> Timestamp) -> Infallible {
+        let (mut known, mut has_warned) = (UpkeepState::default(), false);
+        for poll in (1..=POLLS_UNTIL_RETRY).cycle() {
+            if timeout(POLL_INTERVAL, self.is_attached.notified()).await.is_ok() {
                 known.head = None;
             }
             let result = match self.status() {
-                Status::On => self.look(&mut known, clock()).await,
-                Status::RecordOnly => self.look_after_record(&mut known, clock()).await,
-                Status::Unavailable if look == LOOKS_UNTIL_RETRY => {
+                JournalStatus::On => self.poll(&mut known, clock()).await,
+                JournalStatus::RecordOnly => self.poll_record_only(&mut known, clock()).await,
+                JournalStatus::Unavailable if poll == POLLS_UNTIL_RETRY => {
                     let opening = Opening { has_lanes: Some(self.notes().has_lanes), ..Opening::default() };
                     self.attach_to(opening, Mismatch::IsAccepted).await
                 }
-                Status::Unavailable | Status::Off => continue,
+                JournalStatus::Unavailable | JournalStatus::Off => continue,
             };
             match result {
-                // A server that is away is reported by the parts that publish.
-                Err(fault) if fault.action == Action::Retry => debug!(error = fault.summary(), "the journal waits"),
+                // The publishing tasks already report an unreachable server.
+                Err(fault) if fault.action == Action::Retry => {
+                    debug!(error = fault.summary(), "journal maintenance failed; retrying");
+                }
                 Err(fault) if !std::mem::replace(&mut has_warned, true) => {
-                    log_fault!(warn, fault, "the journal is not kept up");
+                    log_fault!(warn, fault, "the journal of published events cannot be updated");
                 }
                 _ => {}
             }
@@ -71,14 +74,14 @@ impl Recorder {
         std::future::pending().await
     }
 
-    async fn look(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
+    async fn poll(&self, known: &mut UpkeepState, now: Timestamp) -> Result<(), Fault> {
         let state = self.follow_removals(now).await?;
         self.notes().is_stream_unsuitable = state.unsuitable.is_some();
         self.cache.iter().for_each(|cache| cache.observe(&state));
         // Reading the copies back would slow down a replay that still runs.
         let stands_still = std::mem::replace(&mut known.end, state.last) == state.last;
         if stands_still && state.last != known.searched_to && !self.has_notes() {
-            self.look_for_copies(state.last).await?;
+            self.detect_copies(state.last).await?;
             known.searched_to = state.last;
         }
         let head = match &mut known.head {
@@ -91,13 +94,13 @@ impl Recorder {
         };
         self.follow_settings(head, &state).await?;
         if let Some(cache) = self.cache.as_ref().filter(|_| state.first > head.floor) {
-            if known.looks_at_cache.is_multiple_of(LOOKS_UNTIL_READERS) {
-                Box::pin(cache.look_at_crates(&*self.journal, &state)).await?;
+            if known.cache_polls.is_multiple_of(POLLS_PER_READER_CHECK) {
+                Box::pin(cache.check_embedded_consumers(&*self.journal, &state)).await?;
             }
-            known.looks_at_cache += 1;
-            Box::pin(cache.look_at_clients((&*self.journal, &*self.stream), &state)).await?;
+            known.cache_polls += 1;
+            Box::pin(cache.check_nats_clients((&*self.journal, &*self.stream), &state)).await?;
         }
-        // The broker counts the age of a refilled message from the refill.
+        // NATS counts the age of a refilled message from the refill.
         if let Some(age) = state.max_age.filter(|_| head.refilled_to >= state.first)
             && let Some(head) = removals::head_of(&*self.journal, &state).await?
         {
@@ -109,7 +112,7 @@ impl Recorder {
         Ok(())
     }
 
-    async fn look_after_record(&self, known: &mut Known, now: Timestamp) -> Result<(), Fault> {
+    async fn poll_record_only(&self, known: &mut UpkeepState, now: Timestamp) -> Result<(), Fault> {
         let state = self.stream.state().await?;
         self.notes().is_stream_unsuitable = state.unsuitable.is_some();
         if known.head.is_none() {
@@ -130,54 +133,57 @@ impl Recorder {
         if let Some(settings) =
             state.settings.as_ref().filter(|now| **now != head.settings && head.created == state.created)
         {
-            self.journal.change(Change::Settings(settings.clone())).await?;
+            self.journal.change(JournalChange::Settings(settings.clone())).await?;
             head.settings.clone_from(settings);
         }
         Ok(())
     }
 
-    /// Checks that a restart of NATS has not taken the newest events from a stream that cannot be replaced and refilled.
-    /// `last` is the last event that the stream has acknowledged, and `tail` the last one that it has now.
+    /// Checks that a restart of NATS has not taken the newest events from a stream that cannot be replaced and
+    /// refilled. `last` is the last event that the stream has acknowledged, and `tail` the last one that it has now.
     ///
     /// # Errors
     ///
-    /// A fault of a server that may pass, or the gap.
+    /// A transient fault of a server, or the gap.
     pub(crate) async fn check_end(
         &self,
         (last, tail): (Option<StoredEvent>, Option<StoredEvent>),
         mismatch: Mismatch,
         now: Timestamp,
     ) -> Result<(), Fault> {
-        if self.status() == Status::RecordOnly {
-            return self.check_last_event(last, mismatch, now).await.or_else(|fault| self.do_without(fault));
+        if self.status() == JournalStatus::RecordOnly {
+            return self
+                .check_last_event(last, mismatch, now)
+                .await
+                .or_else(|fault| self.continue_without_journal(fault));
         }
         let holes = self.holes.borrow().clone();
         let Some((gap, holes)) = holes.and_then(|holes| Some((holes.as_lost_end(tail)?, holes))) else { return Ok(()) };
         if mismatch == Mismatch::IsGap { Err(gap) } else { accept_holes(&*self.journal, holes).await }
     }
 
-    /// Looks for holes before the lane publishes to a server that may have restarted.
+    /// Looks for holes before the sink task publishes to a server that may have restarted.
     ///
     /// # Errors
     ///
-    /// A fault of a server that may pass, or a hole whose events the lane would publish again. A reader that has seen
-    /// them would get them at a second sequence. `resume` has the last sequence that counts as stored, and where the lane
-    /// continues, which can be before that sequence.
+    /// A transient fault of a server, or a hole whose events the sink task would publish again: a reader that has seen
+    /// them would get them at a second sequence. `resume` has the last sequence that counts as stored, and the position
+    /// where publishing resumes, which can be before that sequence.
     pub(crate) async fn check_holes(
         &self,
         resume: Option<(u64, Position)>,
         lacks_last_event: bool,
         now: Timestamp,
     ) -> Result<(), Fault> {
-        if self.status() != Status::On || !self.has_disk {
+        if self.status() != JournalStatus::On || !self.has_disk {
             return Ok(());
         }
-        // Reading the whole stream is left to the next look, unless a repair has to come before any newer event.
+        // Leave a full scan of the stream to the next poll, unless a repair must come before any newer event.
         let state = self.stream.state().await?;
         if (state.deleted <= LISTED || state.is_shared && lacks_last_event)
             && self.compared.lock().await.as_ref().is_none_or(|last| last.state.servers != state.servers)
         {
-            self.follow_removals(now).await.map(drop).or_else(|fault| self.do_without(fault))?;
+            self.follow_removals(now).await.map(drop).or_else(|fault| self.continue_without_journal(fault))?;
         }
         let holes = self.holes.borrow().clone();
         let (Some(holes), Some((stored_to, from))) = (holes, resume) else { return Ok(()) };
@@ -189,7 +195,7 @@ impl Recorder {
             || holes
                 .are_sent_again(&*self.journal, &from)
                 .await
-                .or_else(|fault| self.do_without(fault).map(|()| false))?;
+                .or_else(|fault| self.continue_without_journal(fault).map(|()| false))?;
         if must_wait { Err(holes.into_fault()) } else { Ok(()) }
     }
 
@@ -209,7 +215,8 @@ impl Recorder {
             return Ok(state);
         }
         if last.is_none() {
-            // An empty sequence before the notes has to wait for this search.
+            // Buffered entries after an empty sequence cannot be written until this search is done, so ignore that
+            // fault.
             self.write_notes().await.or_else(|fault| if fault.code == JOURNAL { Ok(()) } else { Err(fault) })?;
         }
         let Some(mut head) = removals::head_of(&*self.journal, &state).await? else { return Ok(state) };
@@ -236,11 +243,11 @@ impl Recorder {
             holes = removals::unexplained(&*self.journal, (&head, &state), &absent, now).await?;
         }
         if stored != (Some(state.servers.clone()), holes.clone()) {
-            self.journal.change(Change::Holes(state.servers.clone(), holes.clone())).await?;
+            self.journal.change(JournalChange::Holes(state.servers.clone(), holes.clone())).await?;
         }
         self.report(Holes::of(&state, &holes));
         let mut floor = holes.first().map_or(state.first, |hole| state.first.min(*hole.start()));
-        // The journal keeps what a cache has evicted, or has not got at its start.
+        // The journal keeps the events that a cache has evicted, or was never filled with.
         let seen_first = last.map_or(state.first, |last| last.state.first);
         let cached_from = self.cache.as_ref().map_or(0, |cache| cache.beginning(seen_first).min(state.first));
         if cached_from > head.floor {
@@ -254,7 +261,7 @@ impl Recorder {
         }
         let removed = sequences::after(&sequences::without(&absent, &holes), floor.max(cached_from) - 1);
         if !removed.is_empty() {
-            self.journal.change(Change::Deleted(removed)).await?;
+            self.journal.change(JournalChange::Deleted(removed)).await?;
         }
         *compared = Some(Compared { holes, next_scan, ..Compared::new(state.clone()) });
         Ok(state)
@@ -267,7 +274,7 @@ impl Recorder {
             warn!(
                 error = holes.describe(),
                 hint = %holes.hint.printed(),
-                "the stream has holes, so the cleanup waits"
+                "the stream has holes (lost messages), so the outbox cleanup waits"
             );
         }
     }

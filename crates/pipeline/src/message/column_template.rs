@@ -21,11 +21,11 @@ const MAX_DEPTH: usize = 32;
 /// A JSON document or a text with placeholders such as `{column.id}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnTemplate {
-    parts: Vec<Part>,
+    parts: Vec<TemplatePart>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum TemplatePart {
     /// JSON syntax and constants, which are copied unchanged.
     Literal(String),
     /// A JSON string that is exactly one placeholder, and becomes a JSON value of any type.
@@ -134,13 +134,13 @@ impl ColumnTemplate {
                 continue;
             }
             let segments = segments(&string)?;
-            parts.push(Part::Literal(take(&mut literal)));
+            parts.push(TemplatePart::Literal(take(&mut literal)));
             parts.push(match segments.as_slice() {
-                [Segment::Column(placeholder)] => Part::Value(placeholder.clone()),
-                _ => Part::String(segments),
+                [Segment::Column(placeholder)] => TemplatePart::Value(placeholder.clone()),
+                _ => TemplatePart::String(segments),
             });
         }
-        parts.push(Part::Literal(literal));
+        parts.push(TemplatePart::Literal(literal));
         Ok(Self { parts })
     }
 
@@ -148,9 +148,9 @@ impl ColumnTemplate {
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().flat_map(|part| {
             let (value, segments) = match part {
-                Part::Literal(_) => (None, &[][..]),
-                Part::Value(placeholder) => (Some(placeholder), &[][..]),
-                Part::String(segments) | Part::Text(segments) => (None, segments.as_slice()),
+                TemplatePart::Literal(_) => (None, &[][..]),
+                TemplatePart::Value(placeholder) => (Some(placeholder), &[][..]),
+                TemplatePart::String(segments) | TemplatePart::Text(segments) => (None, segments.as_slice()),
             };
             let within = segments.iter().filter_map(|segment| match segment {
                 Segment::Literal(_) => None,
@@ -173,7 +173,7 @@ impl HeaderTemplate {
         if !row_headers::is_value(source) {
             return Err(HeaderError::ControlCharacter(name).into());
         }
-        Ok(Self { name, value: ColumnTemplate { parts: vec![Part::Text(segments(source)?)] } })
+        Ok(Self { name, value: ColumnTemplate { parts: vec![TemplatePart::Text(segments(source)?)] } })
     }
 
     /// Parses `Name: JSON template`.

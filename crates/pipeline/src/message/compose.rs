@@ -15,7 +15,7 @@ use crate::{
     OutboxOptions, PackedRow, RawEvent, Route,
 };
 
-/// The texts of messages are written one after the other into buffers of this size, and each message takes a slice.
+/// The size of an arena buffer. The texts of many messages share one buffer, and each message keeps a slice of it.
 const BUFFER: usize = 32 * 1024;
 
 /// Most body templates add fewer bytes than this to the payload.
@@ -60,16 +60,16 @@ pub(crate) enum SubjectBy<'a> {
 
 /// The result for an event.
 #[derive(Debug)]
-pub(crate) enum Made {
+pub(crate) enum ComposeOutcome {
     /// A message.
-    Message(Composed),
-    /// None: a rule drops the event with this id.
+    Message(MessageParts),
+    /// No message: a rule drops the event with this id.
     Dropped(String),
 }
 
 /// The parts of a message that are not in its row.
 #[derive(Debug)]
-pub(crate) struct Composed {
+pub(crate) struct MessageParts {
     id: ByteString,
     key: OrderingKey,
     subject: Subject,
@@ -77,9 +77,9 @@ pub(crate) struct Composed {
     payload: Bytes,
 }
 
-impl Composed {
+impl MessageParts {
     /// Creates the message.
-    pub(crate) fn of(
+    pub(crate) fn into_message(
         self,
         row: PackedRow,
         position: Position,
@@ -105,7 +105,7 @@ impl Composer {
     /// # Errors
     ///
     /// The event can never be published as it is.
-    pub(crate) fn message(
+    pub(crate) fn compose_dead_letter(
         &mut self,
         event: &RawEvent,
         position: Position,
@@ -123,10 +123,10 @@ impl Composer {
         subject: Option<&str>,
     ) -> Result<OutboundMessage, EventError> {
         let size = row.columns().size();
-        match self.make(&row, position, time, subject.map_or(SubjectBy::RouteAlways, SubjectBy::Given))? {
-            Made::Message(composed) => Ok(composed.of(row, position, time, size)),
+        match self.compose(&row, position, time, subject.map_or(SubjectBy::RouteAlways, SubjectBy::Given))? {
+            ComposeOutcome::Message(composed) => Ok(composed.into_message(row, position, time, size)),
             // This cannot happen: the event must not be dropped.
-            Made::Dropped(_) => Err(EventError::Context),
+            ComposeOutcome::Dropped(_) => Err(EventError::Context),
         }
     }
 
@@ -135,22 +135,22 @@ impl Composer {
     /// # Errors
     ///
     /// The event can never be published as it is.
-    pub(crate) fn make(
+    pub(crate) fn compose(
         &mut self,
         row: &PackedRow,
         position: Position,
         time: Timestamp,
         subject_by: SubjectBy<'_>,
-    ) -> Result<Made, EventError> {
+    ) -> Result<ComposeOutcome, EventError> {
         let Self { origins, route, headers: options, simple, stamp, text, buffer } = self;
         let mut body = None;
-        let (origin, mut event, texts_are_simple) = read(origins, row)?;
+        let (origin, mut event, texts_are_simple) = read_event(origins, row)?;
         let mut simple = *simple && texts_are_simple;
         text.clear();
         match subject_by {
             SubjectBy::Given(subject) => text.push_str(route.admit(subject)?.as_str()),
             _ if route.write(&event, &origin.name, subject_by == SubjectBy::RouteAlways, text)? => {}
-            _ => return Ok(Made::Dropped(event.id.to_owned())),
+            _ => return Ok(ComposeOutcome::Dropped(event.id.to_owned())),
         }
         let subject = text.len();
         let column = &origin.columns.payload;
@@ -164,7 +164,7 @@ impl Composer {
             event.payload = body.as_deref().or(event.payload);
         }
         let mut payload = body.as_ref().or(row.payload()).cloned().unwrap_or_default();
-        // The row knows better what it holds.
+        // The row's own content type takes priority over the configured one.
         let mut content_type =
             options.content_type.as_deref().filter(|_| event.header(headers::CONTENT_TYPE).is_none());
         if let Some(cloud_events) = &options.cloud_events {
@@ -206,7 +206,7 @@ impl Composer {
             (headers::PAYLOAD, event.payload.is_none().then_some("null")),
         ];
         let own = || own.iter().filter_map(|(name, value)| Some((*name, (*value)?)));
-        // What a column says counts more than what the row's headers say under the same name.
+        // A column takes priority over a header of the same name in the row's `headers`.
         let taken = |name: &str| {
             let is = |other: &str| other.eq_ignore_ascii_case(name);
             // An aggregate type from the row's headers would divide the events of one aggregate among several keys.
@@ -219,7 +219,7 @@ impl Composer {
         };
         write(text, headers::MSG_ID, event.id);
         let mut lines = 1 + stamp.write(&position, time, text);
-        // No header of a row has one of these names, so they are not among those that it is compared with.
+        // Rows cannot set headers with these names, so they need no check for conflicts.
         if origin.has_tenant {
             match event.tenant_id {
                 Some(tenant) => write(text, headers::OWN_TENANT_ID, tenant),
@@ -247,17 +247,17 @@ impl Composer {
         let key = OrderingKey::of(event.aggregate_type, event.aggregate_id);
         let id = headers::MSG_ID.len() + ": ".len();
         let id = id..id + event.id.len();
-        let (subject, lines_of) = kept(buffer, text).split_at(subject);
+        let (subject, lines_of) = append_to_buffer(buffer, text).split_at(subject);
         // In the headers, the id may be encoded.
         let id = if simple { lines_of.slice(id) } else { event.id.into() };
         let headers =
             Headers::written(lines_of, lines, values).ok_or_else(|| EventError::ControlCharacter(column.clone()))?;
-        Ok(Made::Message(Composed { id, key, subject: Subject::from_checked(subject), headers, payload }))
+        Ok(ComposeOutcome::Message(MessageParts { id, key, subject: Subject::from_checked(subject), headers, payload }))
     }
 }
 
 /// Reads an event, finds its origin, and returns whether all of its texts are [simple](is_plain).
-fn read<'a>(
+fn read_event<'a>(
     origins: &'a [EventOrigin],
     row: &'a PackedRow,
 ) -> Result<(&'a EventOrigin, OutboxEvent<'a>, bool), EventError> {
@@ -277,7 +277,7 @@ fn read<'a>(
     Ok((origin, OutboxEvent { columns: context.columns, ..event }, simple))
 }
 
-/// Creates headers from further columns; sets `simple` to false if one is not [simple](is_plain).
+/// Creates headers from additional columns; sets `simple` to false if one is not [simple](is_plain).
 fn column_headers<'a>(
     options: &'a HeaderOptions,
     event: &OutboxEvent<'_>,
@@ -319,7 +319,7 @@ fn render_templates<'a>(
 }
 
 /// Adds a text to the buffer, and returns it as a slice.
-fn kept(buffer: &mut BytesMut, text: &str) -> ByteString {
+fn append_to_buffer(buffer: &mut BytesMut, text: &str) -> ByteString {
     if buffer.capacity() < text.len() {
         buffer.reserve(text.len().max(BUFFER));
     }
@@ -332,20 +332,20 @@ fn kept(buffer: &mut BytesMut, text: &str) -> ByteString {
 ///
 /// # Errors
 ///
-/// The event would be refused. Limits of the broker are not checked.
+/// The event would be rejected. Limits of NATS are not checked.
 pub fn preview(making: &MessageOptions, dead_letter: &DeadLetter) -> Result<Subject, EventError> {
     let MessageOptions { outbox, route, headers } = making.clone();
     let DeadLetter { event, position, commit_time, subject, .. } = dead_letter;
     let mut composer = Composer::new(&outbox, route, headers);
-    composer.message(event, *position, *commit_time, subject.as_deref()).map(|message| message.subject)
+    composer.compose_dead_letter(event, *position, *commit_time, subject.as_deref()).map(|message| message.subject)
 }
 
-/// Makes the messages of rows that no database has, as they would be published. If they lack the column with the
-/// subject, their type is their subject.
+/// Builds the messages that sample rows would be published as. If a row lacks the subject column, its type is used as
+/// the subject.
 ///
 /// # Errors
 ///
-/// One can never be published.
+/// One of the rows can never be published.
 pub fn samples<'a>(
     making: &MessageOptions,
     rows: impl IntoIterator<Item = (&'a RawEvent, Position, Timestamp)>,

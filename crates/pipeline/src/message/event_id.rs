@@ -1,6 +1,6 @@
 //! Turns the id of a row into the id of its event.
 //!
-//! The broker and all consumers identify an event by its id alone, in the whole stream. Tables that number their rows
+//! NATS and all consumers identify an event by its id alone, in the whole stream. Tables that number their rows
 //! all begin at 1. So the number is prefixed with the name of the table, except for the first table: its ids stay as
 //! they are, so that adding a table changes no id.
 
@@ -13,20 +13,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventIds {
-    /// They are used unchanged.
+    /// The row ids are used unchanged.
     #[default]
     Plain,
     /// Numbers get this prefix; all other ids are used unchanged.
     Numbers(String),
-    /// All get this prefix.
+    /// All ids get this prefix.
     All(String),
 }
 
 impl EventIds {
     /// Makes the numbers of one origin different from those of others.
-    pub(crate) fn of_several(place: &str) -> Self {
+    pub(crate) fn of_several(origin: &str) -> Self {
         // An id must not contain control characters, and one without blanks is easier to type.
-        let name: String = place.chars().map(|c| if c.is_control() || c.is_whitespace() { '_' } else { c }).collect();
+        let name: String = origin.chars().map(|c| if c.is_control() || c.is_whitespace() { '_' } else { c }).collect();
         Self::Numbers(format!("{name}:"))
     }
 

@@ -66,7 +66,7 @@ impl Headers {
 
     /// Creates headers from lines that were written with [`line`] and [`Values`]; `count` is their number.
     ///
-    /// `None` if a value contains a line break, which could add a header that the broker obeys. Names and values were
+    /// Returns `None` if a value contains a line break, which would allow header injection. Names and values were
     /// checked before, but this second check costs almost nothing.
     pub(crate) fn written(lines: ByteString, count: usize, values: Values) -> Option<Self> {
         (ends(lines.as_bytes()) == 2 * count).then(|| Self { lines, values: values.0.into() })
@@ -89,8 +89,8 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Headers {
     }
 }
 
-/// Counts the characters that end a line. It works in pieces whose count fits into a byte, so that the processor
-/// compares many bytes at once.
+/// Counts the characters that end a line. It works in chunks whose count fits into a byte, so that the loop is
+/// vectorized.
 fn ends(text: &[u8]) -> usize {
     let of_piece = |piece: &[u8]| piece.iter().fold(0u8, |count, byte| count + u8::from(matches!(byte, b'\r' | b'\n')));
     text.chunks(224).map(|piece| usize::from(of_piece(piece))).sum()

@@ -1,4 +1,4 @@
-//! The test of whether a payload is JSON.
+//! Validates that a payload is JSON.
 
 /// Checks a text without building a value.
 pub(super) fn is_valid(payload: &[u8]) -> bool {

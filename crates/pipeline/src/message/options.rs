@@ -12,7 +12,7 @@ pub struct OutboxOptions {
     pub tables: Vec<OutboxTable>,
     /// The prefix of the `pg_logical_emit_message` messages that are events; `None` if there are none.
     pub message_prefix: Option<String>,
-    /// Further members of such messages that are used in subjects or headers, like [`Columns::further`].
+    /// Additional members of such messages that are used in subjects or headers, like [`Columns::further`].
     pub message_members: Vec<String>,
 }
 
@@ -28,9 +28,9 @@ impl OutboxOptions {
         }
     }
 
-    /// Adds further columns, which need not exist in every table.
+    /// Adds additional columns, which need not exist in every table.
     #[must_use]
-    pub fn reading(mut self, columns: &[&str]) -> Self {
+    pub fn with_further_columns(mut self, columns: &[&str]) -> Self {
         let lists = self.tables.iter_mut().map(|table| &mut table.columns.further);
         for further in lists.chain([&mut self.message_members]) {
             for column in columns {
@@ -50,7 +50,7 @@ pub struct OutboxTable {
     pub schema: String,
     /// The table's name.
     pub name: String,
-    /// Its columns.
+    /// The table's column mapping.
     pub columns: Columns,
     /// Whether the payload must be JSON.
     pub json_only: bool,
@@ -93,7 +93,7 @@ pub struct Columns {
     pub xid: Option<String>,
     /// When the row was written.
     pub created_at: Option<String>,
-    /// Further columns that are used in subjects or headers. If the table lacks one, its value is NULL.
+    /// Additional columns that are used in subjects or headers. If the table lacks one, its value is NULL.
     pub further: Vec<String>,
     /// The columns that body and header templates use, and that the table must have.
     pub in_templates: Vec<String>,
@@ -211,19 +211,19 @@ impl Columns {
     }
 }
 
-/// Whether a header is sent that says what a column of the event holds.
+/// Whether a column of the event is also sent as a header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FromColumn {
-    /// It is not sent.
+    /// The header is not sent.
     #[default]
     Never,
-    /// It is sent unless the row, or a further column, brings a header of this name.
+    /// The header is sent, unless the row or an additional column has a header of the same name.
     Unclaimed,
-    /// It is sent, in place of a header of this name that the row brings.
+    /// The header is sent, and overrides a header of the same name in the row.
     Always,
 }
 
-/// Headers beside `Nats-Msg-Id`, `Waljet-Position`, `Waljet-Commit-Time` and `Aggregate-Id`.
+/// Headers in addition to `Nats-Msg-Id`, `Waljet-Position`, `Waljet-Commit-Time` and `Aggregate-Id`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderOptions {
     /// `Aggregate-Type`.
@@ -234,9 +234,9 @@ pub struct HeaderOptions {
     pub schema_version: FromColumn,
     /// `Tenant-Id`.
     pub tenant_id: FromColumn,
-    /// `Content-Type`, with this value, where the row says none.
+    /// The default `Content-Type`, for rows that have none.
     pub content_type: Option<String>,
-    /// Further columns, each with the name of the header that it becomes.
+    /// Additional columns, each with the name of the header that it becomes.
     pub columns: Vec<(String, String)>,
     /// Headers whose values come from templates.
     pub templates: Vec<HeaderTemplate>,
@@ -253,7 +253,7 @@ pub struct CloudEventOptions {
     pub source: String,
     /// The prefix of the event type in the attribute `type`.
     pub type_prefix: String,
-    /// Further columns, each with the name of the extension attribute that it becomes.
+    /// Additional columns, each with the name of the extension attribute that it becomes.
     pub extensions: Vec<(String, String)>,
 }
 

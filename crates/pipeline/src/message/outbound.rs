@@ -9,15 +9,15 @@ use crate::{Headers, PackedRow};
 /// One event as it goes to the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutboundMessage {
-    /// Its position in the database's history.
+    /// The event's position in the database's history.
     pub position: Position,
     /// When its transaction was committed.
     pub commit_time: Timestamp,
     /// The event id, sent as `Nats-Msg-Id`.
     pub id: ByteString,
-    /// Its ordering key.
+    /// The event's ordering key.
     pub key: OrderingKey,
-    /// Its subject.
+    /// The subject to publish to.
     pub subject: Subject,
     /// All headers except those that a sink adds for its mode.
     pub headers: Headers,

@@ -39,12 +39,12 @@ pub struct OutboxEvent<'a> {
     pub tenant_id: Option<&'a str>,
     /// The version of the payload's schema, if there is one.
     pub schema_version: Option<&'a str>,
-    /// Further columns that are not NULL, by name.
+    /// Additional columns that are not NULL, by name.
     pub columns: Vec<(String, String)>,
 }
 
 impl OutboxEvent<'_> {
-    /// Returns the value of a further column.
+    /// Returns the value of an additional column.
     #[must_use]
     pub fn column(&self, name: &str) -> Option<&str> {
         self.columns.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
@@ -77,7 +77,7 @@ pub struct RawEvent<T = Bytes> {
     /// The version of the payload's schema.
     pub schema_version: Option<T>,
     /// Further information that its message needs, as a JSON object: `table` if there are several origins, and
-    /// `columns`, an object of further columns. `None` if there is none.
+    /// `columns`, an object of additional columns. `None` if there is none.
     pub context: Option<T>,
 }
 
@@ -106,7 +106,7 @@ impl<T> RawEvent<T> {
 }
 
 impl<'a> RawEvent<&'a [u8]> {
-    /// Reads the event, without its further columns.
+    /// Reads the event, without its additional columns.
     ///
     /// # Errors
     ///
@@ -220,12 +220,12 @@ fn required_text<'a>(value: Option<&'a [u8]>, name: &str, simple: &mut bool) -> 
     // This runs four times for each event. Nearly every text is plain, and then passes all other checks.
     match value.map(std::str::from_utf8) {
         Some(Ok(text)) if headers::is_plain(text) => Ok(text),
-        _ => unusual_required_text(value, name, simple),
+        _ => required_text_slow_path(value, name, simple),
     }
 }
 
 #[cold]
-fn unusual_required_text<'a>(value: Option<&'a [u8]>, name: &str, simple: &mut bool) -> Result<&'a str, EventError> {
+fn required_text_slow_path<'a>(value: Option<&'a [u8]>, name: &str, simple: &mut bool) -> Result<&'a str, EventError> {
     let empty = || EventError::Empty(name.to_owned());
     let bytes = value.filter(|bytes| !bytes.iter().all(u8::is_ascii_whitespace)).ok_or_else(empty)?;
     let text = text(bytes, name, simple)?;

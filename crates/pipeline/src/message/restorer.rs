@@ -1,11 +1,11 @@
-//! Makes the message of an event once more, from its row or its dead letter, for a refill.
+//! Rebuilds the message of an event from its row or its dead letter, to restore a message that the stream has lost.
 
 use waljet_event::headers;
 use waljet_fault::Fault;
 use waljet_pgoutput::Tuple;
 
-use crate::journal::Entry;
-use crate::message::compose::{Composer, Made, SubjectBy};
+use crate::journal::JournalEntry;
+use crate::message::compose::{ComposeOutcome, Composer, SubjectBy};
 use crate::message::outbox::Mapping;
 use crate::{DeadLetter, EventIds, MessageOptions, OutboundMessage, TableLayout};
 
@@ -38,7 +38,7 @@ impl Restorer {
         Ok(Self { composer, mappings })
     }
 
-    /// Lets the next rows of the table with this index get their ids by other settings than the present ones.
+    /// Overrides how event ids are derived for the next rows of the table with this index.
     pub fn use_ids(&mut self, table: usize, ids: &EventIds) {
         if let Some(origin) = self.composer.origins.get_mut(table).filter(|origin| origin.ids != *ids) {
             origin.ids = ids.clone();
@@ -46,27 +46,34 @@ impl Restorer {
     }
 
     /// Makes the message of a row of the table with this index. `None` if the row is no valid event any more.
-    pub fn of_row(&mut self, table: usize, row: &Tuple, entry: &Entry) -> Option<OutboundMessage> {
+    pub fn of_row(&mut self, table: usize, row: &Tuple, entry: &JournalEntry) -> Option<OutboundMessage> {
         let mapping = self.mappings.get(table)?;
         let (mut packed, None) = mapping.pack(self.composer.origins.get(table)?, row) else { return None };
         if entry.position.is_from_table() && entry.origin.header().is_none() {
             packed.age = mapping.age(row);
         }
         // The event was published, so a rule that would drop it today does not count.
-        match self.composer.make(&packed, entry.position, entry.commit_time, SubjectBy::RouteAlways).ok()? {
-            Made::Message(made) => finish(made.of(packed, entry.position, entry.commit_time, row.data().len()), entry),
-            Made::Dropped(_) => None,
+        match self.composer.compose(&packed, entry.position, entry.commit_time, SubjectBy::RouteAlways).ok()? {
+            ComposeOutcome::Message(made) => {
+                finish(made.into_message(packed, entry.position, entry.commit_time, row.data().len()), entry)
+            }
+            ComposeOutcome::Dropped(_) => None,
         }
     }
 
     /// Makes the message of a dead letter, with the changes of the operator.
-    pub fn of_dead_letter(&mut self, letter: &DeadLetter, entry: &Entry) -> Option<OutboundMessage> {
-        let made = self.composer.message(&letter.event, entry.position, entry.commit_time, letter.subject.as_deref());
+    pub fn of_dead_letter(&mut self, letter: &DeadLetter, entry: &JournalEntry) -> Option<OutboundMessage> {
+        let made = self.composer.compose_dead_letter(
+            &letter.event,
+            entry.position,
+            entry.commit_time,
+            letter.subject.as_deref(),
+        );
         finish(made.ok()?, entry)
     }
 }
 
-fn finish(mut message: OutboundMessage, entry: &Entry) -> Option<OutboundMessage> {
+fn finish(mut message: OutboundMessage, entry: &JournalEntry) -> Option<OutboundMessage> {
     if let Some(state) = entry.origin.header() {
         message.headers = message.headers.with(headers::DEAD_LETTER, state);
     }

@@ -56,7 +56,7 @@ pub struct Pattern {
     pub event_type: Vec<String>,
     /// The tenant; an event without one matches no text.
     pub tenant_id: Vec<String>,
-    /// A further column, and its values; NULL matches no text.
+    /// An additional column, and its values; NULL matches no text.
     pub column: Option<(String, Vec<String>)>,
 }
 
@@ -150,7 +150,7 @@ impl Route {
         std::iter::once(&self.template).chain(of_tables).chain(of_rules)
     }
 
-    /// Returns the further columns that the subjects and rules of a table may use.
+    /// Returns the additional columns that the subjects and rules of a table may use.
     #[must_use]
     pub fn columns_of(&self, table: &str) -> Vec<&str> {
         let rules = self.rules.iter().filter(|rule| {

@@ -1,6 +1,7 @@
 //! The headers of a row: allowed names and values, and their JSON form.
 //!
-//! A header of a row must not be able to set one that brokers, clients or waljet obey, nor contain a line break.
+//! This prevents header injection: a row must not be able to set a header that NATS, its clients or waljet act on, nor
+//! one that contains a line break.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -28,7 +29,7 @@ pub enum HeaderError {
     /// An invalid header name.
     #[error("header name {0:?} is empty or has characters other than visible ASCII without a colon")]
     Name(String),
-    /// A name that the broker obeys, or that is waljet's own.
+    /// A name that NATS obeys, or that is waljet's own.
     #[error("header {0:?} is reserved: Nats-, Waljet-, Status, Description and KV-Operation cannot be set by rows")]
     Reserved(String),
     /// A control character, CR and LF among them.
@@ -79,18 +80,18 @@ pub(crate) fn read_row_headers<'a>(
     Ok(headers)
 }
 
-/// Does the same in a time that is proportional to the number of members.
+/// Parses a large object of headers in linear time, by finding repeated names with a hash table.
 #[cold]
 fn many_headers<'a>(
     members: Vec<(Cow<'a, str>, &'a RawValue)>,
     simple: &mut bool,
 ) -> Result<Vec<RowHeader<'a>>, HeaderError> {
     let mut headers: Vec<RowHeader<'a>> = Vec::with_capacity(members.len());
-    let mut places = HashMap::with_capacity(members.len());
+    let mut indexes = HashMap::with_capacity(members.len());
     for (name, value) in members {
         let Some(value) = header_value(&name, value, simple)? else { continue };
-        let place = *places.entry(name.clone()).or_insert(headers.len());
-        match headers.get_mut(place) {
+        let index = *indexes.entry(name.clone()).or_insert(headers.len());
+        match headers.get_mut(index) {
             Some((_, old)) => *old = value,
             None => headers.push((name, value)),
         }
@@ -101,7 +102,7 @@ fn many_headers<'a>(
 /// Checks a member and returns its value; `None` for null.
 #[inline(always)]
 fn header_value<'a>(name: &str, raw: &'a RawValue, simple: &mut bool) -> Result<Option<Cow<'a, str>>, HeaderError> {
-    // The event of a repeating timer brings this header in its row. Nothing obeys it.
+    // The event of a repeating timer has this header in its row. It is only informational, so it is allowed.
     if name != DUE_TIME {
         check_name(name)?;
     }
@@ -304,8 +305,8 @@ mod tests {
         let damage = prop::option::weighted(0.3, any::<(prop::sample::Index, u8)>());
         (prop::collection::vec(member, 1..3), damage).prop_map(|(members, damage)| {
             let mut json = format!("{{{}}}", members.join(",")).into_bytes();
-            if let Some((place, byte)) = damage {
-                *place.get_mut(&mut json) = byte;
+            if let Some((index, byte)) = damage {
+                *index.get_mut(&mut json) = byte;
             }
             json
         })

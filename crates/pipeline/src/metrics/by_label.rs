@@ -11,12 +11,12 @@ use crate::{PackedRow, RawEvent};
 const OTHER: &str = "other";
 
 /// The longest value that becomes a label, in bytes. Longer ones count as `other`: nobody reads such labels.
-const MOST: usize = 100;
+const MAX_LABEL_BYTES: usize = 100;
 
 /// Separates the values: no text contains this byte.
-const BETWEEN: u8 = 0xff;
+const SEPARATOR: u8 = 0xff;
 
-/// The further labels of stored events.
+/// The additional labels of stored events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LabelOptions {
     /// The label `event_type`.
@@ -40,7 +40,7 @@ impl LabelOptions {
 pub(crate) struct ByLabel {
     options: LabelOptions,
     counters: IntCounterVec,
-    /// The existing counters, by the values of the row with [`BETWEEN`] between them.
+    /// The existing counters, by the values of the row with [`SEPARATOR`] between them.
     known: HashMap<Vec<u8>, IntCounter>,
 }
 
@@ -50,7 +50,8 @@ impl ByLabel {
         let names: Vec<&str> = names.into_iter().filter_map(|(name, on)| on.then_some(name)).collect();
         let opts = Opts::new(
             "waljet_stored_events_total",
-            "Stored events, by the labels that [metrics] configures; other beyond metrics.max_series.",
+            "Stored events, by the labels configured in [metrics]. Series beyond metrics.max_series are counted as \
+             `other`.",
         );
         let counters = registered(registry, IntCounterVec::new(opts, &names)?)?;
         Ok(Self { options, counters, known: HashMap::new() })
@@ -61,11 +62,11 @@ impl ByLabel {
         let LabelOptions { event_type, tenant, max_series } = self.options;
         let RawEvent { event_type: first, tenant_id: second, .. } = row.columns();
         let values = [first.filter(|_| event_type), second.filter(|_| tenant)].map(Option::unwrap_or_default);
-        let key = values.join(&BETWEEN);
+        let key = values.join(&SEPARATOR);
         if let Some(counter) = self.known.get(&key) {
             return counter.inc();
         }
-        let texts = values.map(|value| std::str::from_utf8(value).ok().filter(|text| text.len() <= MOST));
+        let texts = values.map(|value| std::str::from_utf8(value).ok().filter(|text| text.len() <= MAX_LABEL_BYTES));
         let counter = |texts: [&str; 2]| {
             let on = [event_type, tenant];
             let labels: Vec<&str> = texts.into_iter().zip(on).filter_map(|(text, on)| on.then_some(text)).collect();

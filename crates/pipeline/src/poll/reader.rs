@@ -1,4 +1,4 @@
-//! Records rounds, and turns their rows into frames.
+//! The polling loop: records each round in the database, and turns its rows into frames. It backs off while idle.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use waljet_fault::Remedy::CatchUp;
 use waljet_fault::{Action, Fault, hint};
 use waljet_pgoutput::Xid;
 
-use super::servers::{Lease, Page, Range, Record, Round, Section, Tables, Wanted};
+use super::servers::{LeaseStore, Range, Round, RoundRecording, RowPage, Section, Tables, Wanted};
 use crate::error::POLL_ROWS;
-use crate::{Frame, SourceChange, TableLayout, next_beat};
+use crate::{Frame, SourceChange, TableLayout, next_aligned_tick};
 
 /// The pause between two rounds is this fraction of the time since the last event.
-const SLOW_DOWN: u32 = 8;
+const IDLE_BACKOFF_DIVISOR: u32 = 8;
 
-/// After this time without an event, an empty round moves the position. The time doubles with each one.
-const FIRST_EMPTY_ROUND: Duration = Duration::from_secs(1);
+/// After this time without an event, an empty round advances the position. The interval doubles with each empty round.
+const MIN_EMPTY_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two rounds.
-const LAST_EMPTY_ROUND: Duration = Duration::from_secs(30);
+const MAX_EMPTY_ROUND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The rows of the first page. Nothing is known about their size yet.
 const FIRST_PAGE: usize = 16;
@@ -35,7 +35,7 @@ pub struct PollOptions {
     pub idle_interval: Duration,
     /// How many rows the server sorts at a time.
     pub section_rows: u64,
-    /// The size of a page. Up to three are in memory beside the window.
+    /// The size of a page. Up to three are in memory in addition to the window.
     pub page_bytes: usize,
 }
 
@@ -52,7 +52,7 @@ impl Default for PollOptions {
 }
 
 /// Reads for one connection of the source.
-pub(super) struct Reader<D> {
+pub(super) struct RoundReader<D> {
     pub(super) database: Arc<D>,
     pub(super) options: PollOptions,
     pub(super) history: History,
@@ -62,7 +62,7 @@ pub(super) struct Reader<D> {
 }
 
 /// What a reader remembers from page to page.
-struct Reading {
+struct ReadState {
     /// Frames that are not sent yet.
     frames: Vec<Frame>,
     /// The end of the round before this one.
@@ -71,19 +71,19 @@ struct Reading {
     page_rows: usize,
 }
 
-impl Reading {
+impl ReadState {
     fn push(&mut self, change: SourceChange) {
         let size = if let SourceChange::Insert { row, .. } = &change { row.data().len() } else { 0 };
         self.frames.push(Frame::Change { wal_end: self.received, size, change });
     }
 }
 
-impl<D: Lease + Tables> Reader<D> {
+impl<D: LeaseStore + Tables> RoundReader<D> {
     /// Reads the `recorded` rounds after `last`, and then new ones, until something fails.
     pub(super) async fn run(&self, mut last: Round, recorded: Vec<Round>) -> Result<Infallible, Fault> {
-        let mut reading = Reading { frames: Vec::new(), received: last.end, layout: None, page_rows: FIRST_PAGE };
+        let mut read_state = ReadState { frames: Vec::new(), received: last.end, layout: None, page_rows: FIRST_PAGE };
         for round in recorded {
-            self.read(&last, &round, &mut reading).await?;
+            self.read(&last, &round, &mut read_state).await?;
             last = round;
         }
         // The first round shows the pipeline that it has received everything that an earlier relay may have sent.
@@ -91,66 +91,66 @@ impl<D: Lease + Tables> Reader<D> {
         let mut seen = String::new();
         loop {
             let began = Instant::now();
-            let when = if began >= empty_round_at { Record::Always } else { Record::WithRows };
+            let when = if began >= empty_round_at { RoundRecording::Always } else { RoundRecording::WithRows };
             let is_busy = began < last_event + self.options.interval * 2;
-            if (is_busy || when == Record::Always || self.has_changed(&mut seen).await?)
+            if (is_busy || when == RoundRecording::Always || self.has_changed(&mut seen).await?)
                 && let Some(round) = self.database.record(self.history, &last, when).await?
             {
                 self.ends.send_replace(round.end);
-                self.read(&last, &round, &mut reading).await?;
+                self.read(&last, &round, &mut read_state).await?;
                 if !round.counts.is_empty() {
                     last_event = began;
                 }
-                empty_round_at = began + (began - last_event).clamp(FIRST_EMPTY_ROUND, LAST_EMPTY_ROUND);
+                empty_round_at = began + (began - last_event).clamp(MIN_EMPTY_ROUND_INTERVAL, MAX_EMPTY_ROUND_INTERVAL);
                 last = round;
             } else {
                 self.ends.send_replace(last.end);
             }
             let PollOptions { interval, idle_interval, .. } = self.options;
-            let pause = ((began - last_event) / SLOW_DOWN).max(interval);
-            sleep_until(if pause < idle_interval { began + pause } else { next_beat(idle_interval) }).await;
+            let pause = ((began - last_event) / IDLE_BACKOFF_DIVISOR).max(interval);
+            sleep_until(if pause < idle_interval { began + pause } else { next_aligned_tick(idle_interval) }).await;
         }
     }
 
-    /// Returns whether any transaction has ended. That question is much cheaper than a look into the tables.
+    /// Returns whether any transaction has ended. That check is much cheaper than querying the tables.
     async fn has_changed(&self, seen: &mut String) -> Result<bool, Fault> {
         let before = std::mem::replace(seen, self.database.snapshot().await?);
         Ok(before != *seen)
     }
 
     /// Sends a round as one transaction. Its end is only sent if it still has the rows that were counted.
-    async fn read(&self, before: &Round, round: &Round, reading: &mut Reading) -> Result<(), Fault> {
+    async fn read(&self, before: &Round, round: &Round, read_state: &mut ReadState) -> Result<(), Fault> {
         let commit_lsn = round.commit_lsn();
         if round.counts.is_empty() {
-            reading.frames.push(Frame::Keepalive { wal_end: round.end });
+            read_state.frames.push(Frame::Keepalive { wal_end: round.end });
         } else {
-            reading.push(SourceChange::Begin { commit_lsn, commit_time: round.at, xid: Xid(0) });
+            read_state.push(SourceChange::Begin { commit_lsn, commit_time: round.at, xid: Xid(0) });
         }
         for &(table, rows) in &round.counts {
             let range = Range { table, after: &before.snapshot, up_to: &round.snapshot };
-            if !self.read_table(range, rows, reading).await? {
+            if !self.read_table(range, rows, read_state).await? {
                 return Err(self.rows_changed(round, range, rows).await);
             }
         }
-        reading.received = round.end;
+        read_state.received = round.end;
         if !round.counts.is_empty() {
-            reading.push(SourceChange::Commit { commit_lsn, end_lsn: round.end });
+            read_state.push(SourceChange::Commit { commit_lsn, end_lsn: round.end });
         }
-        self.send(reading).await;
+        self.send(read_state).await;
         Ok(())
     }
 
     /// Returns `false` if the range does not have this many rows.
-    async fn read_table(&self, range: Range<'_>, rows: u64, reading: &mut Reading) -> Result<bool, Fault> {
+    async fn read_table(&self, range: Range<'_>, rows: u64, read_state: &mut ReadState) -> Result<bool, Fault> {
         if rows <= self.options.section_rows {
-            return self.read_section(range, None, rows, reading).await;
+            return self.read_section(range, None, rows, read_state).await;
         }
         let sections = self.database.sections(range, self.options.section_rows).await?;
         if sections.iter().map(|section| section.rows).sum::<u64>() != rows {
             return Ok(false);
         }
         for section in &sections {
-            if !self.read_section(range, Some(section), section.rows, reading).await? {
+            if !self.read_section(range, Some(section), section.rows, read_state).await? {
                 return Ok(false);
             }
         }
@@ -163,32 +163,32 @@ impl<D: Lease + Tables> Reader<D> {
         range: Range<'_>,
         section: Option<&Section>,
         expected: u64,
-        reading: &mut Reading,
+        read_state: &mut ReadState,
     ) -> Result<bool, Fault> {
         let mut offset = 0;
         loop {
             // The last page of a round is sent together with the round's end.
-            if reading.frames.len() > 1 || offset > 0 {
-                self.send(reading).await;
+            if read_state.frames.len() > 1 || offset > 0 {
+                self.send(read_state).await;
             }
-            let wanted = Wanted { section, offset, rows: reading.page_rows, bytes: self.options.page_bytes };
-            let Page { layout, rows } = self.database.page(range, wanted).await?;
+            let wanted = Wanted { section, offset, rows: read_state.page_rows, bytes: self.options.page_bytes };
+            let RowPage { layout, rows } = self.database.page(range, wanted).await?;
             let bytes: usize = rows.iter().map(|row| row.data().len()).sum();
             let is_last = rows.len() < wanted.rows && bytes < wanted.bytes;
             offset += rows.len() as u64;
             if offset > expected || is_last && offset < expected {
                 return Ok(false);
             }
-            // Rows beyond the size of a page are transferred in vain, so ask for about as many as fit.
+            // Rows beyond the page's byte limit would be transferred for nothing, so request about as many as fit.
             if let Some(fit) = wanted.bytes.saturating_mul(rows.len()).checked_div(bytes) {
-                reading.page_rows = fit.min(self.options.section_rows as usize + 1).max(1);
+                read_state.page_rows = fit.min(self.options.section_rows as usize + 1).max(1);
             }
-            if let Some(layout) = layout.filter(|layout| reading.layout.as_ref() != Some(layout)) {
-                reading.push(SourceChange::Layout(Box::new(layout.clone())));
-                reading.layout = Some(layout);
+            if let Some(layout) = layout.filter(|layout| read_state.layout.as_ref() != Some(layout)) {
+                read_state.push(SourceChange::Layout(Box::new(layout.clone())));
+                read_state.layout = Some(layout);
             }
             for row in rows {
-                reading.push(SourceChange::Insert { table: range.table, row });
+                read_state.push(SourceChange::Insert { table: range.table, row });
             }
             if is_last {
                 return Ok(true);
@@ -196,15 +196,15 @@ impl<D: Lease + Tables> Reader<D> {
         }
     }
 
-    async fn send(&self, reading: &mut Reading) {
+    async fn send(&self, read_state: &mut ReadState) {
         // The receiver is dropped together with this task.
-        let _ = self.frames.send(std::mem::take(&mut reading.frames)).await;
+        let _ = self.frames.send(std::mem::take(&mut read_state.frames)).await;
     }
 
-    /// Returns the fault for a round that has other rows than when it was recorded.
+    /// Returns the fault for a round whose row count has changed since it was recorded.
     async fn rows_changed(&self, round: &Round, range: Range<'_>, rows: u64) -> Fault {
         let what = format!(
-            "the round at {} had {rows} rows in the table with OID {}, and has another number now",
+            "the polling round at {} had {rows} rows in the table with OID {}, but now has a different number",
             round.end, range.table
         );
         match self.database.renew().await {
@@ -214,7 +214,7 @@ impl<D: Lease + Tables> Reader<D> {
                 Fault::acting(POLL_ROWS, Action::Retry, format!("{what}; all of them are stored"))
             }
             Ok(_) => Fault::new(POLL_ROWS, format!("{what}: rows were removed before they were confirmed as stored"))
-                .hint(hint!("find out who deletes rows; {} publishes those that are left", CatchUp)),
+                .hint(hint!("find out what deletes outbox rows, then run {} to publish the remaining ones", CatchUp)),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What a polling source needs from the database and the broker.
+//! The traits through which a polling source accesses PostgreSQL and NATS. A lease elects one active relay, and its
+//! epoch provides fencing: a relay that has lost the lease can no longer record rounds or move the checkpoint.
 
 use std::future::Future;
 use std::ops::RangeInclusive;
@@ -9,16 +10,16 @@ use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple};
 
-use crate::{Checkpoint, StreamMark, TableLayout, next_beat};
+use crate::{Checkpoint, StreamMark, TableLayout, next_aligned_tick};
 
-/// The checkpoint of a polling relay has this text in the place of the publication's settings.
+/// A polling relay stores this marker in its checkpoint instead of the publication's settings.
 pub const POLLED: &str = "poll";
 
 /// How long after its last renewal another relay may take a lease.
 pub const LEASE: Duration = Duration::from_secs(10);
 
 /// How often a lease is renewed: three times before it ends.
-const RENEW: Duration = Duration::from_secs(3);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The transactions that ended between two snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,14 +44,14 @@ impl Round {
 
 /// What a relay finds when it takes the lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct LeaseClaim {
     /// The cluster and its current timeline.
     pub history: History,
     /// The end of the WAL.
     pub wal_end: Lsn,
     /// The current snapshot. It is durable, like that of a round.
     pub snapshot: String,
-    /// How often the owner has changed.
+    /// The lease's epoch (a fencing token): how often the owner has changed.
     pub epoch: u64,
     /// The stored checkpoint.
     pub checkpoint: Checkpoint,
@@ -63,12 +64,12 @@ pub struct Claim {
 /// The checkpoint and its rounds. Only the owner of the lease changes them.
 ///
 /// Any call may be cancelled. One that failed or was cancelled may have taken effect nevertheless.
-pub trait Lease: Send + Sync + 'static {
+pub trait LeaseStore: Send + Sync + 'static {
     /// Reads the checkpoint, whoever owns it.
     fn load(&self) -> impl Future<Output = Result<Option<Checkpoint>, Fault>> + Send;
 
     /// Takes the lease, or fails if another relay has it. Afterwards, no earlier owner can record a round.
-    fn claim(&self) -> impl Future<Output = Result<Claim, Fault>> + Send;
+    fn claim(&self) -> impl Future<Output = Result<LeaseClaim, Fault>> + Send;
 
     /// Renews the lease and returns the checkpoint's position, or fails if another relay has taken it.
     fn renew(&self) -> impl Future<Output = Result<Lsn, Fault>> + Send;
@@ -88,9 +89,9 @@ pub trait Lease: Send + Sync + 'static {
 }
 
 /// Renews a lease until that fails.
-pub async fn keep_lease(lease: &impl Lease) -> Fault {
+pub async fn keep_lease(lease: &impl LeaseStore) -> Fault {
     loop {
-        sleep_until(next_beat(RENEW)).await;
+        sleep_until(next_aligned_tick(LEASE_RENEWAL_INTERVAL)).await;
         if let Err(fault) = lease.renew().await {
             return fault;
         }
@@ -99,7 +100,7 @@ pub async fn keep_lease(lease: &impl Lease) -> Fault {
 
 /// When a round is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum RoundRecording {
     /// Only if it has rows.
     WithRows,
     /// Even if it is empty.
@@ -113,7 +114,7 @@ pub struct Range<'a> {
     pub table: Oid,
     /// The rows are not visible in this snapshot.
     pub after: &'a str,
-    /// They are visible in this one.
+    /// The rows are visible in this snapshot.
     pub up_to: &'a str,
 }
 
@@ -135,7 +136,7 @@ pub struct Wanted<'a> {
     pub section: Option<&'a Section>,
     /// How many to skip.
     pub offset: u64,
-    /// The most rows.
+    /// The maximum number of rows.
     pub rows: usize,
     /// No further row is taken once the page has this many bytes.
     pub bytes: usize,
@@ -143,8 +144,8 @@ pub struct Wanted<'a> {
 
 /// Rows in the order of their sequence column. The order is the same at each reading.
 #[derive(Debug, Default)]
-pub struct Page {
-    /// Their layout; `None` if the table is not an outbox table.
+pub struct RowPage {
+    /// The layout of the rows; `None` if the table is not an outbox table.
     pub layout: Option<TableLayout>,
     /// The rows.
     pub rows: Vec<Tuple>,
@@ -167,18 +168,18 @@ pub trait Tables: Send + Sync + 'static {
         &self,
         history: History,
         after: &Round,
-        when: Record,
+        when: RoundRecording,
     ) -> impl Future<Output = Result<Option<Round>, Fault>> + Send;
 
     /// Divides a range into sections of at most `width` sequence values, in their order.
     fn sections(&self, range: Range<'_>, width: u64) -> impl Future<Output = Result<Vec<Section>, Fault>> + Send;
 
     /// Reads rows. No transaction stays open between two calls.
-    fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> impl Future<Output = Result<Page, Fault>> + Send;
+    fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> impl Future<Output = Result<RowPage, Fault>> + Send;
 }
 
-/// The stream.
-pub trait StreamState: Send + Sync {
+/// Reads the state of the stream for a polling source.
+pub trait StreamStateReader: Send + Sync {
     /// Reads its state.
     fn mark(&self) -> impl Future<Output = Result<StreamMark, Fault>> + Send;
 }

@@ -13,14 +13,14 @@ use tracing::{debug, warn};
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use super::reader::{PollOptions, Reader};
-use super::servers::{Claim, Lease, StreamState, Tables, keep_lease};
-use crate::{Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, Source};
+use super::reader::{PollOptions, RoundReader};
+use super::servers::{LeaseClaim, LeaseStore, StreamStateReader, Tables, keep_lease};
+use crate::{ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume};
 
 /// How long a relay that ends tries to release its lease.
-const RELEASE: Duration = Duration::from_secs(1);
+const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A [`Source`] that polls the outbox tables. Its pipeline must store checkpoints in
+/// A [`ChangeSource`] that polls the outbox tables. Its pipeline must store checkpoints in
 /// [`checkpoints`](Self::checkpoints).
 #[derive(Debug)]
 pub struct PollSource<D, S> {
@@ -32,19 +32,19 @@ pub struct PollSource<D, S> {
     epoch: Option<u64>,
     /// The end of the last round that this source knows.
     ends: watch::Sender<Lsn>,
-    connection: Option<Connection>,
+    connection: Option<PollConnection>,
 }
 
 /// A task that reads ahead and renews the lease, even if nobody takes its frames.
 #[derive(Debug)]
-struct Connection {
+struct PollConnection {
     task: JoinSet<Fault>,
     pages: mpsc::Receiver<Vec<Frame>>,
     frames: vec::IntoIter<Frame>,
 }
 
-impl<D: Lease + Tables, S: StreamState> PollSource<D, S> {
-    /// Makes a source; connects to nothing.
+impl<D: LeaseStore + Tables, S: StreamStateReader> PollSource<D, S> {
+    /// Creates a source without connecting to any server.
     #[must_use]
     pub fn new(database: Arc<D>, stream: S, options: PollOptions) -> Self {
         let ends = watch::Sender::new(Lsn::ZERO);
@@ -69,7 +69,7 @@ impl<D: Lease + Tables, S: StreamState> PollSource<D, S> {
         Arc::clone(&self.database)
     }
 
-    async fn accept(&self, claim: &mut Claim) -> Result<(), Fault> {
+    async fn accept(&self, claim: &mut LeaseClaim) -> Result<(), Fault> {
         let stream = self.stream.mark().await?;
         if let Err(gap) = claim.first().and_then(|_| claim.check_stream(&stream)) {
             warn!(code = %gap.code, error = gap.summary(), "gap accepted by the operator");
@@ -79,7 +79,7 @@ impl<D: Lease + Tables, S: StreamState> PollSource<D, S> {
     }
 }
 
-impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
+impl<D: LeaseStore + Tables, S: StreamStateReader> ChangeSource for PollSource<D, S> {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         self.connection = None;
         let mut claim = self.database.claim().await?;
@@ -105,7 +105,7 @@ impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
         let identity = Identity { handed_over, ..claim.identity() };
         let (frames, pages) = mpsc::channel(1);
         let (database, ends) = (Arc::clone(&self.database), self.ends.clone());
-        let reader = Reader { database, options: self.options, history: claim.history, frames, ends };
+        let reader = RoundReader { database, options: self.options, history: claim.history, frames, ends };
         let mut task = JoinSet::new();
         task.spawn(async move {
             tokio::select! {
@@ -114,7 +114,7 @@ impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
                 Err(fault) = Box::pin(reader.run(first, claim.rounds)) => fault,
             }
         });
-        self.connection = Some(Connection { task, pages, frames: Vec::new().into_iter() });
+        self.connection = Some(PollConnection { task, pages, frames: Vec::new().into_iter() });
         Ok(identity)
     }
 
@@ -156,8 +156,8 @@ impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
 
     async fn close(&mut self, _: Option<Confirmed>) -> Result<(), Fault> {
         self.connection = None;
-        if !matches!(timeout(RELEASE, self.database.release()).await, Ok(Ok(()))) {
-            debug!("the lease was not released; it ends by itself");
+        if !matches!(timeout(LEASE_RELEASE_TIMEOUT, self.database.release()).await, Ok(Ok(()))) {
+            debug!("the lease was not released; it will expire");
         }
         Ok(())
     }
@@ -167,7 +167,7 @@ impl<D: Lease + Tables, S: StreamState> Source for PollSource<D, S> {
 #[derive(Debug)]
 pub struct PollCheckpoints<D>(Arc<D>);
 
-impl<D: Lease> Checkpoints for PollCheckpoints<D> {
+impl<D: LeaseStore> Checkpoints for PollCheckpoints<D> {
     fn name(&self) -> &'static str {
         "postgres"
     }

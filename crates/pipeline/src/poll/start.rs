@@ -5,16 +5,16 @@ use waljet_fault::Remedy::{CatchUp, ConfirmOriginal, Init};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 
-use super::servers::{Claim, POLLED, Range, Round, Tables};
+use super::servers::{LeaseClaim, POLLED, Range, Round, Tables};
 use crate::error::{CHECKPOINT_MISSING, DATABASE_CHANGED, OTHER_CLUSTER, POLL_START};
 use crate::{Checkpoint, Confirmed, Identity, StreamMark, Visible, database_went_back, pending_gap};
 
 /// Creates the fault for a relay without a checkpoint.
 #[must_use]
 pub fn never_started(name: &str) -> Fault {
-    let what = format!("there is no checkpoint {name:?}, so it is not known where to begin polling");
+    let what = format!("there is no checkpoint {name:?}, so the relay does not know where to begin polling");
     Fault::acting(CHECKPOINT_MISSING, Action::Halt, what).hint(hint!(
-        "{} begins with the next event; {} also publishes the rows that the stream lacks",
+        "run {} to begin with the next event, or {} to also publish the existing rows that are not in the stream",
         Init,
         command("init --backfill")
     ))
@@ -29,11 +29,12 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     let before = checkpoint.confirmed.history;
     if before.system_id != now.system_id {
         let what = format!(
-            "expected the cluster of system identifier {}, found {}: the transaction ids of one mean nothing in the \
-             other",
+            "expected the cluster of system identifier {}, found {}: transaction ids are not comparable between \
+             PostgreSQL clusters",
             before.system_id, now.system_id
         );
-        let hint = hint!("correct postgres.url; if the database was restored into this cluster: {}", ConfirmOriginal);
+        let hint =
+            hint!("correct postgres.url; if the database was restored into this cluster, run: {}", ConfirmOriginal);
         return Err(Fault::new(OTHER_CLUSTER, what).hint(hint).asking_for(ConfirmOriginal));
     }
     if let Some(gap) = &checkpoint.gap {
@@ -46,8 +47,8 @@ pub fn compare_checkpoint(checkpoint: &Checkpoint, now: History) -> Result<&str,
     };
     if before.timeline != now.timeline {
         let what = format!(
-            "expected timeline {}, found {}: after a failover or a restore, the database may lack rounds that were \
-             published",
+            "expected timeline {}, found {}: after a failover or a restore, the database may have lost transactions \
+             whose events were published",
             before.timeline, now.timeline
         );
         return Err(Fault::new(DATABASE_CHANGED, what).hint(catch_up()).asking_for(CatchUp));
@@ -60,7 +61,7 @@ fn polled(checkpoint: &Checkpoint) -> Option<&str> {
     Some(&visible.snapshot)
 }
 
-impl Claim {
+impl LeaseClaim {
     /// Returns the server's identity. The checkpoint is in the database, so its position is part of the server's
     /// history.
     #[must_use]
@@ -85,7 +86,7 @@ impl Claim {
         StreamMark { event, ..now }
     }
 
-    /// Returns the checkpoint as the round before all others.
+    /// Represents the checkpoint as a round that precedes all others.
     pub(super) fn first(&self) -> Result<Round, Fault> {
         let snapshot = compare_checkpoint(&self.checkpoint, self.history)?.to_owned();
         Ok(Round { end: self.checkpoint.confirmed.lsn, at: self.checkpoint.at, snapshot, counts: Vec::new() })
@@ -96,10 +97,12 @@ impl Claim {
         if end <= self.checkpoint.confirmed.lsn || self.rounds.iter().any(|round| round.end == end) {
             return Ok(());
         }
-        Err(database_went_back(&format!("it has no record of the round at {end}, which a relay has read")))
+        Err(database_went_back(&format!(
+            "it has no record of the polling round at {end}, which a relay has already read"
+        )))
     }
 
-    /// Checks that the database knows the round of the stream's last event. The lane reports an event of another
+    /// Checks that the database knows the round of the stream's last event. The sink task reports an event of another
     /// cluster.
     pub(super) fn check_stream(&self, now: &StreamMark) -> Result<(), Fault> {
         let Some(tail) = now.event.filter(|tail| tail.position.history.system_id == self.history.system_id) else {
@@ -146,7 +149,7 @@ fn next_xid(snapshot: &str) -> Option<u64> {
     snapshot.split(':').nth(1)?.parse().ok()
 }
 
-/// Gives a round the number of rows that it has now.
+/// Updates a round's row counts to the rows that exist now.
 async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Result<(), Fault> {
     let mut counts = Vec::new();
     for &(table, _) in &round.counts {
@@ -155,8 +158,8 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
     }
     counts.retain(|(_, rows)| *rows > 0);
     if counts != round.counts {
-        // Dead letters are known by position and time. Another event may have the position of one now, and must not be
-        // taken for it.
+        // Dead letters are identified by position and time. Another event may now have a dead letter's position, and
+        // must not be mistaken for it.
         round.at = Timestamp(round.at.0 + 1);
         round.counts = counts;
     }
@@ -164,5 +167,5 @@ async fn count_again(tables: &impl Tables, after: &str, round: &mut Round) -> Re
 }
 
 fn catch_up() -> Hint {
-    hint!("{} compares the ids in the table with the stream, and publishes what is missing", CatchUp)
+    hint!("run {} to compare the ids in the outbox table with the stream, and publish the missing events", CatchUp)
 }

@@ -1,4 +1,4 @@
-//! Decides when a relay begins a catch-up, and when it tries one again.
+//! Decides when a relay starts a *catch-up* (publishing missed events from the outbox tables), and when it retries one.
 
 use waljet_fault::{Action, Code, Fault};
 
@@ -26,7 +26,7 @@ const CLOSABLE: [Code; 13] = [
     CATCH_UP,
 ];
 
-/// Which gaps are closed.
+/// Which gaps a recovery may close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
     /// All gaps that a recovery can close.
@@ -53,7 +53,7 @@ fn is_loss_of_stream(faults: &[Fault]) -> bool {
     !faults.is_empty() && faults.iter().all(is_loss)
 }
 
-/// The catch-ups of one process.
+/// Tracks the catch-ups of one process, so that an unsuccessful one is not repeated forever.
 #[derive(Debug)]
 pub struct CatchUps {
     policy: Policy,
@@ -65,23 +65,23 @@ pub struct CatchUps {
 /// What follows a catch-up that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// It starts again.
+    /// The catch-up starts again.
     Repeat,
     /// Another relay catches up, or has done so. This one starts as usual.
     StandBy,
-    /// Only a person can close the gap.
+    /// Only an operator can close the gap.
     GiveUp,
 }
 
 impl CatchUps {
-    /// Begins without any.
+    /// Creates the state of a process that has not run a catch-up yet.
     #[must_use]
     pub fn new(policy: Policy) -> Self {
         Self { policy, accepts_copy: false, last: Vec::new() }
     }
 
-    /// Also catches up a database that was copied to another cluster. An operator must ask for that each time:
-    /// a copy for tests must not publish to the stream of the original by itself.
+    /// Allows catching up a database that was copied to another cluster. An operator must request this each time,
+    /// because a test copy must never publish to the original's stream automatically.
     #[must_use]
     pub fn accepting_copy(self) -> Self {
         Self { accepts_copy: true, ..self }
@@ -98,8 +98,8 @@ impl CatchUps {
         closes(faults, self.policy) || self.accepts_copy && faults.iter().any(|fault| fault.code == OTHER_CLUSTER)
     }
 
-    /// Returns whether a relay with a journal tries a refill after it has ended with these faults. A catch-up needs one
-    /// first, too: it must find all events in the stream that the journal can bring back.
+    /// Returns whether a relay with a journal tries a refill after it has ended with these faults. A catch-up also
+    /// needs a refill first, so that it finds all events in the stream that the journal can restore.
     #[must_use]
     pub fn needs_refill(&self, faults: &[Fault]) -> bool {
         is_loss_of_stream(faults) || self.may_close(faults)

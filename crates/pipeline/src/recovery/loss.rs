@@ -10,9 +10,9 @@ use super::{KeptSlot, Rows, ServerState};
 use crate::error::STREAM_WENT_BACK;
 use crate::{StreamMark, Visible};
 
-/// A stream that no longer is as the checkpoint saw it.
+/// A stream that has lost messages since the checkpoint.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Loss<'a> {
+pub(super) struct StreamLoss<'a> {
     /// The stream according to the checkpoint.
     pub(super) seen: &'a StreamMark,
     /// The snapshot of the checkpoint.
@@ -21,21 +21,21 @@ pub(super) struct Loss<'a> {
     pub(super) now: &'a StreamMark,
 }
 
-impl Loss<'_> {
+impl StreamLoss<'_> {
     /// Logs how many of the lost messages have no row any more. The recovery does not read the rows that
     /// are visible in `stored`.
     pub(super) async fn report(
         self,
-        site: &impl Rows,
+        backend: &impl Rows,
         found: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) {
-        let (stream, lost) = (site.stream_name(), self.messages());
+        let (stream, lost) = (backend.stream_name(), self.messages());
         if lost == 0 {
             return;
         }
         // The count is for the operator. The recovery does not depend on it.
-        let rows = if found.rows_have_xid { self.rows(site, found, (kept, stored)).await.ok() } else { None };
+        let rows = if found.rows_have_xid { self.rows(backend, found, (kept, stored)).await.ok() } else { None };
         let missing = rows.map(|rows| lost.saturating_sub(rows));
         let code = STREAM_WENT_BACK;
         match missing {
@@ -70,28 +70,29 @@ impl Loss<'_> {
     /// Counts the rows whose events were stored, and that the recovery will publish again.
     async fn rows(
         &self,
-        site: &impl Rows,
+        backend: &impl Rows,
         found: &ServerState,
         (kept, stored): (Option<&KeptSlot>, Option<&Visible>),
     ) -> Result<u64, Fault> {
         let start = Position { history: found.server.history, commit_lsn: Lsn::ZERO, ordinal: 0 };
-        let present = site.ids_stored(&start).await?;
+        let present = backend.ids_stored(&start).await?;
         let (mut certain, mut recent) = (0, HashSet::new());
-        site.transactions_of_rows(|id, transaction| {
-            let shows = |snapshot: Option<&Visible>| snapshot.is_some_and(|snapshot| snapshot.shows(transaction));
-            if present.contains(&id) || shows(stored) {
-                return;
-            }
-            if shows(self.visible) {
-                certain += 1;
-            } else {
-                recent.insert(id);
-            }
-        })
-        .await?;
-        // The snapshot is a little older than the position. Only a slot tells which of the later rows were never sent.
+        backend
+            .transactions_of_rows(|id, transaction| {
+                let shows = |snapshot: Option<&Visible>| snapshot.is_some_and(|snapshot| snapshot.shows(transaction));
+                if present.contains(&id) || shows(stored) {
+                    return;
+                }
+                if shows(self.visible) {
+                    certain += 1;
+                } else {
+                    recent.insert(id);
+                }
+            })
+            .await?;
+        // The snapshot is a little older than the position. Only a slot can show which later rows were never sent.
         let Some(slot) = kept else { return Ok(certain) };
-        site.ids_in_slot(slot, |id| _ = recent.remove(&id)).await?;
+        backend.ids_in_slot(slot, |id| _ = recent.remove(&id)).await?;
         Ok(certain + recent.len() as u64)
     }
 }

@@ -1,5 +1,4 @@
-//! What an operator's commands for the slot do to the stored checkpoint. Each rule returns the checkpoint that replaces
-//! it, if any.
+//! How an operator's slot commands change the stored checkpoint. Each function returns the new checkpoint, if any.
 
 use waljet_event::{Lsn, Timestamp};
 
@@ -7,10 +6,10 @@ use crate::error::STREAM_WENT_BACK;
 use crate::poll::POLLED;
 use crate::{Checkpoint, Confirmed, LastCommit, gap_text};
 
-/// The slot was created at a position. If that is not past the checkpoint, the database has gone back, and a gap is
-/// stored: later, this slot would look like the old one, which has all rows since the restore.
+/// Handles a newly created slot. If the slot is not past the checkpoint, the database was restored, and a gap is
+/// recorded now: later, this slot would look like the old one, and seem to have all rows since the restore.
 ///
-/// Only a checkpoint outside the database needs this. One inside goes back with it.
+/// Only a checkpoint outside the database needs this. A checkpoint in the database is restored together with it.
 #[must_use]
 pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint> {
     let went_back = slot.history == stored.confirmed.history && slot.lsn <= stored.confirmed.lsn;
@@ -23,17 +22,18 @@ pub fn after_new_slot(stored: Checkpoint, slot: Confirmed) -> Option<Checkpoint>
     })
 }
 
-/// The broker has no checkpoint and no event, although a relay has read from the slot: it has lost both. Returns the
-/// checkpoint that stands for the lost one. The slot continues, and the tables have what came before.
+/// Returns a substitute for a checkpoint that NATS has lost together with all events. That is the case if NATS has
+/// neither, although a relay has read from the slot. The relay resumes at the slot, and gets earlier events from the
+/// tables.
 #[must_use]
 pub fn after_lost_checkpoint(slot: Confirmed, at: Timestamp) -> Checkpoint {
-    let what = "events were read from the slot, but the broker has neither a checkpoint nor one of these events";
+    let what = "events were read from the slot, but NATS has neither a checkpoint nor one of these events";
     let gap = Some(gap_text::of(what, STREAM_WENT_BACK));
     Checkpoint { last_commit: Some(LastCommit::NONE), gap, ..Checkpoint::new(slot, at) }
 }
 
-/// The slot was moved on purpose. The next start does not treat this as a gap, and continues after a gap that was found
-/// earlier.
+/// Handles a slot that was advanced on purpose. The next start does not treat the move as a gap, and ignores any gap
+/// that was found earlier.
 #[must_use]
 pub fn after_advance(stored: Checkpoint, to: Confirmed) -> Option<Checkpoint> {
     // A polling relay does not read the slot.

@@ -6,8 +6,8 @@ use waljet_fault::Fault;
 
 use crate::{Checkpoint, Checkpoints, Replace, StreamMark};
 
-/// A checkpoint in memory whose position does not move. It only learns what the passes see of the stream, so that a
-/// loss of their events is detected after they have ended.
+/// An in-memory checkpoint whose position never moves. It only tracks the state of the stream during the passes, so
+/// that a loss of their events can be detected afterwards.
 #[derive(Clone, Debug)]
 pub struct PassStore {
     name: &'static str,

@@ -1,4 +1,5 @@
-//! Decides what a recovery does.
+//! Plans a recovery, without I/O: decides from slot, checkpoint and stream whether events are missing, and whether the
+//! slot or the outbox tables have them.
 
 use waljet_event::Lsn;
 use waljet_fault::Remedy::AcceptGap;
@@ -40,7 +41,7 @@ pub(super) struct StoredCheckpoint<'a> {
 
 /// What the recovery must do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum RecoveryPlan {
     /// Nothing is missing.
     Nothing,
     /// The slot contains all missing events. The relay continues with it and with this checkpoint.
@@ -54,18 +55,19 @@ pub(super) enum Plan {
         /// Whether the check of the rows may show that nothing is missing.
         may_be_nothing: bool,
         /// What is known about the database's history.
-        history: Past,
+        history: DatabaseHistory,
     },
 }
 
 /// What is known about the history of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Past {
-    /// It lost nothing.
+pub(super) enum DatabaseHistory {
+    /// The database has lost nothing.
     Whole,
-    /// It lost transactions whose events are in the stream.
+    /// The database has lost transactions whose events are in the stream.
     Lost,
-    /// It may have lost transactions: neither the slot nor the checkpoint proves that it has all events of the stream.
+    /// The database may have lost transactions: neither the slot nor the checkpoint proves that it has all streamed
+    /// events.
     Unknown,
 }
 
@@ -80,34 +82,36 @@ pub(super) fn plan(
     stream_lost: bool,
     stored: Option<StoredCheckpoint<'_>>,
     policy: Policy,
-) -> Result<Plan, Fault> {
+) -> Result<RecoveryPlan, Fault> {
     let server = &found.server;
     let tail = stream.and_then(|stream| stream.event).map(|event| event.position);
     if let Some(tail) = tail.filter(|tail| tail.history.system_id != server.history.system_id) {
         let stream = stream.map_or("", |stream| &stream.stream);
-        let what =
-            format!("the last event in stream {stream:?} is at {tail}, of another cluster than {}", server.history);
+        let what = format!(
+            "the last event in stream {stream:?} is at {tail}, which is from a different PostgreSQL cluster than {}",
+            server.history
+        );
         return Err(Fault::new(STREAM_AHEAD, what).hint(other_databases_stream()).asking_for(AcceptGap));
     }
     let Some(StoredCheckpoint { checkpoint, own_wal, in_database, same_tables }) = stored else {
-        let history = if tail.is_some() { Past::Unknown } else { Past::Whole };
-        return Ok(Plan::Tables { held: None, kept: None, may_be_nothing: false, history });
+        let history = if tail.is_some() { DatabaseHistory::Unknown } else { DatabaseHistory::Whole };
+        return Ok(RecoveryPlan::Tables { held: None, kept: None, may_be_nothing: false, history });
     };
     let before = checkpoint.confirmed.history.system_id;
     if before != server.history.system_id {
         return Err(gap::other_cluster(before, server.history.system_id));
     }
     // If the slot is before the last known transaction, it does not prove that the server still has that one.
-    let unproven =
-        checkpoint.last_commit.zip(found.slot).is_some_and(|(last, slot)| !last.is_proven_by(slot.confirmed));
-    let history_lost = unproven
+    let unverified =
+        checkpoint.last_commit.zip(found.slot).is_some_and(|(last, slot)| !last.is_verified_by(slot.confirmed));
+    let history_lost = unverified
         || !server.includes(checkpoint.confirmed)
         || tail.is_some_and(|tail| !server.covers(&tail))
         || checkpoint.has_gap(DATABASE_CHANGED)
         || checkpoint.has_gap(WAL_BEHIND);
     let stream_lost = stream_lost || checkpoint.has_gap(STREAM_WENT_BACK);
     if (history_lost || stream_lost) && stream.is_none() {
-        let what = "the content of the stream is needed first, and the broker does not answer";
+        let what = "cannot tell which events are missing without reading the stream, and NATS does not respond";
         return Err(Fault::new(CATCH_UP, what));
     }
     // The tables may not have all lost events any more, so the operator must know.
@@ -118,8 +122,8 @@ pub(super) fn plan(
     let mut held = checkpoint.clone();
     if history_lost && !(in_database && server.includes(checkpoint.confirmed)) {
         slot = slot.filter(|position| may_have_confirmed(*position, checkpoint, server, own_wal));
-        // Other transactions may have the numbers of the lost ones now. Everything up to the slot's position is stored,
-        // whatever happened to that history.
+        // New transactions may have reused the ids of the lost ones, so the snapshot is invalid. Everything up to the
+        // slot's position is stored regardless.
         held.confirmed = Confirmed { history: server.history, lsn: slot.unwrap_or(Lsn::ZERO) };
         held.visible = None;
     }
@@ -133,7 +137,7 @@ pub(super) fn plan(
         if history_lost && policy == Policy::Any {
             let confirmed = Confirmed { history: server.history, lsn: position };
             let (stream, publication) = (stream.cloned(), server.publication.clone());
-            return Ok(Plan::Slot(Box::new(Checkpoint {
+            return Ok(RecoveryPlan::Slot(Box::new(Checkpoint {
                 confirmed,
                 last_commit: Some(LastCommit::NONE),
                 stream,
@@ -143,7 +147,7 @@ pub(super) fn plan(
             })));
         }
         if held.gap.is_none() {
-            return Ok(Plan::Nothing);
+            return Ok(RecoveryPlan::Nothing);
         }
     }
     let goes_on = held.gap.is_none() || SLOT_GOES_ON.iter().any(|code| held.has_gap(*code));
@@ -159,13 +163,14 @@ pub(super) fn plan(
         && !found.standby
         && held.gap.as_deref().is_none_or(may_be_nothing);
     // A checkpoint in the database goes back with it, so it proves the history up to its own position.
-    let proven = in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
+    let verified =
+        in_database && stream.is_some() && tail.is_none_or(|tail| tail.commit_lsn < checkpoint.confirmed.lsn);
     let history = match kept {
-        _ if history_lost || held.gap.as_deref().is_some_and(gap_text::follows_loss) => Past::Lost,
-        None if !proven => Past::Unknown,
-        _ => Past::Whole,
+        _ if history_lost || held.gap.as_deref().is_some_and(gap_text::follows_loss) => DatabaseHistory::Lost,
+        None if !verified => DatabaseHistory::Unknown,
+        _ => DatabaseHistory::Whole,
     };
-    Ok(Plan::Tables { held: Some(Box::new(held)), kept, may_be_nothing, history })
+    Ok(RecoveryPlan::Tables { held: Some(Box::new(held)), kept, may_be_nothing, history })
 }
 
 /// Returns whether the relay can have confirmed a position before the database went back. If not, the slot was created
@@ -245,9 +250,11 @@ mod tests {
 
     fn planned_with(stream: &StreamMark, found: &ServerState, checkpoint: &Checkpoint, in_database: bool) -> String {
         match plan(found, Some(stream), false, stored(checkpoint, in_database), Policy::Any) {
-            Ok(Plan::Nothing) => "nothing".into(),
-            Ok(Plan::Slot(next)) => format!("slot from {}, rows known: {}", next.confirmed.lsn, next.visible.is_some()),
-            Ok(Plan::Tables { held, kept, .. }) => {
+            Ok(RecoveryPlan::Nothing) => "nothing".into(),
+            Ok(RecoveryPlan::Slot(next)) => {
+                format!("slot from {}, rows known: {}", next.confirmed.lsn, next.visible.is_some())
+            }
+            Ok(RecoveryPlan::Tables { held, kept, .. }) => {
                 let kept = kept.map_or_else(|| "a new slot".into(), |kept| format!("the slot from {}", kept.from));
                 format!("tables and {kept}, rows known: {}", held.is_some_and(|held| held.visible.is_some()))
             }
@@ -292,7 +299,7 @@ mod tests {
         let gap = Some(gap_text::unfinished_catch_up(true, CATCH_UP));
         let unfinished = Checkpoint { gap, ..checkpoint(1000, None) };
         let plan = plan(&found(1, Some(1000)), Some(&mark(7)), false, stored(&unfinished, true), Policy::Any);
-        assert!(matches!(plan, Ok(Plan::Tables { history: Past::Lost, .. })));
+        assert!(matches!(plan, Ok(RecoveryPlan::Tables { history: DatabaseHistory::Lost, .. })));
     }
 
     #[test]
@@ -330,7 +337,7 @@ mod tests {
     fn known_ids_do_not_show_that_nothing_is_missing_after_the_database_went_back() {
         let changed = Checkpoint { publication: Some("16384:b".into()), ..checkpoint(1000, Some(DATABASE_CHANGED)) };
         let plan = plan(&found(1, Some(1000)), Some(&mark(7)), false, stored(&changed, true), Policy::Any);
-        assert!(matches!(plan, Ok(Plan::Tables { may_be_nothing: false, history: Past::Lost, .. })));
+        assert!(matches!(plan, Ok(RecoveryPlan::Tables { may_be_nothing: false, history: DatabaseHistory::Lost, .. })));
     }
 
     #[test]
@@ -341,7 +348,7 @@ mod tests {
         // Detected without an earlier run.
         let (found, unnoted) = (found(1, Some(1000)), checkpoint(1000, None));
         let plan = plan(&found, Some(&mark(7)), true, stored(&unnoted, true), Policy::Any);
-        assert!(matches!(plan, Ok(Plan::Tables { held: Some(held), .. }) if held.visible.is_none()));
+        assert!(matches!(plan, Ok(RecoveryPlan::Tables { held: Some(held), .. }) if held.visible.is_none()));
     }
 
     #[test]

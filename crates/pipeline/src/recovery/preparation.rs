@@ -6,11 +6,14 @@ use tracing::{info, warn};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Fault, Remedy};
 
-use super::loss::Loss;
-use super::plan::{Past, Plan, StoredCheckpoint, plan};
-use super::settled::{Ledger, Sorted};
-use super::{Compare, KeptSlot, Missing, PassStore, Policy, Recovery, ServerState, Site, Terms, remains, rows};
-use crate::broker_view::Comparison;
+use super::loss::StreamLoss;
+use super::plan::{DatabaseHistory, RecoveryPlan, StoredCheckpoint, plan};
+use super::settled::{ClassifiedRows, JournalEvidence};
+use super::{
+    Compare, KeptSlot, Missing, PassStore, Policy, Recovery, RecoveryBackend, RecoveryOptions, ServerState,
+    retained_range, rows,
+};
+use crate::broker_view::BrokerComparison;
 use crate::error::{CATCH_UP, PUBLICATION_CHANGED, STREAM_WENT_BACK};
 use crate::journal::Recorder;
 use crate::{
@@ -18,25 +21,25 @@ use crate::{
     Visible, gap, gap_text,
 };
 
-/// Both servers at the start of a recovery.
-struct Situation {
-    terms: Terms,
+/// The state of PostgreSQL and NATS at the start of a recovery.
+struct InitialState {
+    options: RecoveryOptions,
     found: ServerState,
     /// The checkpoint as it is in its store.
     stored: Option<Checkpoint>,
-    /// The part of it that counts on this server.
+    /// The part of the stored checkpoint that is valid on this server.
     start: Option<Checkpoint>,
     /// What checkpoint and dead letters know about the stream.
     seen: Option<StreamMark>,
-    /// `None` if the broker does not answer. Without a journal, a lost slot is created again nevertheless.
-    compared: Option<Comparison>,
+    /// `None` if NATS does not respond. Without a journal, a lost slot is created again nevertheless.
+    compared: Option<BrokerComparison>,
 }
 
-/// What a [plan](Plan::Tables) leaves to the tables.
-struct Task {
+/// The parameters of a [plan](RecoveryPlan::Tables) that publishes from the tables.
+struct TableCatchUp {
     held: Option<Box<Checkpoint>>,
     kept: Option<KeptSlot>,
-    history: Past,
+    history: DatabaseHistory,
 }
 
 impl Recovery {
@@ -45,76 +48,78 @@ impl Recovery {
     ///
     /// # Errors
     ///
-    /// Any fault of the site, and a gap that the tables cannot close.
-    pub async fn prepare<S: Site>(site: &mut S, terms: Terms) -> Result<Option<Self>, Fault> {
-        let situation = Situation::read(site, terms).await?;
-        let (task, may_be_nothing) = match situation.plan(site)? {
-            Plan::Nothing => return Ok(None),
-            Plan::Slot(checkpoint) => {
-                rows::check_ids_in_slot(site, &situation.found.server, checkpoint.visible.as_ref()).await?;
-                let checkpoint = Checkpoint { at: site.now(), ..*checkpoint };
-                site.store().save(&checkpoint, Replace::Anything).await?;
+    /// Any fault of the backend, or a gap that the tables cannot close.
+    pub async fn prepare<S: RecoveryBackend>(backend: &mut S, options: RecoveryOptions) -> Result<Option<Self>, Fault> {
+        let situation = InitialState::read(backend, options).await?;
+        let (task, may_be_nothing) = match situation.plan(backend)? {
+            RecoveryPlan::Nothing => return Ok(None),
+            RecoveryPlan::Slot(checkpoint) => {
+                rows::check_ids_in_slot(backend, &situation.found.server, checkpoint.visible.as_ref()).await?;
+                let checkpoint = Checkpoint { at: backend.now(), ..*checkpoint };
+                backend.store().save(&checkpoint, Replace::Anything).await?;
                 info!(from = %checkpoint.confirmed.lsn, "the slot contains all missing events: continuing at its position");
                 return Ok(None);
             }
-            Plan::Tables { held, kept, may_be_nothing, history } => (Task { held, kept, history }, may_be_nothing),
+            RecoveryPlan::Tables { held, kept, may_be_nothing, history } => {
+                (TableCatchUp { held, kept, history }, may_be_nothing)
+            }
         };
-        let recorder = site.recorder().await?;
-        let ledger = Box::pin(situation.ledger(recorder.as_ref(), site.now())).await?;
-        let known = situation.known(site, &task, ledger.as_ref()).await?;
-        rows::check_unique_ids(site, known.as_ref()).await?;
-        if may_be_nothing && situation.close_if_complete(site, &task, known.as_ref()).await? {
+        let recorder = backend.recorder().await?;
+        let ledger = Box::pin(situation.ledger(recorder.as_ref(), backend.now())).await?;
+        let known = situation.known(backend, &task, ledger.as_ref()).await?;
+        rows::check_unique_ids(backend, known.as_ref()).await?;
+        if may_be_nothing && situation.close_if_complete(backend, &task, known.as_ref()).await? {
             return Ok(None);
         }
-        if task.kept.is_none() && terms.policy == Policy::Publication {
+        if task.kept.is_none() && options.policy == Policy::Publication {
             return Err(gap::publication_changed(situation.stored.map_or(Lsn::ZERO, |stored| stored.confirmed.lsn)));
         }
-        situation.reused_ids(&task).check(site, known.as_ref()).await?;
+        situation.reused_ids(&task).check(backend, known.as_ref()).await?;
         let has_ledger = ledger.is_some();
         let settled = match ledger {
-            Some(ledger) => Box::pin(situation.settled(site, ledger, known.as_ref())).await?,
-            None => Box::pin(situation.settled_without_journal(site, &task, known.as_ref())).await?,
+            Some(ledger) => Box::pin(situation.settled(backend, ledger, known.as_ref())).await?,
+            None => Box::pin(situation.settled_without_journal(backend, &task, known.as_ref())).await?,
         };
-        if !terms.is_attended {
-            situation.check_order(site, known.as_ref(), &settled).await?;
+        if !options.is_attended {
+            situation.check_order(backend, known.as_ref(), &settled).await?;
         }
         if !has_ledger {
-            situation.report_loss(site, &task, known.as_ref()).await;
+            situation.report_loss(backend, &task, known.as_ref()).await;
             if let Some(recorder) = &recorder {
                 recorder.remove_boundary().await?;
             }
         }
-        Box::pin(situation.begin(site, &task, known.as_ref(), settled)).await.map(Some)
+        Box::pin(situation.begin(backend, &task, known.as_ref(), settled)).await.map(Some)
     }
 }
 
-impl Situation {
-    async fn read(site: &mut impl Site, terms: Terms) -> Result<Self, Fault> {
+impl InitialState {
+    async fn read(backend: &mut impl RecoveryBackend, options: RecoveryOptions) -> Result<Self, Fault> {
         // The slot comes first: a running relay stores a position before it moves the slot.
-        let mut found = site.read_server().await?;
-        let stored = site.store().load().await?;
-        let start = stored.clone().map(|stored| terms.start(stored, &found.server));
-        // A promoted standby may have a newer slot than checkpoint. Only a broker that has survived has the events
-        // in between.
-        if let (Some(slot), Some(start), true) = (&mut found.slot, &start, terms.has_own_broker) {
-            slot.usable &= slot.confirmed.bytes_since(start.confirmed.lsn) <= site.store().own_wal();
+        let mut found = backend.read_server().await?;
+        let stored = backend.store().load().await?;
+        let start = stored.clone().map(|stored| options.start(stored, &found.server));
+        // On a promoted standby, the slot may be ahead of the checkpoint. Only a NATS server that survived the failover
+        // has the events in between.
+        if let (Some(slot), Some(start), true) = (&mut found.slot, &start, options.has_own_broker) {
+            slot.usable &= slot.confirmed.bytes_since(start.confirmed.lsn) <= backend.store().own_wal();
         }
-        let broker = site.broker();
+        let broker = backend.broker();
         let published = broker.dead_letters().published().await;
         let of_checkpoint = stored.as_ref().and_then(|stored| stored.stream.as_ref());
         let seen = StreamMark::latest(of_checkpoint, published.as_ref().ok().and_then(Option::as_ref));
-        let compared = match Comparison::of(&broker, seen.as_ref()).await {
+        let compared = match BrokerComparison::of(&broker, seen.as_ref()).await {
             Ok(compared) => published.map(|_| Some(compared))?,
             Err(fault) => {
                 warn!(code = %fault.code, error = fault.summary(), "the stream could not be read");
                 None
             }
         };
-        Ok(Self { terms, found, stored, start, seen, compared })
+        Ok(Self { options, found, stored, start, seen, compared })
     }
 
-    /// Returns the broker if it has lost something. The events of lost dead letters are missing like lost messages.
-    fn loss(&self) -> Option<&Comparison> {
+    /// Returns the comparison with NATS if it shows a loss. Lost dead letters count like lost messages.
+    fn loss(&self) -> Option<&BrokerComparison> {
         self.compared.as_ref().filter(|compared| compared.loss.is_some())
     }
 
@@ -122,37 +127,37 @@ impl Situation {
         self.loss().is_some_and(|lost| lost.letters_lost)
     }
 
-    /// Returns whether the broker has lost something, now or according to an earlier run.
+    /// Returns whether NATS has lost something, now or according to an earlier run.
     fn went_back(&self) -> bool {
         self.loss().is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_gap(STREAM_WENT_BACK))
     }
 
     fn has_moved(&self) -> bool {
-        self.stored.as_ref().is_some_and(|stored| self.terms.is_move(stored, self.found.server.history))
+        self.stored.as_ref().is_some_and(|stored| self.options.is_move(stored, self.found.server.history))
     }
 
-    fn plan(&self, site: &impl Site) -> Result<Plan, Fault> {
+    fn plan(&self, backend: &impl RecoveryBackend) -> Result<RecoveryPlan, Fault> {
         let server = &self.found.server;
         let of_store = self.start.as_ref().map(|checkpoint| StoredCheckpoint {
             checkpoint,
-            own_wal: site.store().own_wal(),
-            in_database: site.store().in_database(),
-            same_tables: site.same_tables(checkpoint.publication.as_deref(), server.publication.as_deref()),
+            own_wal: backend.store().own_wal(),
+            in_database: backend.store().in_database(),
+            same_tables: backend.same_tables(checkpoint.publication.as_deref(), server.publication.as_deref()),
         });
         let mut stream = self.compared.as_ref().map(|compared| compared.now.clone());
-        // An event from before a move does not make the stream that of another database.
+        // An event from before the database was moved does not mean that the stream belongs to another database.
         if let Some(StreamMark { created, event, .. }) = &mut stream {
             event.take_if(|last| {
                 last.position.history.system_id != server.history.system_id && self.is_own_event(created, *last)
             });
         }
-        plan(&self.found, stream.as_ref(), self.loss().is_some(), of_store, self.terms.policy)
+        plan(&self.found, stream.as_ref(), self.loss().is_some(), of_store, self.options.policy)
     }
 
     /// Returns whether this installation has stored an event of the stream with this creation time.
     fn is_own_event(&self, created: &str, event: StoredEvent) -> bool {
         match (&self.seen, &self.stored) {
-            _ if self.terms.has_own_broker => true,
+            _ if self.options.has_own_broker => true,
             (Some(seen), _) => self.has_moved() && seen.created == created || seen.includes(created, event),
             // The first checkpoint of an installation does not know the stream yet.
             (None, Some(first)) => {
@@ -164,14 +169,18 @@ impl Situation {
 
     /// Returns the journal if its events need not be published again: the stream has them, or had them until they were
     /// removed. A backfill asks only the stream.
-    async fn ledger<'a>(&self, recorder: Option<&'a Recorder>, now: Timestamp) -> Result<Option<Ledger<'a>>, Fault> {
-        // A refill has come first. It leaves the gap open only if it has failed, or if dead letters are lost, too.
-        let may_ask = !matches!(self.terms.compare, Compare::All | Compare::Chosen)
+    async fn ledger<'a>(
+        &self,
+        recorder: Option<&'a Recorder>,
+        now: Timestamp,
+    ) -> Result<Option<JournalEvidence<'a>>, Fault> {
+        // A refill ran first. The gap is still open only if the refill failed, or if dead letters were lost, too.
+        let may_ask = !matches!(self.options.compare, Compare::All | Compare::Chosen)
             && (!self.went_back() || self.has_lost_letters());
         let Some(recorder) = recorder.filter(|_| may_ask) else { return Ok(None) };
         let confirmed = self.stored.as_ref().map_or(Lsn::ZERO, |stored| stored.confirmed.lsn);
         match recorder.continued((self.seen.as_ref(), confirmed), now).await? {
-            Some((journal, head)) => Ledger::read(journal, head).await.map(Some),
+            Some((journal, head)) => JournalEvidence::read(journal, head).await.map(Some),
             None => Ok(None),
         }
     }
@@ -179,17 +188,22 @@ impl Situation {
     /// Returns a snapshot whose rows all count as published.
     async fn known(
         &self,
-        site: &impl Site,
-        task: &Task,
-        ledger: Option<&Ledger<'_>>,
+        backend: &impl RecoveryBackend,
+        task: &TableCatchUp,
+        ledger: Option<&JournalEvidence<'_>>,
     ) -> Result<Option<Visible>, Fault> {
         let Some(held) = task.held.as_deref().filter(|_| self.found.rows_have_xid) else { return Ok(None) };
         if ledger.is_some() {
-            rows::of_this_cluster(site, held, task.kept.as_ref()).await
-        } else if self.went_back() && task.history != Past::Lost {
-            remains::rows_that_count_as_published(site, self.visible(), self.has_lost_letters()).await
+            rows::of_this_cluster(backend, held, task.kept.as_ref()).await
+        } else if self.went_back() && task.history != DatabaseHistory::Lost {
+            retained_range::rows_that_count_as_published(backend, self.visible(), self.has_lost_letters()).await
         } else {
-            rows::certainly_stored(site, held, task.history == Past::Unknown && !site.store().in_database()).await
+            rows::certainly_stored(
+                backend,
+                held,
+                task.history == DatabaseHistory::Unknown && !backend.store().in_database(),
+            )
+            .await
         }
     }
 
@@ -198,37 +212,42 @@ impl Situation {
     }
 
     /// Closes the gap of a changed publication if no row is missing, and returns whether that is so.
-    async fn close_if_complete(&self, site: &impl Site, task: &Task, known: Option<&Visible>) -> Result<bool, Fault> {
+    async fn close_if_complete(
+        &self,
+        backend: &impl RecoveryBackend,
+        task: &TableCatchUp,
+        known: Option<&Visible>,
+    ) -> Result<bool, Fault> {
         let (Some(kept), Some(held), Some(known)) = (&task.kept, &task.held, known) else { return Ok(false) };
-        let has_all = rows::nothing_is_missing(site, &self.found.server, kept, known).await?;
+        let has_all = rows::nothing_is_missing(backend, &self.found.server, kept, known).await?;
         // The steps before may have taken long.
-        site.check_alone().await?;
-        if site.store().load().await? != self.stored {
+        backend.check_alone().await?;
+        if backend.store().load().await? != self.stored {
             let what = "the checkpoint was changed while the relay determined which events are missing";
             return Err(Fault::new(CATCH_UP, what));
         }
         if has_all {
             let publication = self.found.server.publication.clone();
-            let good = Checkpoint { publication, gap: None, at: site.now(), ..(**held).clone() };
-            site.store().save(&good, Replace::Anything).await?;
+            let good = Checkpoint { publication, gap: None, at: backend.now(), ..(**held).clone() };
+            backend.store().save(&good, Replace::Anything).await?;
             info!("the publication was changed, and no row is missing");
         }
         Ok(has_all)
     }
 
-    fn reused_ids(&self, task: &Task) -> rows::ReusedIds<'_> {
-        let proven_to = task.held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
-        let history = if self.terms.has_own_broker { Past::Whole } else { task.history };
-        rows::ReusedIds { server: &self.found.server, history, proven_to }
+    fn reused_ids(&self, task: &TableCatchUp) -> rows::ReusedIds<'_> {
+        let verified_to = task.held.as_ref().map_or(Lsn::ZERO, |held| held.confirmed.lsn);
+        let history = if self.options.has_own_broker { DatabaseHistory::Whole } else { task.history };
+        rows::ReusedIds { server: &self.found.server, history, verified_to }
     }
 
     async fn settled(
         &self,
-        site: &mut impl Site,
-        mut ledger: Ledger<'_>,
+        backend: &mut impl RecoveryBackend,
+        mut ledger: JournalEvidence<'_>,
         known: Option<&Visible>,
     ) -> Result<HashSet<IdDigest>, Fault> {
-        // A dump gives the tables other OIDs, so after a move they always seem to be uncovered.
+        // A dump and restore changes the tables' OIDs, so after a move the snapshot never seems to cover them.
         let covering = if self.has_moved() { &self.stored } else { &self.start };
         if self.has_lost_letters() {
             // Each snapshot shows the rows of dead letters, too.
@@ -237,57 +256,59 @@ impl Situation {
             ledger.inherit(stored).await?;
         }
         let repeat = if self.has_moved() { Remedy::ConfirmOriginal } else { Remedy::CatchUp };
-        let sorted = ledger.sort(site, known, self.found.server.history).await?;
-        sorted.decide(&site.table_names(), self.terms.in_doubt, repeat)
+        let sorted = ledger.sort(backend, known, self.found.server.history).await?;
+        sorted.decide(&backend.table_names(), self.options.in_doubt, repeat)
     }
 
     async fn settled_without_journal(
         &self,
-        site: &impl Site,
-        task: &Task,
+        backend: &impl RecoveryBackend,
+        task: &TableCatchUp,
         known: Option<&Visible>,
     ) -> Result<HashSet<IdDigest>, Fault> {
-        match self.terms.compare {
+        match self.options.compare {
             Compare::Chosen => Ok(HashSet::new()),
             // Nothing else may run until this backfill has ended, so it needs a way forward.
             Compare::ChosenAfterExpiry if known.is_none() => {
                 let snapshot = task.held.as_ref().and_then(|held| held.visible.as_ref());
-                let sorted = Sorted::by_snapshot(site, snapshot, self.found.server.history).await?;
-                sorted.decide(&site.table_names(), self.terms.in_doubt, Remedy::CatchUp)
+                let sorted = ClassifiedRows::by_snapshot(backend, snapshot, self.found.server.history).await?;
+                sorted.decide(&backend.table_names(), self.options.in_doubt, Remedy::CatchUp)
             }
-            _ => rows::check_comparable(site, known).await.map(|()| HashSet::new()),
+            _ => rows::check_comparable(backend, known).await.map(|()| HashSet::new()),
         }
     }
 
-    /// Returns what a person has to know about the order of the missing events. Without a person, that is an error.
+    /// Returns a warning if the order of the missing events is uncertain. In an unattended recovery, that is an error.
     async fn check_order(
         &self,
-        site: &impl Site,
+        backend: &impl RecoveryBackend,
         known: Option<&Visible>,
         settled: &HashSet<IdDigest>,
     ) -> Result<Option<String>, Fault> {
-        if site.has_order() {
+        if backend.has_order() {
             return Ok(None);
         }
-        let missing = Box::pin(Missing::count(site, self.found.server.history, known, settled)).await?;
-        if !self.terms.is_attended {
+        let missing = Box::pin(Missing::count(backend, self.found.server.history, known, settled)).await?;
+        if !self.options.is_attended {
             missing.require_order()?;
         }
         Ok(missing.uncertainty())
     }
 
-    /// Logs what the stream has lost. Once the recovery is stored, nothing shows any more what it had.
-    async fn report_loss(&self, site: &impl Site, task: &Task, known: Option<&Visible>) {
-        if let (Some(seen), Some(Comparison { now, .. })) = (&self.seen, self.loss()) {
-            Loss { seen, visible: self.visible(), now }.report(site, &self.found, (task.kept.as_ref(), known)).await;
+    /// Logs what the stream has lost. Saving the recovery's checkpoint overwrites the evidence, so this comes first.
+    async fn report_loss(&self, backend: &impl RecoveryBackend, task: &TableCatchUp, known: Option<&Visible>) {
+        if let (Some(seen), Some(BrokerComparison { now, .. })) = (&self.seen, self.loss()) {
+            StreamLoss { seen, visible: self.visible(), now }
+                .report(backend, &self.found, (task.kept.as_ref(), known))
+                .await;
         }
     }
 
     /// Stores that a recovery has begun, and takes its snapshot.
     async fn begin(
         &self,
-        site: &mut impl Site,
-        task: &Task,
+        backend: &mut impl RecoveryBackend,
+        task: &TableCatchUp,
         known: Option<&Visible>,
         settled: HashSet<IdDigest>,
     ) -> Result<Recovery, Fault> {
@@ -295,7 +316,7 @@ impl Situation {
         // The next start repeats it for the same reason.
         let code = if kept.is_some() { PUBLICATION_CHANGED } else { CATCH_UP };
         let stream = self.compared.as_ref().map(|compared| &compared.now).or(self.seen.as_ref()).cloned();
-        let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, site.now());
+        let unread = || Checkpoint::new(Confirmed { history: server.history, lsn: Lsn::ZERO }, backend.now());
         // Keep the time: events may be missing since then, however often the recovery is repeated. Events from the
         // tables have no position in the WAL, so the last known transaction proves nothing about them.
         let held = task.held.as_deref().map_or_else(unread, Checkpoint::clone);
@@ -305,25 +326,25 @@ impl Situation {
             last_commit: None,
             stream: if is_accepted { stream.clone() } else { held.stream.clone() },
             visible: known.cloned(),
-            gap: Some(gap_text::unfinished_catch_up(task.history == Past::Lost, code)),
+            gap: Some(gap_text::unfinished_catch_up(task.history == DatabaseHistory::Lost, code)),
             ..held
         };
-        site.store().save(&pending, Replace::Anything).await?;
+        backend.store().save(&pending, Replace::Anything).await?;
         if self.has_lost_letters() {
-            site.broker().dead_letters().accept_loss().await?;
+            backend.broker().dead_letters().accept_loss().await?;
         }
         if kept.is_none() {
-            site.drop_slot().await?;
+            backend.drop_slot().await?;
         }
-        let snapshot = site.snapshot(kept.is_some(), known).await?;
+        let snapshot = backend.snapshot(kept.is_some(), known).await?;
         // Services have written more rows meanwhile.
-        rows::check_unique_ids(site, known).await?;
-        self.reused_ids(task).check(site, known).await?;
-        let uncertainty = self.check_order(site, known, &settled).await?;
+        rows::check_unique_ids(backend, known).await?;
+        self.reused_ids(task).check(backend, known).await?;
+        let uncertainty = self.check_order(backend, known, &settled).await?;
         let confirmed = Confirmed { lsn: Lsn::ZERO, ..pending.confirmed };
         let pass_store =
-            PassStore::new(site.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
-        let rows = KnownRows { settled, dead_letters: site.open_dead_letters(known).await? };
+            PassStore::new(backend.store().name(), Checkpoint { confirmed, gap: None, stream, ..pending.clone() });
+        let rows = KnownRows { settled, dead_letters: backend.open_dead_letters(known).await? };
         Ok(Recovery { snapshot, kept, pending, pass_store, publication: server.publication.clone(), rows, uncertainty })
     }
 }

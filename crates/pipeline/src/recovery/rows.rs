@@ -13,22 +13,22 @@ use waljet_fault::Remedy::{AcceptGap, CatchUp};
 use waljet_fault::hint::command;
 use waljet_fault::{Action, Fault, Hint, hint};
 
-use super::plan::Past;
-use super::{KeptSlot, Remains, RowAge};
+use super::plan::DatabaseHistory;
+use super::{KeptSlot, RetainedRange, RowAge};
 use crate::error::{CATCH_UP_BLIND, DROP_SLOT_WARNING, PUBLICATION_MISSING, SAME_ID};
-use crate::journal::{Head, Limits};
+use crate::journal::{Head, TableLimits};
 use crate::{BrokerView, Checkpoint, IdDigest, Identity, Visible};
 
 /// How many microseconds the clock of a service that sets the time of its rows may be ahead of the database's. A
 /// restore takes longer.
-const CLOCK_DIFFERENCE: i64 = 100_000;
+const MAX_CLOCK_SKEW_MICROS: i64 = 100_000;
 
-/// The remedy for rows that seem to have the ids of lost events. A wrong or missing time can make a stored row look
-/// like that.
+/// The hint for rows that seem to reuse the ids of lost events. A wrong or missing timestamp can also make a stored row
+/// look like such a row.
 const COMPARE: &str = "compare these rows with the messages of the same ids (waljet tail); delete a row that is the \
                        same event, and give the others new ids";
 
-/// Says what follows after the ids were corrected.
+/// Returns the hint for what to do after the ids were corrected.
 fn repeat() -> Hint {
     hint!("then repeat: {}; or continue without them: {}", CatchUp, AcceptGap)
 }
@@ -62,9 +62,9 @@ pub struct Missing {
     pub rows: u64,
     /// The aggregates with several such rows, if no column shows their order.
     pub uncertain_aggregates: u64,
-    /// Further rows, at which the catch-up stops until `postgres.in_doubt` is set.
+    /// Additional rows that may or may not have been published. The catch-up stops until `postgres.in_doubt` is set.
     pub rows_in_doubt: u64,
-    /// The most messages that a refill stores again before that, or that are republished at new sequences.
+    /// The maximum number of messages that are first restored by a refill, or republished at new sequences.
     pub refill: u64,
 }
 
@@ -97,24 +97,25 @@ pub trait Rows {
         0
     }
 
-    /// Returns what stored limits say about the columns that are configured now.
-    fn fit(&self, limits: Limits) -> Limits {
+    /// Converts stored limits to those that apply to the currently configured columns.
+    fn fit(&self, limits: TableLimits) -> TableLimits {
         limits
     }
 
-    /// Returns the broker.
+    /// Returns NATS.
     fn broker(&self) -> impl BrokerView;
 
     /// Reads what the stream has after the last message that it removed.
-    fn remains(&self) -> impl Future<Output = Result<Remains, Fault>>;
+    fn remains(&self) -> impl Future<Output = Result<RetainedRange, Fault>>;
 
     /// Reads the id of each row, with the transaction that wrote it.
     fn transactions_of_rows(&self, each: impl FnMut(IdDigest, u64)) -> impl Future<Output = Result<(), Fault>>;
 
-    /// Leaves the rows within these limits out of all later answers, and of the snapshot. That only saves work.
-    fn leave_out(&mut self, limits: &Limits);
+    /// Excludes the rows within these limits from all later results and from the snapshot. This is only an
+    /// optimization.
+    fn leave_out(&mut self, limits: &TableLimits);
 
-    /// Reads id and age of the rows, each with the key of its table in [`Limits`].
+    /// Reads id and age of the rows, each with the key of its table in [`TableLimits`].
     fn ages(
         &self,
         stored: Option<&Visible>,
@@ -160,22 +161,22 @@ pub trait Rows {
 /// Returns the snapshot of a checkpoint, if every row that it shows is stored. Otherwise only the ids in the stream can
 /// show that.
 pub(super) async fn certainly_stored(
-    site: &impl Rows,
+    backend: &impl Rows,
     checkpoint: &Checkpoint,
     may_be_of_another_history: bool,
 ) -> Result<Option<Visible>, Fault> {
     let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
     if may_be_of_another_history
-        && (site.broker().is_whole().await? || site.may_reuse_xids(snapshot, checkpoint.at).await?)
+        && (backend.broker().is_whole().await? || backend.may_reuse_xids(snapshot, checkpoint.at).await?)
     {
         return Ok(None);
     }
-    if site.has_copied_rows(snapshot).await? {
-        if site.broker().is_whole().await? {
+    if backend.has_copied_rows(snapshot).await? {
+        if backend.broker().is_whole().await? {
             return Ok(None);
         }
         warn!(
-            table = site.table_names(),
+            table = backend.table_names(),
             "rows were updated or copied from another cluster, and the stream no longer holds all events: rows whose \
              transaction id is covered by the checkpoint are treated as stored"
         );
@@ -186,51 +187,51 @@ pub(super) async fn certainly_stored(
 /// Returns the snapshot of a checkpoint, unless rows or transaction ids look like those of another cluster. Clusters
 /// from one disk image have the same system identifier, and only a slot that was kept rules that out.
 pub(super) async fn of_this_cluster(
-    site: &impl Rows,
+    backend: &impl Rows,
     checkpoint: &Checkpoint,
     kept: Option<&KeptSlot>,
 ) -> Result<Option<Visible>, Fault> {
     let Some(snapshot) = &checkpoint.visible else { return Ok(None) };
-    let is_foreign =
-        kept.is_none() && site.may_reuse_xids(snapshot, checkpoint.at).await? || site.has_copied_rows(snapshot).await?;
+    let is_foreign = kept.is_none() && backend.may_reuse_xids(snapshot, checkpoint.at).await?
+        || backend.has_copied_rows(snapshot).await?;
     Ok((!is_foreign).then(|| snapshot.clone()))
 }
 
 /// Returns whether each row is stored, or will be sent by the slot.
 pub(super) async fn nothing_is_missing(
-    site: &impl Rows,
+    backend: &impl Rows,
     server: &Identity,
     slot: &KeptSlot,
     stored: &Visible,
 ) -> Result<bool, Fault> {
-    let mut missing = site.ids_in_tables(stored).await?;
-    let found = site.ids_stored(&Position { history: server.history, commit_lsn: stored.after, ordinal: 0 }).await?;
+    let mut missing = backend.ids_in_tables(stored).await?;
+    let found = backend.ids_stored(&Position { history: server.history, commit_lsn: stored.after, ordinal: 0 }).await?;
     missing.retain(|id| !found.contains(id));
     if missing.is_empty() {
         return Ok(true);
     }
-    match site.ids_in_slot(slot, |id| _ = missing.remove(&id)).await {
+    match backend.ids_in_slot(slot, |id| _ = missing.remove(&id)).await {
         Ok(()) => Ok(missing.is_empty()),
         Err(fault) if fault.code == PUBLICATION_MISSING && slot.goes_past => Ok(false),
         Err(fault) => Err(fault),
     }
 }
 
-/// Refuses to compare all rows with a stream that has removed messages, because their events would be sent again.
-pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-    if stored.is_some() || site.stream_has_all().await? {
+/// Rejects to compare all rows with a stream that has removed messages, because their events would be sent again.
+pub(super) async fn check_comparable(backend: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
+    if stored.is_some() || backend.stream_has_all().await? {
         return Ok(());
     }
-    let (stream, tables) = (site.stream_name(), site.table_names());
+    let (stream, tables) = (backend.stream_name(), backend.table_names());
     let what = format!(
         "stream {stream:?} no longer holds all messages that it received, and the checkpoint does not show which rows \
          of {tables} are stored"
     );
     Err(Fault::new(CATCH_UP_BLIND, what)
         .hint(hint!(
-            "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate take a \
-             replay only if you name its --run in deliver.replays or .replay() before), then continue with {}; if \
-             the slot is lost, {} and {} come before that ({DROP_SLOT_WARNING})",
+            "find out since when consumers lack events, publish these with {} (webhooks and the consumer crate accept \
+             a replay only if you first list its --run in deliver.replays or .replay()), then continue with {}; if the \
+             slot is lost, first run {} and {} ({DROP_SLOT_WARNING})",
             command("replay --since TIME --yes"),
             AcceptGap,
             command("slot drop --yes"),
@@ -239,26 +240,26 @@ pub(super) async fn check_comparable(site: &impl Rows, stored: Option<&Visible>)
         .asking_for(AcceptGap))
 }
 
-/// Refuses two rows with one id: the second one would count as stored.
-pub(super) async fn check_unique_ids(site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-    let Some(RowId { table, id }) = site.repeated_id(stored).await? else { return Ok(()) };
+/// Rejects two rows with one id: the second one would count as stored.
+pub(super) async fn check_unique_ids(backend: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
+    let Some(RowId { table, id }) = backend.repeated_id(stored).await? else { return Ok(()) };
     let what = format!("several rows of table {table} have the id {id:?}, and only one of them would be published");
     Err(Fault::acting(SAME_ID, Action::Gap, what)
         .hint(hint!("give these rows different ids, {}", repeat()))
         .asking_for(AcceptGap))
 }
 
-/// Refuses to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
+/// Rejects to continue with the slot of a database that went back, if new rows have the ids of lost events. Consumers
 /// would take them for those events. Changing the rows does not help, because the slot sends them as they were
 /// inserted.
 pub(super) async fn check_ids_in_slot(
-    site: &impl Rows,
+    backend: &impl Rows,
     server: &Identity,
     stored: Option<&Visible>,
 ) -> Result<(), Fault> {
-    // The slot identifies events by their positions, so a mere doubt loses nothing.
-    let ids = ReusedIds { server, history: Past::Unknown, proven_to: Lsn::ZERO };
-    ids.find(site, stored).await?.map_or(Ok(()), |fault| {
+    // The slot identifies events by position, so nothing is lost if a reuse is possible but not certain.
+    let ids = ReusedIds { server, history: DatabaseHistory::Unknown, verified_to: Lsn::ZERO };
+    ids.find(backend, stored).await?.map_or(Ok(()), |fault| {
         Err(fault.hint(hint!(
             "{COMPARE}; drop the slot, which has the old ids ({DROP_SLOT_WARNING}): {}; then repeat: {}",
             command("slot drop --yes"),
@@ -271,21 +272,21 @@ pub(super) async fn check_ids_in_slot(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReusedIds<'a> {
     pub(super) server: &'a Identity,
-    pub(super) history: Past,
+    pub(super) history: DatabaseHistory,
     /// The database has lost nothing before this position.
-    pub(super) proven_to: Lsn,
+    pub(super) verified_to: Lsn,
 }
 
 impl ReusedIds<'_> {
     /// Returns an error if there is such a row.
-    pub(super) async fn check(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
-        self.find(site, stored)
+    pub(super) async fn check(&self, backend: &impl Rows, stored: Option<&Visible>) -> Result<(), Fault> {
+        self.find(backend, stored)
             .await?
             .map_or(Ok(()), |fault| Err(fault.hint(hint!("{COMPARE}; {}", repeat())).asking_for(AcceptGap)))
     }
 
-    async fn find(&self, site: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {
-        if self.history == Past::Whole {
+    async fn find(&self, backend: &impl Rows, stored: Option<&Visible>) -> Result<Option<Fault>, Fault> {
+        if self.history == DatabaseHistory::Whole {
             return Ok(None);
         }
         let (mut first, mut rows) = (None, 0_u64);
@@ -294,11 +295,11 @@ impl ReusedIds<'_> {
                 rows += u64::from(first.get_or_insert_with(|| known.row.clone()).table == known.row.table);
             }
         };
-        site.rows_with_ids_in_stream(stored, count).await?;
+        backend.rows_with_ids_in_stream(stored, count).await?;
         Ok(first.map(|RowId { table, id }| {
             let what = format!(
                 "{rows} rows of table {table} seem to be other events than those with the same ids in the stream, the \
-                 first is {id:?}: a database that lost events uses their ids again"
+                 first is {id:?}: the database has lost events, and has probably reused their ids"
             );
             Fault::acting(SAME_ID, Action::Gap, what)
         }))
@@ -313,15 +314,16 @@ impl ReusedIds<'_> {
             return true;
         }
         match created_at {
-            Some(created_at) => created_at.0 > committed_at.0.saturating_add(CLOCK_DIFFERENCE),
+            Some(created_at) => created_at.0 > committed_at.0.saturating_add(MAX_CLOCK_SKEW_MICROS),
             // Its round was lost, which says nothing about its row.
             None if position.is_polled() => {
-                self.history == Past::Lost && of_cluster && position.commit_lsn >= self.proven_to
+                self.history == DatabaseHistory::Lost && of_cluster && position.commit_lsn >= self.verified_to
             }
-            // On one timeline, nothing shows how far the database went back. Doubt must not lose an event.
+            // Within one timeline, nothing shows how far the database went back. When unsure, assume reuse rather than
+            // lose an event.
             None => {
-                let unproven = position.history == self.server.history && position.commit_lsn >= self.proven_to;
-                self.history == Past::Lost && from_wal && unproven
+                let unverified = position.history == self.server.history && position.commit_lsn >= self.verified_to;
+                self.history == DatabaseHistory::Lost && from_wal && unverified
             }
         }
     }
@@ -335,7 +337,7 @@ mod tests {
 
     /// Judges a row, for a server that was promoted at 3000 and is proven up to 4000. The event was committed in second
     /// 10.
-    fn is_reused(history: Past, (timeline, lsn): (u32, u64), created_in_second: Option<i64>) -> bool {
+    fn is_reused(history: DatabaseHistory, (timeline, lsn): (u32, u64), created_in_second: Option<i64>) -> bool {
         let server = Identity {
             history: History { system_id: 1, timeline: 2 },
             wal_end: Lsn(9000),
@@ -345,7 +347,7 @@ mod tests {
             publication: None,
             skipped: false,
         };
-        ReusedIds { server: &server, history, proven_to: Lsn(4000) }.is_reused(&KnownId {
+        ReusedIds { server: &server, history, verified_to: Lsn(4000) }.is_reused(&KnownId {
             row: RowId { table: "outbox".into(), id: "7".into() },
             created_at: created_in_second.map(|second| Timestamp(second * 1_000_000)),
             position: Position { history: History { system_id: 1, timeline }, commit_lsn: Lsn(lsn), ordinal: 0 },
@@ -355,20 +357,25 @@ mod tests {
 
     #[test]
     fn a_row_that_is_younger_than_the_event_with_its_id_is_another_event() {
-        assert!(is_reused(Past::Unknown, (2, 4800), Some(11)));
-        assert!(!is_reused(Past::Lost, (2, 4800), Some(10)));
+        assert!(is_reused(DatabaseHistory::Unknown, (2, 4800), Some(11)));
+        assert!(!is_reused(DatabaseHistory::Lost, (2, 4800), Some(10)));
     }
 
     #[test]
     fn no_row_belongs_to_an_event_that_the_promoted_server_never_had() {
-        assert!(is_reused(Past::Unknown, (1, 3200), None) && is_reused(Past::Lost, (1, 3200), Some(9)));
-        assert!(!is_reused(Past::Lost, (1, 2400), None));
-        assert!(!is_reused(Past::Lost, (1, 3199), Some(9)), "it was published from the table");
+        assert!(
+            is_reused(DatabaseHistory::Unknown, (1, 3200), None)
+                && is_reused(DatabaseHistory::Lost, (1, 3200), Some(9))
+        );
+        assert!(!is_reused(DatabaseHistory::Lost, (1, 2400), None));
+        assert!(!is_reused(DatabaseHistory::Lost, (1, 3199), Some(9)), "it was published from the table");
     }
 
     #[test]
     fn without_a_time_each_unproven_event_of_a_lost_history_is_in_doubt() {
-        assert!(is_reused(Past::Lost, (2, 4800), None));
-        assert!(!is_reused(Past::Lost, (2, 3200), None) && !is_reused(Past::Unknown, (2, 4800), None));
+        assert!(is_reused(DatabaseHistory::Lost, (2, 4800), None));
+        assert!(
+            !is_reused(DatabaseHistory::Lost, (2, 3200), None) && !is_reused(DatabaseHistory::Unknown, (2, 4800), None)
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! Asks the journal which rows are *settled*: their events were published once, or were never meant to be.
+//! Uses the journal to decide which rows are *settled*: their events were published once, or were never meant to be.
 //!
-//! The stream cannot say that about a message that has expired. The journal can: it has the id of the event, or the row
+//! The stream cannot show that for a message that has expired. The journal can: it has the id of the event, or the row
 //! is within its [boundary](Boundary). Weaker evidence is needed only for a table without numbered rows, and for pages
-//! that an older release has removed.
+//! that an older release has removed. A row for which the evidence is inconclusive is *in doubt* (undetermined).
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,7 +12,7 @@ use waljet_fault::{Fault, Remedy, hint};
 
 use super::{InDoubt, Rows};
 use crate::error::ROWS_IN_DOUBT;
-use crate::journal::{Boundary, Change, Head, InheritedSnapshot, Journal, Limit};
+use crate::journal::{Boundary, Head, InheritedSnapshot, Journal, JournalChange, Limit};
 use crate::{Checkpoint, IdDigest, Visible};
 
 /// How many bytes of pages are read at once.
@@ -21,7 +21,7 @@ const READ_BYTES: usize = 512 * 1024;
 /// What a row shows about its age. A value is `None` if the table has no such column.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RowAge {
-    /// Its number in the order of the inserts.
+    /// The row's number in insertion order.
     pub sequence: Option<i64>,
     /// When it was inserted, in microseconds since 1970.
     pub created_at: Option<i64>,
@@ -31,8 +31,8 @@ pub struct RowAge {
     pub is_before_snapshot: bool,
 }
 
-/// A journal that the stream continues.
-pub(super) struct Ledger<'a> {
+/// A journal that matches the stream, and so is evidence of what was published.
+pub(super) struct JournalEvidence<'a> {
     journal: &'a dyn Journal,
     head: Head,
     boundary: Boundary,
@@ -40,14 +40,14 @@ pub(super) struct Ledger<'a> {
 
 /// The rows that are not certainly missing.
 #[derive(Default)]
-pub(super) struct Sorted {
+pub(super) struct ClassifiedRows {
     pub(super) settled: HashSet<IdDigest>,
-    /// Each with its time.
+    /// The rows that may or may not have been published, each with its insertion time.
     pub(super) in_doubt: HashMap<IdDigest, Option<i64>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum RowClass {
     Settled,
     Missing,
     InDoubt,
@@ -58,7 +58,7 @@ enum Verdict {
 struct Evidence {
     /// Whether the pages have each event after the boundary.
     reaches_boundary: bool,
-    /// Whether they have each event whose row exists.
+    /// Whether the pages have each event whose row exists.
     has_all: bool,
     /// No event below the floor was stored after this time.
     below_floor_at: Option<i64>,
@@ -67,21 +67,21 @@ struct Evidence {
     is_of_this_cluster: bool,
 }
 
-impl<'a> Ledger<'a> {
+impl<'a> JournalEvidence<'a> {
     pub(super) async fn read(journal: &'a dyn Journal, head: Head) -> Result<Self, Fault> {
         Ok(Self { journal, head, boundary: journal.boundary().await?.unwrap_or_default().0 })
     }
 
-    /// Keeps the snapshot of a checkpoint that is about to be replaced, so that a repeated catch-up has it, too. An
-    /// earlier one stays: no page was removed since then.
+    /// Saves the snapshot of a checkpoint that is about to be replaced, so that a repeated catch-up can use it, too. An
+    /// earlier inherited snapshot is kept, because no page was removed since then.
     pub(super) async fn inherit(&mut self, stored: &Checkpoint) -> Result<(), Fault> {
         if !self.adopt(stored) {
             return Ok(());
         }
-        self.journal.change(Change::Boundary(Some(self.boundary.clone()))).await
+        self.journal.change(JournalChange::Boundary(Some(self.boundary.clone()))).await
     }
 
-    /// Does that only in memory, and returns whether anything has changed.
+    /// Like [`inherit`](Self::inherit), but only in memory. Returns whether anything has changed.
     pub(super) fn adopt(&mut self, stored: &Checkpoint) -> bool {
         let boundary = &mut self.boundary;
         let (Some(visible), None) = (&stored.visible, &boundary.inherited) else { return false };
@@ -93,30 +93,30 @@ impl<'a> Ledger<'a> {
     /// Gives up an inherited snapshot.
     pub(super) async fn disinherit(&mut self) -> Result<(), Fault> {
         match self.boundary.inherited.take() {
-            Some(_) => self.journal.change(Change::Boundary(Some(self.boundary.clone()))).await,
+            Some(_) => self.journal.change(JournalChange::Boundary(Some(self.boundary.clone()))).await,
             None => Ok(()),
         }
     }
 
-    /// Sorts the rows that `known` does not show.
+    /// Classifies the rows that are not visible in `known` as settled, missing or in doubt.
     pub(super) async fn sort(
         self,
-        site: &mut impl Rows,
+        backend: &mut impl Rows,
         known: Option<&Visible>,
         history: History,
-    ) -> Result<Sorted, Fault> {
+    ) -> Result<ClassifiedRows, Fault> {
         let Boundary { settled_to, limits, except, inherited } = self.boundary.clone();
-        let limits = limits.map(|limits| site.fit(limits));
+        let limits = limits.map(|limits| backend.fit(limits));
         if let Some(limits) = limits.as_ref().filter(|_| known.is_none() && except.is_empty()) {
-            site.leave_out(limits);
+            backend.leave_out(limits);
         }
         let is_of_this_cluster = inherited.as_ref().is_some_and(|old| old.system_id == history.system_id);
         let snapshot = inherited.map(|old| (Visible { snapshot: old.snapshot, after: Lsn::ZERO }, old.at));
         let local = snapshot.as_ref().map(|(visible, _)| visible).filter(|_| is_of_this_cluster);
         let mut rows = HashMap::new();
         let add = |table: &str, id, age| _ = rows.insert(id, (limits.as_ref().and_then(|all| all.get(table)), age));
-        site.ages(known, local, add).await?;
-        let mut sorted = Sorted::default();
+        backend.ages(known, local, add).await?;
+        let mut sorted = ClassifiedRows::default();
         if rows.is_empty() {
             return Ok(sorted);
         }
@@ -126,18 +126,18 @@ impl<'a> Ledger<'a> {
         if known.is_some() {
             return Ok(sorted);
         }
-        sorted.settled.extend(site.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
+        sorted.settled.extend(backend.ids_before_edits().await?.into_iter().filter(|id| rows.remove(id).is_some()));
         // The journal has never had the expired messages of an earlier publisher, and needs none of them.
-        let forgotten_to = if forgotten_to <= site.sequence_before_relay(&self.head) { 0 } else { forgotten_to };
+        let forgotten_to = if forgotten_to <= backend.sequence_before_relay(&self.head) { 0 } else { forgotten_to };
         let reaches_boundary = forgotten_to <= settled_to;
         let has_all = forgotten_to == 0 || reaches_boundary && limits.is_none();
         let below_floor_at = self.head.below_floor_at.map(Timestamp::unix_micros);
         let evidence = Evidence { reaches_boundary, has_all, below_floor_at, snapshot, is_of_this_cluster };
         except.iter().for_each(|id| _ = rows.remove(&IdDigest::of(id)));
         for (id, (limit, age)) in rows {
-            sorted.add(id, &age, evidence.judge(limit, &age));
+            sorted.add(id, &age, evidence.classify(limit, &age));
         }
-        sorted.without_stored(site, history).await
+        sorted.without_stored(backend, history).await
     }
 
     /// Reads the ids of the pages from a sequence on. Returns the last sequence below the floor that has no page. Above
@@ -162,19 +162,19 @@ impl<'a> Ledger<'a> {
     }
 }
 
-impl Sorted {
-    /// Sorts all rows without a journal: only the snapshot of the checkpoint shows that an expired event was published.
+impl ClassifiedRows {
+    /// Classifies all rows without a journal: only the checkpoint's snapshot shows that an expired event was published.
     pub(super) async fn by_snapshot(
-        site: &impl Rows,
+        backend: &impl Rows,
         snapshot: Option<&Visible>,
         history: History,
     ) -> Result<Self, Fault> {
         let mut sorted = Self::default();
         let add = |_: &str, id, age: RowAge| {
-            sorted.add(id, &age, if age.is_before_snapshot { Verdict::Settled } else { Verdict::InDoubt });
+            sorted.add(id, &age, if age.is_before_snapshot { RowClass::Settled } else { RowClass::InDoubt });
         };
-        site.ages(None, snapshot, add).await?;
-        sorted.without_stored(site, history).await
+        backend.ages(None, snapshot, add).await?;
+        sorted.without_stored(backend, history).await
     }
 
     /// Returns the rows that the catch-up leaves out.
@@ -191,17 +191,17 @@ impl Sorted {
         Ok(settled)
     }
 
-    fn add(&mut self, id: IdDigest, age: &RowAge, verdict: Verdict) {
-        match verdict {
-            Verdict::Settled => _ = self.settled.insert(id),
-            Verdict::InDoubt => _ = self.in_doubt.insert(id, age.created_at),
-            Verdict::Missing => {}
+    fn add(&mut self, id: IdDigest, age: &RowAge, class: RowClass) {
+        match class {
+            RowClass::Settled => _ = self.settled.insert(id),
+            RowClass::InDoubt => _ = self.in_doubt.insert(id, age.created_at),
+            RowClass::Missing => {}
         }
     }
 
-    async fn without_stored(mut self, site: &impl Rows, history: History) -> Result<Self, Fault> {
+    async fn without_stored(mut self, backend: &impl Rows, history: History) -> Result<Self, Fault> {
         if !self.in_doubt.is_empty() {
-            let stored = site.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
+            let stored = backend.ids_stored(&Position { history, commit_lsn: Lsn::ZERO, ordinal: 0 }).await?;
             self.in_doubt.retain(|id, _| !stored.contains(id));
         }
         Ok(self)
@@ -209,13 +209,13 @@ impl Sorted {
 }
 
 impl Evidence {
-    fn judge(&self, limit: Option<&Limit>, row: &RowAge) -> Verdict {
+    fn classify(&self, limit: Option<&Limit>, row: &RowAge) -> RowClass {
         let is_after = |time: Option<i64>| row.created_at.zip(time).map(|(row, time)| row > time);
         let is_beyond = match limit.copied() {
             Some(Limit::Sequence { last, created_at }) => {
                 let is_old = created_at.is_none() || is_after(created_at) == Some(false);
                 if is_old && row.sequence.is_some_and(|sequence| sequence <= last) {
-                    return Verdict::Settled;
+                    return RowClass::Settled;
                 }
                 true
             }
@@ -224,30 +224,30 @@ impl Evidence {
             None => false,
         };
         if is_beyond && self.reaches_boundary {
-            return Verdict::Missing;
+            return RowClass::Missing;
         }
         let is_above_floor = is_after(self.below_floor_at);
         let is_after_snapshot = is_after(self.snapshot.as_ref().map(|(_, at)| *at)) == Some(true);
         match self.snapshot.as_ref().zip(row.xid) {
             Some(((visible, at), xid)) if visible.shows(xid) => match is_after(Some(*at)) {
                 // It may have been copied here with the id of another cluster.
-                Some(false) if self.has_all && self.is_of_this_cluster && !row.is_before_snapshot => Verdict::Missing,
-                Some(false) => Verdict::Settled,
-                Some(true) => Verdict::Missing,
-                None if self.has_all => Verdict::Missing,
-                None if self.is_of_this_cluster => Verdict::Settled,
-                None => Verdict::InDoubt,
+                Some(false) if self.has_all && self.is_of_this_cluster && !row.is_before_snapshot => RowClass::Missing,
+                Some(false) => RowClass::Settled,
+                Some(true) => RowClass::Missing,
+                None if self.has_all => RowClass::Missing,
+                None if self.is_of_this_cluster => RowClass::Settled,
+                None => RowClass::InDoubt,
             },
             // Complete pages also lack the rows from before the relay, which release 0.5.0 has not recorded.
-            None if self.has_all && row.is_before_snapshot && !is_after_snapshot => Verdict::Settled,
-            None if self.has_all && limit.is_some() && !is_beyond => Verdict::InDoubt,
-            _ if self.has_all => Verdict::Missing,
+            None if self.has_all && row.is_before_snapshot && !is_after_snapshot => RowClass::Settled,
+            None if self.has_all && limit.is_some() && !is_beyond => RowClass::InDoubt,
+            _ if self.has_all => RowClass::Missing,
             // An old row with an id that the cluster had not reached may come from a cluster before that one.
-            Some(((visible, _), xid)) if is_above_floor == Some(false) && !visible.lists(xid) => Verdict::InDoubt,
-            Some(_) => Verdict::Missing,
-            None if is_above_floor == Some(true) && limit.is_none_or(|_| is_beyond) => Verdict::Missing,
-            None if row.is_before_snapshot => Verdict::Settled,
-            None => Verdict::InDoubt,
+            Some(((visible, _), xid)) if is_above_floor == Some(false) && !visible.lists(xid) => RowClass::InDoubt,
+            Some(_) => RowClass::Missing,
+            None if is_above_floor == Some(true) && limit.is_none_or(|_| is_beyond) => RowClass::Missing,
+            None if row.is_before_snapshot => RowClass::Settled,
+            None => RowClass::InDoubt,
         }
     }
 }
@@ -256,17 +256,17 @@ fn doubt(tables: &str, rows: usize, newest: Option<i64>, repeat: Remedy) -> Faul
     let newest = newest.and_then(|time| headers::commit_time(Timestamp::from_unix_micros(time)));
     let newest = newest.map(|time| format!("; the newest is from {time}")).unwrap_or_default();
     let what = format!(
-        "{rows} rows of {tables} are in doubt: their events have expired, or were never published, and no column \
-         shows which{newest}"
+        "{rows} rows of {tables} are in doubt: their events have either expired from the stream or were never \
+         published, and no column shows which{newest}"
     );
     Fault::new(ROWS_IN_DOUBT, what).hint(hint!(
-        "to publish them, so that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish {0}; \
-         to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {0}",
+        "to publish them, at the risk that up to {rows} events take effect twice: WALJET_POSTGRES__IN_DOUBT=publish \
+         {0}; to publish only the other missing events: WALJET_POSTGRES__IN_DOUBT=skip {0}",
         repeat
     ))
 }
 
-/// Returns whether the operator wants the rows of a doubt published.
+/// Returns whether the operator wants the rows in doubt to be published.
 fn publishes(in_doubt: InDoubt, doubt: Fault) -> Result<bool, Fault> {
     let what = match in_doubt {
         InDoubt::Halt => return Err(doubt),
@@ -279,7 +279,7 @@ fn publishes(in_doubt: InDoubt, doubt: Fault) -> Result<bool, Fault> {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{InDoubt, Missing, Settled};
+    use super::RowClass::{InDoubt, Missing, Settled};
     use super::*;
 
     fn row(sequence: i64, created_at: i64, xid: u64) -> RowAge {
@@ -289,19 +289,19 @@ mod tests {
     #[test]
     fn a_limit_decides_even_if_the_numbers_begin_again_or_a_row_is_backdated() {
         let evidence = Evidence { reaches_boundary: true, ..Evidence::default() };
-        let judge = |row| evidence.judge(Some(&Limit::Sequence { last: 10, created_at: Some(100) }), &row);
-        assert_eq!([row(10, 100, 5), row(11, 50, 5), row(1, 101, 5)].map(judge), [Settled, Missing, Missing]);
+        let classify = |row| evidence.classify(Some(&Limit::Sequence { last: 10, created_at: Some(100) }), &row);
+        assert_eq!([row(10, 100, 5), row(11, 50, 5), row(1, 101, 5)].map(classify), [Settled, Missing, Missing]);
     }
 
     #[test]
     fn a_time_alone_leaves_old_rows_in_doubt_unless_this_cluster_wrote_them() {
         for has_all in [false, true] {
             let evidence = Evidence { reaches_boundary: true, has_all, ..Evidence::default() };
-            let judge = |(time, is_before_snapshot)| {
+            let classify = |(time, is_before_snapshot)| {
                 let row = RowAge { created_at: Some(time), is_before_snapshot, ..RowAge::default() };
-                evidence.judge(Some(&Limit::Time(100)), &row)
+                evidence.classify(Some(&Limit::Time(100)), &row)
             };
-            assert_eq!([(101, false), (100, false), (100, true)].map(judge), [Missing, InDoubt, Settled]);
+            assert_eq!([(101, false), (100, false), (100, true)].map(classify), [Missing, InDoubt, Settled]);
         }
     }
 
@@ -309,13 +309,13 @@ mod tests {
     fn the_snapshot_in_a_dump_of_an_older_release_counts_for_the_rows_of_its_cluster() {
         let snapshot = Some((Visible { snapshot: "7:20:7".to_owned(), after: Lsn::ZERO }, 100));
         let evidence = Evidence { snapshot, below_floor_at: Some(50), ..Evidence::default() };
-        let judge = |row| evidence.judge(None, &row);
-        assert_eq!(judge(row(1, 10, 6)), Settled);
-        assert_eq!(judge(row(2, 10, 7)), Missing, "its transaction was long");
-        assert_eq!(judge(row(3, 99, 20)), Missing);
-        assert_eq!(judge(row(4, 200, 6)), Missing, "the new cluster has used the id again");
-        assert_eq!(judge(row(0, 5, 9000)), InDoubt);
+        let classify = |row| evidence.classify(None, &row);
+        assert_eq!(classify(row(1, 10, 6)), Settled);
+        assert_eq!(classify(row(2, 10, 7)), Missing, "its transaction was long");
+        assert_eq!(classify(row(3, 99, 20)), Missing);
+        assert_eq!(classify(row(4, 200, 6)), Missing, "the new cluster has used the id again");
+        assert_eq!(classify(row(0, 5, 9000)), InDoubt);
         let whole = Evidence { has_all: true, is_of_this_cluster: true, ..evidence };
-        assert_eq!(whole.judge(None, &row(5, 10, 6)), Missing, "it was copied here after the snapshot");
+        assert_eq!(whole.classify(None, &row(5, 10, 6)), Missing, "it was copied here after the snapshot");
     }
 }

@@ -1,4 +1,4 @@
-//! How far the stream is behind the database.
+//! Estimates the replication lag: how far the stream is behind the database, in bytes and in seconds.
 //!
 //! ```text
 //!  commits ──────────────────────────────────────────────► now
@@ -10,20 +10,20 @@ use std::collections::VecDeque;
 
 use waljet_event::{Lsn, Timestamp};
 
-/// Transactions that were written within the last 10 s (in microseconds) may still be on their way: a position counts
-/// only after the source has checked that the server skipped no rows before it.
-const ON_ITS_WAY: i64 = 10_000_000;
+/// How long, in microseconds, a recent transaction may be in transit without counting as lag. A position counts only
+/// after the source has checked that the server skipped no rows before it.
+const IN_TRANSIT_GRACE_MICROS: i64 = 10_000_000;
 
-/// Two readings are at least this fraction of the whole period apart, so that a few hundred cover months.
-const APART: i64 = 64;
+/// Two samples are at least 1/64 of the sampled period apart, so that a few hundred samples cover months.
+const SAMPLE_SPACING_DIVISOR: i64 = 64;
 
 /// The data that the lag is computed from.
 #[derive(Debug, Default)]
 pub(super) struct Lag {
-    connection: Connection,
+    connection: CatchUpState,
     /// Everything that was committed before this time was received, or stored by another process.
     complete: Option<Timestamp>,
-    /// Later readings of the end of the WAL, with their time. The WAL up to there was not received yet.
+    /// Samples of the end of the WAL, with their times. The WAL up to these positions was not received yet.
     ends: VecDeque<(Timestamp, Lsn)>,
     received: Lsn,
     /// When the oldest event of the window was committed.
@@ -32,19 +32,19 @@ pub(super) struct Lag {
 
 /// The state of the connection to the database.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum Connection {
-    /// There was none yet.
+enum CatchUpState {
+    /// No connection was made yet.
     #[default]
     Never,
     Lost,
-    /// It has not yet received everything that existed when it was made.
+    /// The connection has not yet received everything that existed when it was made.
     Behind,
-    /// It receives what is written now.
-    Level,
+    /// The connection has caught up, and receives changes as they are written.
+    CaughtUp,
 }
 
 impl Lag {
-    /// Takes the time at which the stored position was saved: by the process before, or by another relay meanwhile.
+    /// Sets the time at which the loaded checkpoint was saved, by the previous process or by another relay.
     pub(super) fn loaded(&mut self, at: Timestamp) {
         self.complete = self.complete.max(Some(at));
     }
@@ -52,7 +52,7 @@ impl Lag {
     /// Notes a connection that resumes at `start`, to a server whose WAL ends at `end`.
     pub(super) fn connected(&mut self, start: Lsn, end: Lsn, now: Timestamp) {
         self.complete.get_or_insert(now);
-        self.connection = Connection::Behind;
+        self.connection = CatchUpState::Behind;
         self.ends = VecDeque::from([(now, end)]);
         self.received = start;
         self.settle();
@@ -60,20 +60,20 @@ impl Lag {
 
     /// Notes that the connection was lost.
     pub(super) fn lost(&mut self) {
-        if self.connection != Connection::Never {
-            self.connection = Connection::Lost;
+        if self.connection != CatchUpState::Never {
+            self.connection = CatchUpState::Lost;
         }
     }
 
-    /// Notes the present end of the WAL.
+    /// Notes the current end of the WAL.
     pub(super) fn ends(&mut self, end: Lsn, now: Timestamp) {
-        if matches!(self.connection, Connection::Never | Connection::Lost) {
+        if matches!(self.connection, CatchUpState::Never | CatchUpState::Lost) {
             return;
         }
         let end = end.max(self.ends.back().map_or(Lsn::ZERO, |(_, end)| *end));
         let age = |at: &Timestamp| now.0.saturating_sub(at.0);
         if let (Some((first, _)), Some((before, _))) = (self.ends.front(), self.ends.iter().rev().nth(1))
-            && age(before) < age(first) / APART
+            && age(before) < age(first) / SAMPLE_SPACING_DIVISOR
         {
             self.ends.pop_back();
         }
@@ -92,7 +92,7 @@ impl Lag {
             self.ends.pop_front();
             self.complete = self.complete.max(Some(at));
             if self.ends.is_empty() {
-                self.connection = Connection::Level;
+                self.connection = CatchUpState::CaughtUp;
             }
         }
     }
@@ -113,8 +113,8 @@ impl Lag {
     pub(super) fn seconds(&self, now: Timestamp) -> Option<f64> {
         let micros = now.0.saturating_sub(self.oldest.or(self.complete)?.0).max(0);
         match self.connection {
-            Connection::Never => None,
-            Connection::Level if self.oldest.is_none() && micros < ON_ITS_WAY => Some(0.0),
+            CatchUpState::Never => None,
+            CatchUpState::CaughtUp if self.oldest.is_none() && micros < IN_TRANSIT_GRACE_MICROS => Some(0.0),
             _ => Some(micros as f64 / 1e6),
         }
     }

@@ -1,4 +1,4 @@
-//! A simulated broker with one stream. It loses, delays and refuses messages according to a seed.
+//! A simulated broker with one stream. It loses, delays and rejects messages according to a seed.
 
 mod journal;
 mod sink;
@@ -13,23 +13,23 @@ use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Code, Fault};
 
 pub use self::sink::{MAX_IN_FLIGHT, SimulatedSink};
-use crate::recovery::Remains;
+use crate::recovery::RetainedRange;
 use crate::{Ack, IdDigest, Missing, Rejection, StoredEvent, StoredIds, StreamMark};
 
 /// The probabilities of the broker's faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BrokerFaults {
-    /// That a message is lost.
+    /// The probability that a message is lost.
     pub message_lost: f64,
-    /// That an acknowledgement is lost.
+    /// The probability that an acknowledgement is lost.
     pub ack_lost: f64,
-    /// That a connection breaks at a message. The message may arrive nevertheless.
+    /// The probability that a connection breaks at a message. The message may still arrive.
     pub disconnect: f64,
-    /// That a generation cannot be opened.
+    /// The probability that opening the stream fails.
     pub refused: f64,
-    /// That the stream refuses everything for a while, for each message.
+    /// The probability, per message, that the stream rejects everything for a while.
     pub full: f64,
-    /// That another publisher writes to the stream.
+    /// The probability that another publisher writes to the stream.
     pub other_publisher: f64,
 }
 
@@ -66,14 +66,14 @@ struct State {
     read_back: usize,
     duplicate_window: Duration,
     /// A message of a broken connection arrives within this time.
-    longest_delay: Duration,
-    stream: Vec<Record>,
+    max_delay: Duration,
+    stream: Vec<StoredMessage>,
     seen: HashMap<String, (Instant, u64)>,
-    wire: Vec<InFlight>,
+    wire: Vec<PendingPublish>,
     acks: Vec<(u64, Instant, Result<Ack, Rejection>)>,
     full_until: Instant,
     generations: u64,
-    /// How many messages all sinks have sent, also those that were lost or refused.
+    /// How many messages all sinks have sent, also those that were lost or rejected.
     sent: usize,
     /// The events that it acknowledged and lost later.
     lost: HashSet<String>,
@@ -87,12 +87,12 @@ struct State {
     continues: Option<String>,
     /// The events that are too large for the client to send.
     too_large: HashSet<String>,
-    /// The events that only the broker refuses.
+    /// The events that only the broker rejects.
     refused: HashSet<String>,
 }
 
 #[derive(Clone, Debug)]
-struct Record {
+struct StoredMessage {
     id: String,
     position: Option<Position>,
     commit_time: Timestamp,
@@ -107,18 +107,18 @@ struct Record {
 }
 
 #[derive(Debug)]
-struct InFlight {
+struct PendingPublish {
     generation: u64,
     /// The token of the last message.
     token: u64,
     expected: u64,
     arrives: Instant,
     /// One message, or a batch; `None` for a lost one.
-    messages: Vec<Option<Message>>,
+    messages: Vec<Option<SimulatedMessage>>,
 }
 
 #[derive(Clone, Debug)]
-struct Message {
+struct SimulatedMessage {
     id: String,
     position: Position,
     commit_time: Timestamp,
@@ -129,7 +129,7 @@ struct Message {
 /// Events of one transaction that were stored together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Together {
-    /// Their ids.
+    /// The ids of the events.
     pub ids: Vec<String>,
     /// Whether their headers say that the transaction was not stored as a whole.
     pub split: bool,
@@ -147,7 +147,7 @@ impl Broker {
             random,
             read_back,
             duplicate_window,
-            longest_delay: Duration::from_secs(8),
+            max_delay: Duration::from_secs(8),
             stream: Vec::new(),
             seen: HashMap::new(),
             wire: Vec::new(),
@@ -182,7 +182,7 @@ impl Broker {
         self.lock().faults = faults;
     }
 
-    /// Returns how many messages all sinks have sent, also those that were lost or refused.
+    /// Returns how many messages all sinks have sent, also those that were lost or rejected.
     #[must_use]
     pub fn messages_sent(&self) -> usize {
         self.lock().sent
@@ -194,7 +194,7 @@ impl Broker {
         self.lock().generations
     }
 
-    /// Loses every message from now on, without an answer.
+    /// Loses every message from now on, without a response.
     pub fn lose_all_messages(&self) {
         self.lock().faults.message_lost = 1.0;
     }
@@ -202,7 +202,7 @@ impl Broker {
     /// Lets no message be held up for longer than the duplicate window, as the guarantees with dead letters require.
     pub fn delay_only_within_duplicate_window(&self) {
         let mut state = self.lock();
-        state.longest_delay = state.longest_delay.min(state.duplicate_window);
+        state.max_delay = state.max_delay.min(state.duplicate_window);
     }
 
     /// Sets which events are too large to be sent.
@@ -210,19 +210,19 @@ impl Broker {
         self.lock().too_large = ids.into_iter().collect();
     }
 
-    /// Sets which events are refused only by the broker.
+    /// Sets which events are rejected only by the broker.
     pub fn refuse(&self, ids: impl IntoIterator<Item = String>) {
         self.lock().refused = ids.into_iter().collect();
     }
 
-    /// Accepts an event from now on that was too large, or refused.
+    /// Accepts an event from now on that was too large, or rejected.
     pub fn accept(&self, id: &str) {
         let mut state = self.lock();
         state.too_large.remove(id);
         state.refused.remove(id);
     }
 
-    /// Makes the stream refuse everything for this long.
+    /// Makes the stream reject everything for this long.
     pub fn fill_for(&self, time: Duration) {
         self.lock().full_until = Instant::now() + time;
     }
@@ -289,7 +289,7 @@ impl Broker {
     }
 
     /// Returns what the stream has after the last message that it removed. `published` has the published dead letters.
-    pub(super) fn remains(&self, published: &[(String, u64)]) -> Remains {
+    pub(super) fn remains(&self, published: &[(String, u64)]) -> RetainedRange {
         let state = self.lock();
         let removed = state.stream.iter().rposition(|record| record.removed).map_or(0, |last| last + 1);
         let remaining = &state.stream[removed..];
@@ -297,7 +297,7 @@ impl Broker {
         let lost = published
             .iter()
             .filter(|(id, sequence)| *sequence > removed as u64 && !remaining.iter().any(|record| record.id == *id));
-        Remains {
+        RetainedRange {
             events: events.map(|record| IdDigest::of(&record.id)).collect(),
             lost_dead_letters: lost.map(|(id, _)| IdDigest::of(id)).collect(),
         }
@@ -305,13 +305,13 @@ impl Broker {
 
     /// Returns whether the stream contains an event.
     #[must_use]
-    pub fn holds(&self, id: &str) -> bool {
+    pub fn contains(&self, id: &str) -> bool {
         self.lock().stream.iter().any(|record| record.id == id)
     }
 
     /// Returns whether the stream contains an event, or has lost it.
     pub(super) fn has_held(&self, id: &str) -> bool {
-        self.holds(id) || self.lock().lost.contains(id)
+        self.contains(id) || self.lock().lost.contains(id)
     }
 
     /// Returns the ids of the events in the stream in order, without those of other publishers.
@@ -368,7 +368,7 @@ impl State {
     fn store_foreign(&mut self) {
         let (id, batch) = (format!("other-{}", self.stream.len()), self.stream.len() as u64);
         let (position, commit_time) = (None, Timestamp(0));
-        self.stream.push(Record { id, position, commit_time, batch, split: false, late: false, removed: false });
+        self.stream.push(StoredMessage { id, position, commit_time, batch, split: false, late: false, removed: false });
     }
 
     fn mark(&self) -> StreamMark {
@@ -384,7 +384,7 @@ impl State {
     /// Returns the last event with a position.
     fn tail(&self) -> Option<StoredEvent> {
         let numbered = self.stream.iter().enumerate().rev();
-        let event = |(before, record): (usize, &Record)| {
+        let event = |(before, record): (usize, &StoredMessage)| {
             Some(StoredEvent { sequence: before as u64 + 1, position: record.position? })
         };
         numbered.filter(|(_, record)| !record.late && !record.removed).find_map(event)
@@ -404,10 +404,10 @@ impl State {
             let (generation, token) = (message.generation, message.token);
             // The arrival may be long ago: this is not called while the relay is stopped or waits.
             let arrived = message.arrives;
-            let answer = self.store(message).map_err(|fault| Rejection { token: Some(token), fault });
+            let response = self.store(message).map_err(|fault| Rejection { token: Some(token), fault });
             let lost = self.faults.ack_lost;
             if !self.chance(lost) {
-                self.acks.push((generation, arrived + Duration::from_millis(1), answer));
+                self.acks.push((generation, arrived + Duration::from_millis(1), response));
             }
             let other_publisher = self.faults.other_publisher;
             if self.chance(other_publisher) {
@@ -416,7 +416,7 @@ impl State {
         }
     }
 
-    fn store(&mut self, message: InFlight) -> Result<Ack, Fault> {
+    fn store(&mut self, message: PendingPublish) -> Result<Ack, Fault> {
         let now = message.arrives;
         if now < self.full_until {
             return Err(fault("stream-full"));
@@ -425,7 +425,7 @@ impl State {
         if fenced && message.expected != self.stream.len() as u64 {
             return Err(fault("wrong-last-sequence"));
         }
-        let InFlight { token, messages, .. } = message;
+        let PendingPublish { token, messages, .. } = message;
         let sent = messages.len();
         let arrived: Vec<_> = messages.into_iter().map_while(|message| message).collect();
         if arrived.len() < sent && self.fence != Fence::Torn {
@@ -442,9 +442,17 @@ impl State {
         }
         let batch = self.stream.len() as u64;
         let torn = arrived.len() < sent;
-        for Message { id, position, commit_time, split, late } in arrived {
+        for SimulatedMessage { id, position, commit_time, split, late } in arrived {
             let position = Some(position);
-            self.stream.push(Record { id: id.clone(), position, commit_time, batch, split, late, removed: false });
+            self.stream.push(StoredMessage {
+                id: id.clone(),
+                position,
+                commit_time,
+                batch,
+                split,
+                late,
+                removed: false,
+            });
             self.seen.insert(id, (now, self.stream.len() as u64));
         }
         if torn {
@@ -468,8 +476,8 @@ impl State {
 
     /// Returns whether an event at or past a position may have been stored and removed.
     fn missing(&self, from: &Position) -> Option<Missing> {
-        let kept = |record: &Record| record.position.filter(|_| !record.late && !record.removed);
-        let is_before = |record: &Record| kept(record).is_some_and(|position| !from.at_or_before(&position));
+        let kept = |record: &StoredMessage| record.position.filter(|_| !record.late && !record.removed);
+        let is_before = |record: &StoredMessage| kept(record).is_some_and(|position| !from.at_or_before(&position));
         let last_removed = self.stream.iter().rposition(|record| record.removed)?;
         if let Some(before) = self.stream.iter().rposition(is_before) {
             return (last_removed > before).then_some(Missing::Between);
@@ -482,8 +490,8 @@ impl State {
     }
 
     fn stored(&self, from: &Position) -> StoredIds {
-        let placed = |record: &&Record| record.position.is_some() && !record.late && !record.removed;
-        let is_past = |record: &Record| record.position.is_some_and(|position| from.at_or_before(&position));
+        let placed = |record: &&StoredMessage| record.position.is_some() && !record.late && !record.removed;
+        let is_past = |record: &StoredMessage| record.position.is_some_and(|position| from.at_or_before(&position));
         // The stream is read from the first event after which all events are past the position.
         let first = self.stream.iter().position(|record| placed(&record) && is_past(record));
         let before = &self.stream[..first.unwrap_or(self.stream.len())];

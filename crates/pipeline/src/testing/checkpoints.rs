@@ -27,10 +27,10 @@ struct State {
     rows: Option<Vec<Checkpoint>>,
     /// How often the database went back.
     went_back: usize,
-    /// Whether it keeps numbers only, and claims that they are right.
+    /// An injected bug: the store keeps only positions, and drops everything that identifies their history.
     numbers_only: bool,
     failing: f64,
-    answers_lost: bool,
+    responses_lost: bool,
     writes_refused: bool,
     writes: u64,
     random: fastrand::Rng,
@@ -47,7 +47,7 @@ impl MemoryCheckpoints {
             went_back: 0,
             numbers_only: false,
             failing,
-            answers_lost: false,
+            responses_lost: false,
             writes_refused: false,
             writes: 0,
             random: fastrand::Rng::with_seed(seed),
@@ -86,7 +86,7 @@ impl MemoryCheckpoints {
         *stored = rows.last().cloned();
     }
 
-    /// Returns a store with the present content of this one.
+    /// Returns a store with the current content of this one.
     #[must_use]
     pub fn backup(&self) -> Self {
         let backup = Self::new(0.0, 0);
@@ -114,9 +114,9 @@ impl MemoryCheckpoints {
         self.lock().failing = 1.0;
     }
 
-    /// Sets whether saves are stored but their answers lost.
-    pub fn lose_answers(&self, lost: bool) {
-        self.lock().answers_lost = lost;
+    /// Sets whether saves are stored but their responses lost.
+    pub fn lose_responses(&self, lost: bool) {
+        self.lock().responses_lost = lost;
     }
 
     /// Sets whether saves fail and are not stored.
@@ -225,6 +225,6 @@ impl Checkpoints for MemoryCheckpoints {
                 self.known.store(state.version(), Ordering::Relaxed);
             }
         }
-        if fails || state.answers_lost { Err(failed()) } else { Ok(()) }
+        if fails || state.responses_lost { Err(failed()) } else { Ok(()) }
     }
 }

@@ -13,8 +13,8 @@ use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use super::{Broker, MemoryDeadLetters, SimulatedSink};
 use crate::error::{SLOT_MISSING, SLOT_MOVED, WAL_BEHIND};
 use crate::{
-    ColumnLayout, Confirmed, Frame, Horizon, Identity, Moves, PipelineParts, Resume, Source, SourceChange, TableLayout,
-    Visible,
+    ChangeSource, ColumnLayout, Confirmed, Frame, Identity, Moves, PipelineParts, Resume, SnapshotAtLsn, SourceChange,
+    TableLayout, Visible,
 };
 
 /// The system identifier of every simulated database.
@@ -25,35 +25,35 @@ const OTHER_TABLE: Oid = Oid(16_385);
 
 /// A committed transaction.
 #[derive(Clone, Debug)]
-pub struct Transaction {
+pub struct SimulatedTransaction {
     /// When it is committed, from the start of the run.
     pub at: Duration,
     /// Where its commit record starts.
     pub commit_lsn: Lsn,
     /// Where it ends.
     pub end_lsn: Lsn,
-    /// Its changes in their order: the event's id, or `None` for a row of another table.
+    /// The transaction's changes in order: the event's id, or `None` for a row of another table.
     pub changes: Vec<Option<String>>,
 }
 
 /// The probabilities of the source's faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SourceFaults {
-    /// That a connection is lost at a frame.
+    /// The probability that a connection is lost at a frame.
     pub lost: f64,
-    /// That a connection cannot be made.
+    /// The probability that connecting fails.
     pub refused: f64,
-    /// That a frame cannot be decoded, if it was received together with others.
+    /// The probability that a frame cannot be decoded, if it was received together with others.
     pub garbled: f64,
 }
 
 /// A database with one slot.
 #[derive(Clone, Debug)]
-pub struct Database(Arc<Mutex<State>>);
+pub struct SimulatedDatabase(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 pub(super) struct State {
-    pub(super) transactions: Vec<Transaction>,
+    pub(super) transactions: Vec<SimulatedTransaction>,
     pub(super) slot_confirmed: Lsn,
     /// Where earlier timelines ended.
     switch_points: Vec<(u32, Lsn)>,
@@ -77,16 +77,16 @@ pub(super) struct State {
     /// The rows up to this position are in a table that was renamed, and is not the outbox any more.
     renamed_at: Lsn,
     /// Whether sources return snapshots of the visible rows.
-    looks: bool,
+    sends_snapshots: bool,
     /// The events whose rows were deleted.
     deleted: HashSet<String>,
 }
 
-impl Database {
+impl SimulatedDatabase {
     /// Creates a database that commits these transactions. For each confirmed position, it checks that the broker has
     /// stored all earlier events.
     #[must_use]
-    pub fn new(transactions: Vec<Transaction>, broker: Broker, faults: SourceFaults, seed: u64) -> Self {
+    pub fn new(transactions: Vec<SimulatedTransaction>, broker: Broker, faults: SourceFaults, seed: u64) -> Self {
         Self(Arc::new(Mutex::new(State {
             transactions,
             slot_confirmed: Lsn(1),
@@ -105,12 +105,12 @@ impl Database {
             rewritten: HashMap::new(),
             unpublished: HashSet::new(),
             renamed_at: Lsn::ZERO,
-            looks: false,
+            sends_snapshots: false,
             deleted: HashSet::new(),
         })))
     }
 
-    /// Sets the store of dead letters, which may have events instead of the stream, and the rows that cannot be
+    /// Sets the dead-letter store, which may have events instead of the stream, and the rows that cannot be
     /// published.
     pub fn set_dead_letters(&self, to: MemoryDeadLetters, malformed: impl IntoIterator<Item = String>) {
         let mut state = self.lock();
@@ -170,7 +170,7 @@ impl Database {
 
     /// Makes sources return snapshots of the visible rows, as a server does.
     pub fn show_visible(&self) {
-        self.lock().looks = true;
+        self.lock().sends_snapshots = true;
     }
 
     /// Drops the slot.
@@ -209,14 +209,14 @@ impl Database {
     pub fn commit_unpublished(&self, id: &str) {
         let mut state = self.lock();
         let (visible, end) = (state.visible(), state.wal_end());
-        let room = state.transactions.get(visible).is_none_or(|next| next.commit_lsn.0 > end.0 + 2);
-        if !room {
+        let has_space = state.transactions.get(visible).is_none_or(|next| next.commit_lsn.0 > end.0 + 2);
+        if !has_space {
             return;
         }
         let (commit_lsn, end_lsn) = (Lsn(end.0 + 1), Lsn(end.0 + 2));
         let changes = vec![Some(id.to_owned())];
         let at = state.started.elapsed();
-        state.transactions.insert(visible, Transaction { at, commit_lsn, end_lsn, changes });
+        state.transactions.insert(visible, SimulatedTransaction { at, commit_lsn, end_lsn, changes });
         state.unpublished.insert(commit_lsn);
         state.publication.push_str(", and changed");
         state.disconnects += 1;
@@ -310,7 +310,7 @@ impl State {
     }
 
     /// Returns the frames of a transaction, as the slot sends them.
-    pub(super) fn frames(&self, transaction: &Transaction) -> Vec<Frame> {
+    pub(super) fn frames(&self, transaction: &SimulatedTransaction) -> Vec<Frame> {
         if self.unpublished.contains(&transaction.commit_lsn) {
             return Vec::new();
         }
@@ -319,7 +319,7 @@ impl State {
     }
 
     /// Returns whether the rows of a transaction are in today's outbox table.
-    pub(super) fn is_in_table(&self, transaction: &Transaction) -> bool {
+    pub(super) fn is_in_table(&self, transaction: &SimulatedTransaction) -> bool {
         transaction.end_lsn > self.renamed_at
     }
 
@@ -345,7 +345,7 @@ impl State {
         last.map_or(Lsn(1), |tx| tx.end_lsn)
     }
 
-    /// Takes a confirmed position, and checks that all earlier events are stored.
+    /// Records a confirmed position, and checks the invariant that all earlier events are stored.
     fn confirm(&mut self, lsn: Lsn) {
         if lsn > self.wal_end() {
             self.violations.push(format!("confirmed {lsn}, past the end of the WAL"));
@@ -353,7 +353,7 @@ impl State {
         let from = self.slot_confirmed;
         for tx in self.transactions.iter().filter(|tx| tx.commit_lsn >= from && tx.end_lsn <= lsn) {
             let is_dead_letter =
-                |id: &str| self.dead_letters.as_ref().is_some_and(|dead_letters| dead_letters.holds(id));
+                |id: &str| self.dead_letters.as_ref().is_some_and(|dead_letters| dead_letters.contains(id));
             for id in tx.changes.iter().flatten().filter(|id| !self.broker.has_held(id) && !is_dead_letter(id)) {
                 self.violations.push(format!("confirmed {lsn} with event {id} not stored"));
             }
@@ -362,10 +362,10 @@ impl State {
     }
 }
 
-/// A source of a [`Database`].
+/// A source of a [`SimulatedDatabase`].
 #[derive(Debug)]
 pub struct ScriptedSource {
-    database: Database,
+    database: SimulatedDatabase,
     connected: bool,
     /// When the first frame of the connection is sent.
     first_at: Instant,
@@ -380,7 +380,7 @@ fn fault(message: &str) -> Fault {
     Fault::acting(Code::retry("simulated"), Action::Retry, message)
 }
 
-impl Source for ScriptedSource {
+impl ChangeSource for ScriptedSource {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
         self.connected = false;
         self.queue.clear();
@@ -443,9 +443,9 @@ impl Source for ScriptedSource {
                 let at = state.transactions.get(self.next).map(|tx| state.started + tx.at);
                 if wal_end > self.reported {
                     self.reported = wal_end;
-                    if state.looks {
+                    if state.sends_snapshots {
                         let visible = snapshot(wal_end);
-                        self.queue.push_back(Frame::Horizon(Horizon { lsn: wal_end, visible }));
+                        self.queue.push_back(Frame::Horizon(SnapshotAtLsn { lsn: wal_end, visible }));
                     }
                     return Ok(Frame::Keepalive { wal_end });
                 }
@@ -510,7 +510,7 @@ pub(super) fn layout(table: Oid) -> TableLayout {
     }
 }
 
-pub(super) fn frames(tx: &Transaction, commit_time: Timestamp, malformed: &HashSet<String>) -> Vec<Frame> {
+pub(super) fn frames(tx: &SimulatedTransaction, commit_time: Timestamp, malformed: &HashSet<String>) -> Vec<Frame> {
     let insert = |id: &Option<String>| {
         let (table, id) = id.as_ref().map_or((OTHER_TABLE, "x"), |id| (OUTBOX, id.as_str()));
         let what = if malformed.contains(id) { "cre\nated" } else { "created" };

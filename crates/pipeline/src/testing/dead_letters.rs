@@ -1,4 +1,4 @@
-//! A store of dead letters in memory that fails according to a seed, and the actions of an operator.
+//! A dead-letter store in memory that fails according to a seed, and the actions of an operator.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use waljet_fault::{Code, Fault};
 use crate::dead_letter::Counted;
 use crate::error::DEAD_LETTERS_TAKEN;
 use crate::{
-    DeadLetter, DeadLetterState, DeadLetters, KnownDeadLetters, OpenDeadLetter, Outcome, RawEvent, StreamMark,
+    DeadLetter, DeadLetterOutcome, DeadLetterState, DeadLetters, KnownDeadLetters, OpenDeadLetter, RawEvent, StreamMark,
 };
 
 /// A store that survives the pipelines that use it.
@@ -19,7 +19,7 @@ pub struct MemoryDeadLetters(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    dead_letters: BTreeMap<u64, Record>,
+    dead_letters: BTreeMap<u64, StoredDeadLetter>,
     count: u64,
     published: Option<StreamMark>,
     failing: f64,
@@ -27,15 +27,15 @@ struct State {
     slow: Duration,
     /// Whether another relay has taken over the dead letters since this one read them.
     taken: bool,
-    /// Whether it names published dead letters among those that a catch-up must skip, which is wrong.
+    /// An injected bug: the store lists published dead letters among those that a catch-up must skip.
     names_published: bool,
-    /// Whether it keeps no mark of the stream, which is wrong, too.
+    /// An injected bug: the store keeps no mark of the stream.
     forgets_published: bool,
     random: fastrand::Rng,
 }
 
 #[derive(Clone, Debug)]
-struct Record {
+struct StoredDeadLetter {
     dead_letter: DeadLetter,
     state: DeadLetterState,
     /// Whether it is not settled yet.
@@ -44,7 +44,7 @@ struct Record {
     sequence: Option<u64>,
 }
 
-impl Record {
+impl StoredDeadLetter {
     fn open(&self, number: u64) -> OpenDeadLetter {
         let DeadLetter { event, reason, .. } = &self.dead_letter;
         OpenDeadLetter { number, key: event.key(), state: self.state, reason: reason.clone(), size: event.size() }
@@ -74,7 +74,7 @@ impl MemoryDeadLetters {
         })))
     }
 
-    /// Returns a store with the present content of this one.
+    /// Returns a store with the current content of this one.
     #[must_use]
     pub fn backup(&self) -> Self {
         let backup = Self::new(0.0, Duration::ZERO, 0);
@@ -129,7 +129,7 @@ impl MemoryDeadLetters {
 
     /// Returns whether an event was ever stored as a dead letter.
     #[must_use]
-    pub fn holds(&self, event: &str) -> bool {
+    pub fn contains(&self, event: &str) -> bool {
         self.lock().dead_letters.values().any(|record| id(&record.dead_letter.event) == event)
     }
 
@@ -201,27 +201,28 @@ impl MemoryDeadLetters {
 
 impl State {
     fn put(&mut self, dead_letter: &DeadLetter) -> OpenDeadLetter {
-        let same = |record: &Record| record.dead_letter.place() == dead_letter.place();
+        let same = |record: &StoredDeadLetter| record.dead_letter.event_identity() == dead_letter.event_identity();
         if let Some((number, record)) = self.dead_letters.iter().find(|(_, record)| same(record)) {
             return record.open(*number);
         }
         let number = self.dead_letters.last_key_value().map_or(1, |(last, _)| last + 1);
-        let record = Record { dead_letter: dead_letter.clone(), state: dead_letter.state, open: true, sequence: None };
+        let record =
+            StoredDeadLetter { dead_letter: dead_letter.clone(), state: dead_letter.state, open: true, sequence: None };
         let open = record.open(number);
         self.dead_letters.insert(number, record);
         open
     }
 
-    fn settle(&mut self, number: u64, outcome: &Outcome) {
+    fn settle(&mut self, number: u64, outcome: &DeadLetterOutcome) {
         let Some(record) = self.dead_letters.get_mut(&number) else { return };
         match outcome {
-            Outcome::Stored(sequence) => {
+            DeadLetterOutcome::Stored(sequence) => {
                 (record.state, record.open, record.sequence) = (DeadLetterState::Stored, false, *sequence);
             }
-            Outcome::Discarded => record.open = false,
+            DeadLetterOutcome::Discarded => record.open = false,
             // A dead letter that the operator has discarded meanwhile stays discarded.
-            Outcome::Refused { .. } if record.state == DeadLetterState::Discarded => {}
-            Outcome::Refused { .. } => {
+            DeadLetterOutcome::Refused { .. } if record.state == DeadLetterState::Discarded => {}
+            DeadLetterOutcome::Refused { .. } => {
                 record.state = DeadLetterState::Dead;
                 record.dead_letter.sent_after = None;
             }
@@ -250,7 +251,8 @@ impl DeadLetters for MemoryDeadLetters {
             let dead_letters = state.dead_letters.values().map(|record| &record.dead_letter);
             let dead_letters = dead_letters.filter(|dead_letter| dead_letter.position.commit_lsn >= since.commit_lsn);
             let open = state.dead_letters.iter().filter(|(_, record)| record.open);
-            let event = |record: &Record| (record.dead_letter.place(), record.dead_letter.event.id_digest());
+            let event =
+                |record: &StoredDeadLetter| (record.dead_letter.event_identity(), record.dead_letter.event.id_digest());
             let unpublished = state
                 .dead_letters
                 .values()
@@ -258,7 +260,7 @@ impl DeadLetters for MemoryDeadLetters {
             KnownDeadLetters {
                 ids: unpublished.filter_map(|record| event(record).1).collect(),
                 events: open.clone().map(|(_, record)| event(record)).collect(),
-                places: dead_letters.map(DeadLetter::place).collect(),
+                places: dead_letters.map(DeadLetter::event_identity).collect(),
                 open: open.map(|(number, record)| record.open(*number)).collect(),
             }
         })
@@ -291,7 +293,7 @@ impl DeadLetters for MemoryDeadLetters {
         .await
     }
 
-    async fn settle(&self, outcomes: &[(u64, Outcome)]) -> Result<(), Fault> {
+    async fn settle(&self, outcomes: &[(u64, DeadLetterOutcome)]) -> Result<(), Fault> {
         self.request(|state| outcomes.iter().for_each(|(number, outcome)| state.settle(*number, outcome))).await
     }
 

@@ -9,12 +9,15 @@ use tokio::time::{Instant, sleep};
 use waljet_fault::{Code, Fault};
 
 use super::database::{OUTBOX, layout, row};
-use super::{Database, MemoryCheckpoints, options};
-use crate::journal::{Boundary, Call, Change, Entry, Head, Journal, Originals, OutboxRows, Page, Source, sequences};
+use super::{MemoryCheckpoints, SimulatedDatabase, options};
+use crate::journal::{
+    Boundary, Call, Head, Journal, JournalChange, JournalEntry, JournalPage, Originals, OutboxRows, PageSource,
+    sequences,
+};
 use crate::{Checkpoints, MessageOptions, OutboundMessage, Replace, Restorer, StreamMark};
 
-/// The time that a request and its answer each take, so that a crash can come before and after a write.
-const WAY: Duration = Duration::from_millis(2);
+/// The one-way latency of a request or a response, so that a crash can happen before and after a write.
+const ONE_WAY_LATENCY: Duration = Duration::from_millis(2);
 
 /// A journal that survives the relays that use it.
 #[derive(Clone, Debug)]
@@ -29,7 +32,7 @@ struct State {
     head: Option<Head>,
     boundary: Boundary,
     /// In the order of their sequences.
-    pages: Vec<Page>,
+    pages: Vec<JournalPage>,
     /// When the page with this last sequence was added. The simulated commit times do not show an age.
     added: HashMap<u64, Instant>,
     failing: f64,
@@ -38,7 +41,7 @@ struct State {
 }
 
 impl MemoryJournal {
-    /// Creates an empty journal. `failing` is the fraction of requests, and of answers, that are lost.
+    /// Creates an empty journal. `failing` is the fraction of requests, and of responses, that are lost.
     #[must_use]
     pub fn new(checkpoints: &MemoryCheckpoints, failing: f64, seed: u64) -> Self {
         let state = State {
@@ -63,7 +66,7 @@ impl MemoryJournal {
         self.lock().failing = 0.0;
     }
 
-    /// Returns a journal with the present content of this one.
+    /// Returns a journal with the current content of this one.
     #[must_use]
     pub fn backup(&self) -> Self {
         Self { state: Arc::new(Mutex::new(self.lock().clone())), ..self.clone() }
@@ -90,8 +93,8 @@ impl MemoryJournal {
 
     /// Returns the entries of all its pages.
     #[must_use]
-    pub fn entries(&self) -> Vec<Entry> {
-        self.lock().pages.iter().filter_map(Page::entries).flatten().collect()
+    pub fn entries(&self) -> Vec<JournalEntry> {
+        self.lock().pages.iter().filter_map(JournalPage::entries).flatten().collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -99,7 +102,7 @@ impl MemoryJournal {
     }
 
     async fn travel(&self) -> Result<(), Fault> {
-        sleep(WAY).await;
+        sleep(ONE_WAY_LATENCY).await;
         let mut state = self.lock();
         let is_lost = state.random.f64() < state.failing;
         if is_lost { Err(Fault::new(Code::retry("simulated"), "the journal does not answer")) } else { Ok(()) }
@@ -108,8 +111,8 @@ impl MemoryJournal {
     fn request<'a, T: Send>(&'a self, work: impl FnOnce(&mut State) -> T + Send + 'a) -> Call<'a, T> {
         Box::pin(async move {
             self.travel().await?;
-            let answer = work(&mut self.lock());
-            self.travel().await.map(|()| answer)
+            let response = work(&mut self.lock());
+            self.travel().await.map(|()| response)
         })
     }
 
@@ -129,40 +132,42 @@ impl MemoryJournal {
 impl State {
     fn head(&self) -> Option<Head> {
         let head = self.head.clone()?;
-        Some(Head { end: self.pages.last().map_or(0, Page::last).max(head.floor - 1), ..head })
+        Some(Head { end: self.pages.last().map_or(0, JournalPage::last).max(head.floor - 1), ..head })
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: JournalChange) {
         match (change, &mut self.head) {
-            (Change::Begin(head), _) => {
+            (JournalChange::Begin(head), _) => {
                 (self.head, self.pages, self.boundary) = (Some(*head), Vec::new(), Boundary::default());
             }
-            (Change::RowsGone(range), _) if range.contains(&(self.boundary.settled_to + 1)) => {
+            (JournalChange::RowsGone(range), _) if range.contains(&(self.boundary.settled_to + 1)) => {
                 self.boundary.settled_to = *range.end();
             }
-            (Change::Boundary(new), _) => {
+            (JournalChange::Boundary(new), _) => {
                 let before = self.boundary.settled_to;
                 self.boundary =
                     new.map(|new| Boundary { settled_to: new.settled_to.max(before), ..new }).unwrap_or_default();
             }
-            (Change::Plan(plan), Some(head)) => head.plan = plan.filter(|_| self.keeps_plans),
-            (Change::RaiseFloor(floor, below), Some(head)) if floor > head.floor => {
+            (JournalChange::Plan(plan), Some(head)) => head.plan = plan.filter(|_| self.keeps_plans),
+            (JournalChange::RaiseFloor(floor, below), Some(head)) if floor > head.floor => {
                 (head.floor, head.below_floor_at) = (floor, below);
             }
-            (Change::Deleted(ranges) | Change::GiveUp { sequences: ranges, .. }, Some(head)) => {
+            (JournalChange::Deleted(ranges) | JournalChange::GiveUp { sequences: ranges, .. }, Some(head)) => {
                 head.deleted = sequences::union(head.deleted.drain(..).chain(ranges));
             }
-            (Change::Copies(copies), _) => self.change(Change::Deleted(copies.into_values().flatten().collect())),
-            (Change::Holes(servers, holes), Some(head)) => (head.servers, head.holes) = (Some(servers), holes),
-            (Change::Continue(created, to), Some(head)) => {
+            (JournalChange::Copies(copies), _) => {
+                self.change(JournalChange::Deleted(copies.into_values().flatten().collect()));
+            }
+            (JournalChange::Holes(servers, holes), Some(head)) => (head.servers, head.holes) = (Some(servers), holes),
+            (JournalChange::Continue(created, to), Some(head)) => {
                 (head.created, head.refilled_to) = (created, head.refilled_to.max(to));
             }
-            (Change::RecordOnly { created, lost_from, .. }, Some(head)) => {
+            (JournalChange::RecordOnly { created, lost_from, .. }, Some(head)) => {
                 (head.is_record_only, head.created, head.lost_from, head.refilled_to) = (true, created, lost_from, 0);
                 head.plan.take_if(|_| lost_from.is_none());
                 head.holes.clear();
             }
-            (Change::CutAfter(last, plan), Some(head)) => {
+            (JournalChange::CutAfter(last, plan), Some(head)) => {
                 head.plan = plan;
                 head.deleted = sequences::without(&head.deleted, &[last + 1..=u64::MAX]);
                 self.pages.retain(|page| page.last() <= last);
@@ -187,12 +192,12 @@ impl Journal for MemoryJournal {
         self.request(|state| Some((state.boundary.clone(), state.head.as_ref()?.floor)))
     }
 
-    fn change(&self, change: Change) -> Call<'_, ()> {
+    fn change(&self, change: JournalChange) -> Call<'_, ()> {
         match change {
-            Change::Refilled { created, closed_gap } => {
+            JournalChange::Refilled { created, closed_gap } => {
                 Box::pin(self.continue_checkpoint(|stream| stream.created = created, closed_gap))
             }
-            Change::Republished { mark, servers, closed_gap } => Box::pin(async move {
+            JournalChange::Republished { mark, servers, closed_gap } => Box::pin(async move {
                 self.continue_checkpoint(|stream| *stream = mark, closed_gap).await?;
                 if let Some(head) = &mut self.lock().head {
                     (head.lost_from, head.plan, head.servers) = (None, None, Some(servers));
@@ -203,23 +208,25 @@ impl Journal for MemoryJournal {
         }
     }
 
-    fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool> {
+    fn add<'a>(&'a self, page: &'a JournalPage, created: &'a str) -> Call<'a, bool> {
         self.request(move |state| {
-            let unsuited = |head: &Head| if head.is_record_only { Source::Sent } else { Source::Recorded };
+            let unsuited = |head: &Head| if head.is_record_only { PageSource::Sent } else { PageSource::Recorded };
             let is_of_stream =
                 state.head.as_ref().is_some_and(|head| head.created == created && page.source() != unsuited(head));
             let is_added = is_of_stream && !page.range.clone().any(|sequence| state.has(sequence));
             state.pages.extend(is_added.then(|| page.clone()));
             state.added.extend(is_added.then(|| (page.last(), Instant::now())));
-            state.pages.sort_by_key(Page::last);
+            state.pages.sort_by_key(JournalPage::last);
             is_added
         })
     }
 
-    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<Page>> {
+    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>> {
         // Few pages, so that a refill has several parts.
-        let most = if bytes == 0 { 1 } else { 3 };
-        self.request(move |state| state.pages.iter().filter(|page| page.last() >= from).take(most).cloned().collect())
+        let max_pages = if bytes == 0 { 1 } else { 3 };
+        self.request(move |state| {
+            state.pages.iter().filter(|page| page.last() >= from).take(max_pages).cloned().collect()
+        })
     }
 
     fn last_missing(&self, up_to: u64) -> Call<'_, Option<RangeInclusive<u64>>> {
@@ -232,8 +239,9 @@ impl Journal for MemoryJournal {
 
     fn end_of_pages_older_than(&self, age: Duration) -> Call<'_, Option<u64>> {
         self.request(move |state| {
-            let is_old = |page: &&Page| page.oldest_row_at.is_some() && state.added[&page.last()].elapsed() >= age;
-            state.pages.iter().rfind(is_old).map(Page::last)
+            let is_old =
+                |page: &&JournalPage| page.oldest_row_at.is_some() && state.added[&page.last()].elapsed() >= age;
+            state.pages.iter().rfind(is_old).map(JournalPage::last)
         })
     }
 }
@@ -241,12 +249,12 @@ impl Journal for MemoryJournal {
 /// The rows of a simulated outbox.
 #[derive(Debug)]
 pub struct SimulatedRows {
-    database: Database,
+    database: SimulatedDatabase,
     restorer: Restorer,
     ids: HashSet<String>,
 }
 
-impl Database {
+impl SimulatedDatabase {
     /// Returns the rows of the outbox, for a refill.
     ///
     /// # Panics
@@ -262,20 +270,20 @@ impl Database {
 }
 
 impl Originals for SimulatedRows {
-    async fn look_up(&mut self, _: &[Entry]) -> Result<(), Fault> {
-        sleep(WAY).await;
+    async fn look_up(&mut self, _: &[JournalEntry]) -> Result<(), Fault> {
+        sleep(ONE_WAY_LATENCY).await;
         self.ids = self.database.lock().rows().map(|(id, _)| id.clone()).collect();
         Ok(())
     }
 
-    async fn message(&mut self, _: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
+    async fn message(&mut self, _: usize, entry: &JournalEntry) -> Result<Option<OutboundMessage>, Fault> {
         let found = self.ids.get(&*entry.id).map(|id| row(id, "created"));
         Ok(found.and_then(|row| self.restorer.of_row(0, &row, entry)))
     }
 }
 
 impl OutboxRows for SimulatedRows {
-    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+    fn exist<'a>(&'a mut self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>> {
         Box::pin(async move {
             self.look_up(entries).await?;
             Ok(entries.iter().map(|entry| self.ids.contains(&*entry.id)).collect())

@@ -1,4 +1,4 @@
-//! One pass of a simulated catch-up.
+//! A source that yields a fixed list of frames, for one pass of a simulated catch-up.
 
 use std::collections::VecDeque;
 
@@ -6,12 +6,12 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::Fault;
 
-use super::{SimulatedSink, monitor, options};
+use super::{SimulatedSink, options, status_tracker};
 use crate::journal::Recorder;
 use crate::recovery::{PassStore, Passed};
 use crate::{
-    Confirmed, DeadLetterOptions, DeadLetters, Frame, Identity, KnownRows, Pipeline, PipelineOptions, PipelineParts,
-    Resume, Source, WindowOptions,
+    ChangeSource, Confirmed, DeadLetterOptions, DeadLetters, Frame, Identity, KnownRows, Pipeline, PipelineOptions,
+    PipelineParts, Resume, WindowOptions,
 };
 
 /// A source with a list of frames.
@@ -44,7 +44,8 @@ impl ListSource {
         let parts = PipelineParts { source: self, sink, checkpoints, dead_letters };
         let dead_letters = DeadLetterOptions { by_id: true, ..DeadLetterOptions::default() };
         let options = PipelineOptions { endless: false, dead_letters, ..options() };
-        let mut pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), seed).knowing(known);
+        let mut pipeline =
+            Pipeline::new(parts, options, status_tracker(WindowOptions::default()), seed).with_known_rows(known);
         if let Some(recorder) = recorder {
             pipeline = pipeline.with_journal(recorder);
         }
@@ -52,7 +53,7 @@ impl ListSource {
     }
 }
 
-impl Source for ListSource {
+impl ChangeSource for ListSource {
     async fn connect(&mut self, _: Option<Resume>) -> Result<Identity, Fault> {
         Ok(self.identity.clone())
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use waljet_event::{OrderingKey, Position, Subject, Timestamp};
 
-use crate::dead_letter::{LetterSearch, Place};
+use crate::dead_letter::{EventIdentity, LetterSearch};
 use crate::{Headers, OutboundMessage, RawEvent};
 
 /// Creates the message of an event with aggregate type `order`.
@@ -30,8 +30,8 @@ pub fn message(position: Position, id: &str) -> OutboundMessage {
 
 /// Returns a search for the messages of dead letters, which are numbered from 1.
 #[must_use]
-pub fn letter_search(places: &[Place]) -> LetterSearch {
+pub fn letter_search(identities: &[EventIdentity]) -> LetterSearch {
     let mut search = LetterSearch::default();
-    places.iter().zip(1..).for_each(|(place, number)| search.add(number, *place, None));
+    identities.iter().zip(1..).for_each(|(identity, number)| search.add(number, *identity, None));
     search
 }

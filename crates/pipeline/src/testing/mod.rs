@@ -1,4 +1,5 @@
-//! A simulated database and a simulated broker in memory. Both fail according to a seed, and the results are checked.
+//! Deterministic simulation testing: an in-memory database and broker with seeded fault injection, and checks of the
+//! results.
 //!
 //! Everything runs in one thread with tokio's paused clock, so that a seed repeats a run exactly.
 
@@ -14,10 +15,13 @@ mod recovery;
 
 pub use broker::{Broker, BrokerFaults, Fence, MAX_IN_FLIGHT, SimulatedSink, Together};
 pub use checkpoints::MemoryCheckpoints;
-pub use database::{Database, ScriptedSource, SourceFaults, Transaction, key};
+pub use database::{ScriptedSource, SimulatedDatabase, SimulatedTransaction, SourceFaults, key};
 pub use dead_letters::MemoryDeadLetters;
 pub use journal::{MemoryJournal, SimulatedRows};
 pub use list_source::ListSource;
 pub use message::{letter_search, message};
-pub use options::{monitor, options};
+pub use options::{options, status_tracker};
 pub use recovery::{Flaw, Repair};
+
+#[doc(hidden)]
+pub use crate::compat::testing::*;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use waljet_event::Timestamp;
 
 use crate::{
-    Changes, Columns, DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_DRAIN_TIMEOUT, DeadLetterOptions, HeaderOptions, Metrics,
-    Monitor, MonitorOptions, OutboxOptions, OutboxTable, Pause, PipelineOptions, ReplayWindow, RetryOptions, Route,
-    UnsafeToken, WindowOptions,
+    Columns, DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_DRAIN_TIMEOUT, DeadLetterOptions, HeaderOptions, Metrics,
+    OutboxOptions, OutboxTable, Pause, PipelineOptions, ReplayWindow, RetryOptions, Route, StatusHistory,
+    StatusTracker, StatusTrackerOptions, UnsafeToken, WindowOptions,
 };
 
-/// Returns the default options, for the table of a [`Database`](super::Database).
+/// Returns the default options, for the table of a [`SimulatedDatabase`](super::SimulatedDatabase).
 #[must_use]
 pub fn options() -> PipelineOptions {
     let columns = Columns { headers: None, ..Columns::waljet() };
@@ -40,10 +40,13 @@ pub fn options() -> PipelineOptions {
     }
 }
 
-/// Creates a monitor with its own metrics, for a window of this size.
+/// Creates a status tracker with its own metrics, for a window of this size.
 #[must_use]
-pub fn monitor(window: WindowOptions) -> Arc<Monitor> {
+pub fn status_tracker(window: WindowOptions) -> Arc<StatusTracker> {
     let metrics = Metrics::register(&prometheus::Registry::new()).expect("an empty registry takes them");
     let (source, sink, clock) = ("the database".to_owned(), "the broker".to_owned(), || Timestamp(0));
-    Arc::new(Monitor::new(metrics, MonitorOptions { window, source, sink, changes: Changes::new(clock), clock }))
+    Arc::new(StatusTracker::new(
+        metrics,
+        StatusTrackerOptions { window, source, sink, changes: StatusHistory::new(clock), clock },
+    ))
 }

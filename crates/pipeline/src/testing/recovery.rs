@@ -8,12 +8,14 @@ use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
 
 use super::database::{OUTBOX, frame, frames, layout, snapshot};
-use super::{Broker, Database, ListSource, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Transaction};
+use super::{
+    Broker, ListSource, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, SimulatedDatabase, SimulatedTransaction,
+};
 use crate::dead_letter::LossChecked;
-use crate::journal::{Limit, Limits, Recorder, Survey, Surveyor};
+use crate::journal::{Limit, Recorder, Survey, Surveyor, TableLimits};
 use crate::recovery::{
-    KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, Remains, RowAge, RowId,
-    Rows, ServerState, Site, SlotPosition, Snapshot,
+    KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovered, Recovery, RecoveryBackend,
+    RetainedRange, RowAge, RowId, Rows, ServerState, SlotPosition, TableSnapshot,
 };
 use crate::{
     BrokerView, Checkpoint, Confirmed, DeadLetterState, DeadLetters, IdDigest, KnownRows, SourceChange, StreamMark,
@@ -21,9 +23,9 @@ use crate::{
 };
 
 /// How long a step on a server takes, so that a crash can come between any two steps.
-const STEP: Duration = Duration::from_millis(20);
+const REQUEST_LATENCY: Duration = Duration::from_millis(20);
 
-/// A mistake that a recovery makes on purpose, to show that the simulation finds it.
+/// A bug that is injected into a recovery, to show that the simulation finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
     /// The last row of the snapshot is not published.
@@ -38,7 +40,7 @@ pub enum Flaw {
 #[derive(Debug)]
 pub struct Repair {
     /// The database.
-    pub database: Database,
+    pub database: SimulatedDatabase,
     /// The stream.
     pub broker: Broker,
     /// The stored checkpoint.
@@ -51,9 +53,10 @@ pub struct Repair {
     pub journal: Option<MemoryJournal>,
     /// The seed for the pauses of its pipelines.
     pub seed: u64,
-    /// Its mistake, if it is wrong on purpose.
+    /// The injected bug, if any.
     pub flaw: Option<Flaw>,
-    /// How many of the next readings of the stream come from a new leader that has not applied its last message yet.
+    /// How many of the next reads of the stream's state come from a new leader that has not applied its last message
+    /// yet.
     pub stale_readings: Cell<u32>,
     /// The rows of the snapshot.
     rows: Vec<Option<String>>,
@@ -62,7 +65,7 @@ pub struct Repair {
 impl Repair {
     /// Creates a recovery on these servers.
     #[must_use]
-    pub fn new(database: &Database, broker: &Broker, checkpoints: &MemoryCheckpoints, seed: u64) -> Self {
+    pub fn new(database: &SimulatedDatabase, broker: &Broker, checkpoints: &MemoryCheckpoints, seed: u64) -> Self {
         let (database, broker) = (database.clone(), broker.clone());
         let checkpoints = checkpoints.of_another_process();
         let (dead_letters, count_copy) =
@@ -90,7 +93,7 @@ impl Repair {
     /// Publishes the missing events. May be dropped at any time, like in a crash.
     pub async fn run(&mut self, policy: Policy) -> Result<(), Fault> {
         let Some(mut recovery) = Box::pin(Recovery::prepare(self, policy.into())).await? else { return Ok(()) };
-        let mut passes = Publisher {
+        let mut passes = PassPublisher {
             database: self.database.clone(),
             broker: self.broker.clone(),
             store: recovery.pass_store(),
@@ -117,7 +120,7 @@ impl Repair {
     }
 }
 
-impl Site for Repair {
+impl RecoveryBackend for Repair {
     type Store = MemoryCheckpoints;
 
     fn store(&self) -> &MemoryCheckpoints {
@@ -149,18 +152,18 @@ impl Site for Repair {
     }
 
     async fn check_alone(&self) -> Result<(), Fault> {
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(REQUEST_LATENCY).await;
         Ok(())
     }
 
     async fn drop_slot(&mut self) -> Result<(), Fault> {
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(REQUEST_LATENCY).await;
         self.database.drop_slot();
         Ok(())
     }
 
-    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
-        tokio::time::sleep(STEP).await;
+    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<TableSnapshot, Fault> {
+        tokio::time::sleep(REQUEST_LATENCY).await;
         self.rows = self.rows_not_in(stored).into_iter().map(Some).collect();
         if self.flaw == Some(Flaw::OmitsRow) {
             self.rows.pop();
@@ -173,7 +176,7 @@ impl Site for Repair {
         }
         let history = state.identity().history;
         let visible = snapshot(end);
-        Ok(Snapshot { at: Confirmed { history, lsn: end }, visible, rows: self.rows.len() as u64 })
+        Ok(TableSnapshot { at: Confirmed { history, lsn: end }, visible, rows: self.rows.len() as u64 })
     }
 }
 
@@ -219,7 +222,7 @@ impl Rows for Repair {
         self
     }
 
-    async fn remains(&self) -> Result<Remains, Fault> {
+    async fn remains(&self) -> Result<RetainedRange, Fault> {
         Ok(self.broker.remains(&self.dead_letters.sequences()))
     }
 
@@ -228,7 +231,7 @@ impl Rows for Repair {
         Ok(())
     }
 
-    fn leave_out(&mut self, _: &Limits) {}
+    fn leave_out(&mut self, _: &TableLimits) {}
 
     async fn ages(
         &self,
@@ -260,7 +263,7 @@ impl Rows for Repair {
     }
 
     async fn ids_in_tables(&self, stored: &Visible) -> Result<HashSet<IdDigest>, Fault> {
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(REQUEST_LATENCY).await;
         Ok(self.rows_not_in(Some(stored)).iter().map(|id| IdDigest::of(id)).collect())
     }
 
@@ -292,13 +295,13 @@ impl Surveyor for Repair {
     }
 
     async fn checkpoint_changed(&self) {
-        tokio::time::sleep(10 * STEP).await;
+        tokio::time::sleep(10 * REQUEST_LATENCY).await;
     }
 
     async fn survey(&self) -> Result<Survey, Fault> {
         let witness = self.database.wal_end().0;
         let limit = Limit::Sequence { last: witness as i64, created_at: None };
-        Ok(Survey { limits: Limits::from([(self.table_names(), limit)]), witness: Some(witness) })
+        Ok(Survey { limits: TableLimits::from([(self.table_names(), limit)]), witness: Some(witness) })
     }
 
     async fn dead_letters_in_broker(&self, checkpoint: &Checkpoint) -> Result<Vec<String>, Fault> {
@@ -310,8 +313,8 @@ impl Surveyor for Repair {
 }
 
 /// Publishes the events of the passes.
-struct Publisher {
-    database: Database,
+struct PassPublisher {
+    database: SimulatedDatabase,
     broker: Broker,
     store: PassStore,
     dead_letters: MemoryDeadLetters,
@@ -324,7 +327,7 @@ struct Publisher {
     flaw: Option<Flaw>,
 }
 
-impl Passes for Publisher {
+impl Passes for PassPublisher {
     type Error = Fault;
 
     async fn publish(&mut self, pass: Pass) -> Result<Passed, Fault> {
@@ -332,7 +335,10 @@ impl Passes for Publisher {
             Pass::Tables => {
                 let changes = std::mem::take(&mut self.rows);
                 let commit_lsn = Lsn(self.at.0 - 1);
-                (vec![(Transaction { at: Duration::ZERO, commit_lsn, end_lsn: self.at, changes }, true)], self.at)
+                (
+                    vec![(SimulatedTransaction { at: Duration::ZERO, commit_lsn, end_lsn: self.at, changes }, true)],
+                    self.at,
+                )
             }
             Pass::Slot(slot, to) | Pass::FormerTables(slot, to) => {
                 let state = self.database.lock();
@@ -361,7 +367,7 @@ impl Passes for Publisher {
     }
 
     async fn advance(&mut self, to: Lsn) -> Result<(), Fault> {
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(REQUEST_LATENCY).await;
         let mut state = self.database.lock();
         state.slot_confirmed = state.slot_confirmed.max(to);
         Ok(())

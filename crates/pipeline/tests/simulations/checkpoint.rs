@@ -1,5 +1,5 @@
-//! The purpose of the stored checkpoint: the relay detects that somebody moved the slot. And: there are no unnecessary
-//! saves.
+//! Tests that the stored checkpoint lets the relay detect a slot that somebody else has moved, and that the relay does
+//! not save it unnecessarily.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,17 +8,17 @@ use tokio::sync::watch;
 use waljet_event::Lsn;
 use waljet_fault::{Action, Fault};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, ScriptedSource, SimulatedSink, SourceFaults, Transaction,
-    monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, ScriptedSource, SimulatedDatabase, SimulatedSink,
+    SimulatedTransaction, SourceFaults, options, status_tracker,
 };
 use waljet_pipeline::{
-    Checkpoints, Confirmed, Monitor, NoDeadLetters, Pipeline, PipelineOptions, PipelineParts, Replace, ReplayWindow,
-    Stopped, WindowOptions,
+    Checkpoints, Confirmed, NoDeadLetters, Pipeline, PipelineOptions, PipelineParts, Replace, ReplayWindow,
+    StatusTracker, Stopped, WindowOptions,
 };
 
 /// One event every 100 ms.
-fn transaction(number: u64) -> Transaction {
-    Transaction {
+fn transaction(number: u64) -> SimulatedTransaction {
+    SimulatedTransaction {
         at: Duration::from_millis(number * 100),
         commit_lsn: Lsn(number * 1000),
         end_lsn: Lsn(number * 1000 + 50),
@@ -28,7 +28,7 @@ fn transaction(number: u64) -> Transaction {
 
 struct Setup {
     broker: Broker,
-    database: Database,
+    database: SimulatedDatabase,
     checkpoints: MemoryCheckpoints,
 }
 
@@ -37,7 +37,7 @@ impl Setup {
         // The broker forgets each id at once, so that it detects no duplicates.
         let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::from_millis(1), 1);
         let transactions = (1..=events).map(transaction).collect();
-        let database = Database::new(transactions, broker.clone(), SourceFaults::default(), 1);
+        let database = SimulatedDatabase::new(transactions, broker.clone(), SourceFaults::default(), 1);
         Self { broker, database, checkpoints: MemoryCheckpoints::new(0.0, 1) }
     }
 
@@ -45,22 +45,27 @@ impl Setup {
         self.database.parts(self.checkpoints.clone(), NoDeadLetters)
     }
 
-    fn monitor() -> Arc<Monitor> {
-        monitor(WindowOptions::default())
+    fn status_tracker() -> Arc<StatusTracker> {
+        status_tracker(WindowOptions::default())
     }
 
     /// Runs a relay for a while; `Err` if it ended by itself.
-    async fn relay(&self, monitor: Arc<Monitor>, accept_gap: bool, length: Duration) -> Result<Stopped, Fault> {
-        self.relay_with(monitor, PipelineOptions { accept_gap, ..options() }, length).await
+    async fn relay(
+        &self,
+        status_tracker: Arc<StatusTracker>,
+        accept_gap: bool,
+        length: Duration,
+    ) -> Result<Stopped, Fault> {
+        self.relay_with(status_tracker, PipelineOptions { accept_gap, ..options() }, length).await
     }
 
     async fn relay_with(
         &self,
-        monitor: Arc<Monitor>,
+        status_tracker: Arc<StatusTracker>,
         options: PipelineOptions,
         length: Duration,
     ) -> Result<Stopped, Fault> {
-        let pipeline = Pipeline::new(self.ends(), options, monitor, 1);
+        let pipeline = Pipeline::new(self.ends(), options, status_tracker, 1);
         let (stop, stopped) = watch::channel(false);
         let end = async {
             tokio::time::sleep(length).await;
@@ -75,19 +80,19 @@ impl Setup {
 
     /// Like `run`, with a replay window.
     async fn run_holding(&self, window: ReplayWindow, accept_gap: bool, length: Duration) -> Result<u64, Fault> {
-        let monitor = Self::monitor();
+        let status_tracker = Self::status_tracker();
         let options = PipelineOptions { accept_gap, replay_window: window, ..options() };
-        self.relay_with(Arc::clone(&monitor), options, length).await?;
-        Ok(monitor.metrics.skipped.get() + monitor.metrics.duplicate.get())
+        self.relay_with(Arc::clone(&status_tracker), options, length).await?;
+        Ok(status_tracker.metrics.skipped.get() + status_tracker.metrics.duplicate.get())
     }
 
     async fn run(&self, length: Duration) -> Result<Stopped, Fault> {
-        self.relay(Self::monitor(), false, length).await
+        self.relay(Self::status_tracker(), false, length).await
     }
 
     /// Like `run`, but the relay is killed at the end.
     async fn run_and_kill(&self, length: Duration) {
-        let pipeline = Pipeline::new(self.ends(), options(), Self::monitor(), 1);
+        let pipeline = Pipeline::new(self.ends(), options(), Self::status_tracker(), 1);
         let (_stop, stopped) = watch::channel(false);
         assert!(tokio::time::timeout(length, pipeline.run(stopped)).await.is_err(), "it ended by itself");
     }
@@ -105,7 +110,7 @@ async fn a_slot_that_was_moved_while_no_relay_ran_is_a_gap_until_it_is_accepted(
         assert_eq!(setup.broker.stored().len(), before, "published over a gap");
     }
     tokio::time::sleep(Duration::from_secs(3)).await;
-    setup.relay(Setup::monitor(), true, Duration::from_secs(5)).await.unwrap();
+    setup.relay(Setup::status_tracker(), true, Duration::from_secs(5)).await.unwrap();
     assert_eq!(setup.broker.stored().last().unwrap(), "event-50");
     assert!(setup.broker.stored().len() < 50, "the slot was moved over events");
     setup.run(Duration::from_secs(1)).await.unwrap();
@@ -134,7 +139,7 @@ async fn a_publication_that_was_changed_is_a_gap_once_all_before_it_is_stored() 
         assert_eq!(fault.action, Action::Gap, "{fault}");
         assert_eq!(setup.broker.stored().len(), before, "published over a gap");
     }
-    setup.relay(Setup::monitor(), true, Duration::from_secs(1)).await.unwrap();
+    setup.relay(Setup::status_tracker(), true, Duration::from_secs(1)).await.unwrap();
     // Once accepted, the change is known.
     let changed = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -179,15 +184,15 @@ async fn the_checkpoint_is_saved_once_in_an_interval_and_not_when_idle() {
 async fn a_little_wal_of_others_is_confirmed_after_growing_pauses() {
     let mut setup = Setup::new(5);
     // For ten minutes, each transaction writes far less WAL than is worth a save at once.
-    let of_others = (0..100).map(|n| Transaction {
+    let of_others = (0..100).map(|n| SimulatedTransaction {
         at: Duration::from_secs(60 + n * 6),
         commit_lsn: Lsn(10_000 + n * 100),
         end_lsn: Lsn(10_050 + n * 100),
         changes: vec![None],
     });
     let transactions = (1..=5).map(transaction).chain(of_others).collect();
-    setup.database = Database::new(transactions, setup.broker.clone(), SourceFaults::default(), 1);
-    let running = setup.relay(Setup::monitor(), false, Duration::from_secs(1_200));
+    setup.database = SimulatedDatabase::new(transactions, setup.broker.clone(), SourceFaults::default(), 1);
+    let running = setup.relay(Setup::status_tracker(), false, Duration::from_secs(1_200));
     let script = async {
         tokio::time::sleep(Duration::from_secs(50)).await;
         let before = setup.checkpoints.writes();
@@ -205,21 +210,21 @@ async fn a_little_wal_of_others_is_confirmed_after_growing_pauses() {
 #[tokio::test(start_paused = true)]
 async fn a_failing_store_delays_the_slot_but_not_the_events_and_is_reported() {
     let setup = Setup::new(50);
-    let monitor = Setup::monitor();
-    let running = setup.relay(Arc::clone(&monitor), false, Duration::from_secs(60));
+    let status_tracker = Setup::status_tracker();
+    let running = setup.relay(Arc::clone(&status_tracker), false, Duration::from_secs(60));
     let script = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
         setup.checkpoints.fail();
         tokio::time::sleep(Duration::from_secs(30)).await;
         assert_eq!(setup.broker.stored().len(), 50);
         assert!(setup.database.slot_confirmed() < Lsn(10_000));
-        let status = monitor.status();
+        let status = status_tracker.status();
         let reason = status.reason.unwrap_or_default();
         assert!(!status.ready && reason.starts_with("checkpoint: the store does not answer"), "{reason}");
         setup.checkpoints.heal();
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert_eq!(setup.database.slot_confirmed(), Lsn(50_050));
-        assert!(monitor.status().ready);
+        assert!(status_tracker.status().ready);
     };
     let (result, ()) = tokio::join!(running, script);
     assert!(result.unwrap().drained);
@@ -228,15 +233,15 @@ async fn a_failing_store_delays_the_slot_but_not_the_events_and_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn a_saved_position_without_an_answer_is_not_regarded_as_another_relays() {
     let setup = Setup::new(100);
-    let running = setup.relay(Setup::monitor(), false, Duration::from_secs(30));
+    let running = setup.relay(Setup::status_tracker(), false, Duration::from_secs(30));
     let script = async {
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(1_500)).await;
-            setup.checkpoints.lose_answers(true);
+            setup.checkpoints.lose_responses(true);
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             // The checkpoint is past what this process knows to be stored, and before the last event in the stream.
             setup.database.disconnect();
-            setup.checkpoints.lose_answers(false);
+            setup.checkpoints.lose_responses(false);
         }
     };
     let (result, ()) = tokio::join!(running, script);
@@ -250,7 +255,7 @@ async fn a_saved_position_without_an_answer_is_not_regarded_as_another_relays() 
 #[tokio::test(start_paused = true)]
 async fn a_relay_that_returns_after_another_one_duplicates_nothing() {
     let setup = Setup::new(100);
-    let running = setup.relay(Setup::monitor(), false, Duration::from_secs(30));
+    let running = setup.relay(Setup::status_tracker(), false, Duration::from_secs(30));
     let script = async {
         tokio::time::sleep(Duration::from_millis(2_950)).await;
         // Another relay had the slot for a moment, and its checkpoint is before the events that the first one stored.
@@ -268,7 +273,7 @@ async fn a_relay_that_returns_after_another_one_duplicates_nothing() {
 #[tokio::test(start_paused = true)]
 async fn slot_and_checkpoint_follow_the_database_to_a_new_timeline() {
     let setup = Setup::new(50);
-    let running = setup.relay(Setup::monitor(), false, Duration::from_secs(600));
+    let running = setup.relay(Setup::status_tracker(), false, Duration::from_secs(600));
     let script = async {
         tokio::time::sleep(Duration::from_millis(2_950)).await;
         setup.database.promote();
@@ -291,7 +296,7 @@ async fn slot_and_checkpoint_follow_the_database_to_a_new_timeline() {
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_from_the_old_primary_does_not_cover_events_of_the_new_one() {
     let setup = Setup::new(50);
-    let running = setup.relay(Setup::monitor(), false, Duration::from_secs(60));
+    let running = setup.relay(Setup::status_tracker(), false, Duration::from_secs(60));
     let script = async {
         tokio::time::sleep(Duration::from_millis(1_950)).await;
         setup.database.promote();
@@ -320,9 +325,9 @@ async fn an_accepted_gap_stays_accepted_until_that_is_stored() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     // This run also stores the gap.
     setup.run(Duration::from_secs(1)).await.unwrap_err();
-    let running = setup.relay(Setup::monitor(), true, Duration::from_secs(30));
+    let running = setup.relay(Setup::status_tracker(), true, Duration::from_secs(30));
     let script = async {
-        // The store answers but stores nothing, so that the first attempt to store the acceptance fails.
+        // The store responds but stores nothing, so that the first attempt to store the acceptance fails.
         setup.checkpoints.refuse_writes(true);
         tokio::time::sleep(Duration::from_secs(3)).await;
         setup.checkpoints.refuse_writes(false);

@@ -1,4 +1,4 @@
-//! Dead letters while their store or the stream goes back.
+//! Tests of dead letters when their store or the stream is restored to an earlier state.
 
 use std::time::Duration;
 
@@ -8,24 +8,26 @@ use waljet_fault::Code;
 use waljet_pipeline::error::STREAM_WENT_BACK;
 use waljet_pipeline::recovery::Policy;
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, Repair, SourceFaults, Transaction, key, monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, Repair, SimulatedDatabase, SimulatedTransaction, SourceFaults, key,
+    options, status_tracker,
 };
 use waljet_pipeline::{DeadLetterState, Pipeline, WindowOptions};
 
-/// The broker refuses this event at first.
+/// The broker rejects this event at first.
 const REFUSED: &str = "event-20";
 
 /// Servers on which 40 events are committed within 4 s.
 fn servers() -> Repair {
     let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::from_millis(100), 1);
     broker.refuse([REFUSED.to_owned()]);
-    let transaction = |number: u64| Transaction {
+    let transaction = |number: u64| SimulatedTransaction {
         at: Duration::from_millis(number * 100),
         commit_lsn: Lsn(number * 1_000),
         end_lsn: Lsn(number * 1_000 + 96),
         changes: vec![Some(format!("event-{number}"))],
     };
-    let database = Database::new((1..=40).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
+    let database =
+        SimulatedDatabase::new((1..=40).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
     let servers = Repair::new(&database, &broker, &MemoryCheckpoints::new(0.0, 1).in_the_database(), 1);
     database.set_dead_letters(servers.dead_letters.clone(), []);
     servers
@@ -35,7 +37,7 @@ fn servers() -> Repair {
 async fn relay(servers: &Repair) -> Option<Code> {
     let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.checked_dead_letters());
     let (_stop, stopped) = watch::channel(false);
-    let running = Pipeline::new(parts, options(), monitor(WindowOptions::default()), 1).run(stopped);
+    let running = Pipeline::new(parts, options(), status_tracker(WindowOptions::default()), 1).run(stopped);
     tokio::time::timeout(Duration::from_secs(30), running).await.ok()?.err().map(|fault| fault.code)
 }
 

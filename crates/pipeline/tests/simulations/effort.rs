@@ -1,4 +1,5 @@
-//! Seeded runs that count the work after each kind of fault. It must be in proportion to the unconfirmed events.
+//! Seeded runs that measure how many messages are resent after each kind of fault. The work must be proportional to the
+//! number of unconfirmed events.
 //!
 //! `WALJET_SIM_SEEDS=1000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
 
@@ -9,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use waljet_event::Lsn;
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MAX_IN_FLIGHT, MemoryDeadLetters, SourceFaults, Transaction, key, monitor,
-    options,
+    Broker, BrokerFaults, Fence, MAX_IN_FLIGHT, MemoryDeadLetters, SimulatedDatabase, SimulatedTransaction,
+    SourceFaults, key, options, status_tracker,
 };
 use waljet_pipeline::{DeadLetterOrder, DeadLetterState, NoCheckpoints, Pipeline, Sink, WindowOptions};
 
@@ -18,25 +19,25 @@ use crate::seeds::{seeds, with_paused_clock};
 
 const EVENTS: usize = 240;
 
-/// The most messages for one event: one that is wasted behind a refused one, one in a refused batch, and the one that
-/// counts.
+/// The maximum number of sends per event: one that is wasted behind a rejected message, one in a rejected batch, and
+/// the one that is stored.
 const MESSAGES_FOR_AN_EVENT: usize = 3;
 
-/// The most generations for a fault that does not concern single events.
+/// The maximum number of generations for a fault that does not concern single events.
 const FEW: u64 = 6;
 
 const EVERY_MODE: [Fence; 4] = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey, Fence::Atomic];
 
 /// One run.
-struct World {
+struct EffortWorld {
     fence: Fence,
     broker: Broker,
-    database: Database,
+    database: SimulatedDatabase,
     dead_letters: MemoryDeadLetters,
     random: fastrand::Rng,
 }
 
-impl World {
+impl EffortWorld {
     /// Commits a backlog in transactions of up to `largest` events. `id` makes the id of the event with a number.
     fn new(fence: Fence, seed: u64, largest: usize, id: fn(usize) -> String) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
@@ -46,12 +47,17 @@ impl World {
             let end = (next + random.usize(1..=largest)).min(EVENTS);
             let commit_lsn = Lsn(100 * end as u64);
             let changes = (next..end).map(|number| Some(id(number))).collect();
-            transactions.push(Transaction { at: Duration::ZERO, commit_lsn, end_lsn: Lsn(commit_lsn.0 + 50), changes });
+            transactions.push(SimulatedTransaction {
+                at: Duration::ZERO,
+                commit_lsn,
+                end_lsn: Lsn(commit_lsn.0 + 50),
+                changes,
+            });
             next = end;
         }
         let broker = Broker::new(fence, BrokerFaults::default(), Duration::from_secs(3600), seed);
         broker.read_back_at_once();
-        let database = Database::new(transactions, broker.clone(), SourceFaults::default(), seed);
+        let database = SimulatedDatabase::new(transactions, broker.clone(), SourceFaults::default(), seed);
         let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), seed);
         database.set_dead_letters(dead_letters.clone(), []);
         Self { fence, broker, database, dead_letters, random }
@@ -62,7 +68,7 @@ impl World {
         let mut options = options();
         options.dead_letters.order = DeadLetterOrder::Pass;
         let parts = self.database.parts(NoCheckpoints, self.dead_letters.clone());
-        let pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), 1);
+        let pipeline = Pipeline::new(parts, options, status_tracker(WindowOptions::default()), 1);
         let (_stop, stopped) = watch::channel(false);
         tokio::select! {
             biased;
@@ -94,7 +100,7 @@ impl World {
     }
 
     /// Lets a relay finish, with `fault` on the way. Checks the stream, and the number of messages and generations.
-    async fn finish(&self, fault: impl Future<Output = ()>, dead_letters: usize, most_generations: u64) {
+    async fn finish(&self, fault: impl Future<Output = ()>, dead_letters: usize, max_generations: u64) {
         let messages_before = self.broker.messages_sent();
         let generations_before = self.broker.generations();
         self.relay(async {
@@ -106,7 +112,7 @@ impl World {
         let messages = self.broker.messages_sent() - messages_before;
         let generations = self.broker.generations() - generations_before;
         assert!(messages <= MESSAGES_FOR_AN_EVENT * EVENTS + MAX_IN_FLIGHT, "{fence:?}: {messages} messages");
-        assert!(generations <= most_generations, "{fence:?}: {generations} generations");
+        assert!(generations <= max_generations, "{fence:?}: {generations} generations");
 
         let stored = self.broker.stored();
         assert_eq!(self.database.violations(), [""; 0], "{fence:?}");
@@ -116,9 +122,9 @@ impl World {
         let ledger = self.database.ledger();
         let mut last = HashMap::new();
         for id in &stored {
-            let place = ledger.iter().position(|committed| committed == id);
+            let index = ledger.iter().position(|committed| committed == id);
             let order = if fence == Fence::OnePerKey { key(id) } else { String::new() };
-            assert!(last.insert(order, place) < Some(place), "{fence:?}: {id} is out of order");
+            assert!(last.insert(order, index) < Some(index), "{fence:?}: {id} is out of order");
         }
     }
 
@@ -136,12 +142,12 @@ fn unique(number: usize) -> String {
 }
 
 /// Runs a script for each seed in these modes.
-fn simulate(modes: &[Fence], largest: usize, id: fn(usize) -> String, script: impl AsyncFn(World) + Sync) {
+fn simulate(modes: &[Fence], largest: usize, id: fn(usize) -> String, script: impl AsyncFn(EffortWorld) + Sync) {
     // The seeds change only the sizes of transactions and the moment of a fault, so a fifth of them is enough.
     for seed in seeds(20).step_by(5) {
         println!("repeat with WALJET_SIM_SEED={seed}");
         for fence in modes {
-            with_paused_clock(|| async { script(World::new(*fence, seed, largest, id)).await });
+            with_paused_clock(|| async { script(EffortWorld::new(*fence, seed, largest, id)).await });
         }
     }
 }

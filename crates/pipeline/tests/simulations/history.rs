@@ -1,5 +1,5 @@
-//! Seeded runs with everything at once: dead letters and checkpoint in either store, the journal, cleanup, a stream with
-//! limits and deleted messages, and database, stream and buckets that go back to a backup.
+//! Seeded runs with everything at once: dead letters and checkpoint in either store, the journal, cleanup, a stream
+//! with limits and deleted messages, and database, stream and buckets that go back to a backup.
 //!
 //! Every committed event is stored once and in order, is an open dead letter, or was reported as lost.
 //! `WALJET_SIM_SEEDS=5000` runs more seeds, `WALJET_SIM_SEED=7` repeats one.
@@ -15,11 +15,11 @@ use waljet_pipeline::DeadLetterState::{Dead, Parked, Retry, Stored};
 use waljet_pipeline::clean_up::{ServerHistory, Snapshots, check_broker, check_history};
 use waljet_pipeline::error::{CATCH_UP_BLIND, JOURNAL};
 use waljet_pipeline::gap::{self, SlotView};
-use waljet_pipeline::journal::{Boundary, Consent, Holes, Recorder, Refill, accept_holes, find_holes, trim};
+use waljet_pipeline::journal::{Boundary, Holes, Recorder, Refill, RefillPolicy, accept_holes, find_holes, trim};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy, after_lost_checkpoint};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SourceFaults,
-    Transaction, key, monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, Repair, SimulatedDatabase,
+    SimulatedTransaction, SourceFaults, key, options, status_tracker,
 };
 use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace, WindowOptions};
 
@@ -34,10 +34,10 @@ const RARE_SEEDS: [u64; 5] = [6589, 8100, 8871, 125, 957];
 /// How many backups are kept. The stream's age limit is longer than the age of the oldest.
 const BACKUPS: usize = 3;
 
-/// A mistake that is made on purpose, to show that the simulation finds it.
+/// A bug that is injected to show that the simulation finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
-    /// A catch-up takes the ids of published dead letters for stored.
+    /// A catch-up treats the ids of published dead letters as stored.
     PublishedCountsAsStored,
     /// Only the checkpoint shows what the stream had.
     UnwatchedRetry,
@@ -63,14 +63,14 @@ struct Backup {
 
 /// What was wrong at the end of a run.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Findings {
+struct RunViolations {
     lost: Vec<String>,
     duplicated: Vec<String>,
     reordered: Vec<String>,
     forgotten: HashSet<String>,
 }
 
-struct World {
+struct HistoryWorld {
     servers: Repair,
     letters_in_database: bool,
     has_limits: bool,
@@ -88,7 +88,7 @@ struct World {
     removed: HashSet<String>,
     /// Events that the journal has given up although their rows exist.
     forgotten: HashSet<String>,
-    /// Whether a catch-up was refused, because the stream no longer has what is in question.
+    /// Whether a catch-up was rejected because the stream no longer has the messages that it would have to compare.
     is_blind: bool,
     catch_ups: CatchUps,
     random: fastrand::Rng,
@@ -96,17 +96,17 @@ struct World {
 }
 
 /// Single events or small groups, over about a minute.
-fn transactions(random: &mut fastrand::Rng) -> Vec<Transaction> {
+fn transactions(random: &mut fastrand::Rng) -> Vec<SimulatedTransaction> {
     let (mut at, mut events) = (Duration::ZERO, (1..).map(|number| Some(format!("event-{number}"))));
     let transaction = |number: u64| {
         at += Duration::from_millis(random.u64(0..1_000));
         let changes = events.by_ref().take(random.usize(0..4)).collect();
-        Transaction { at, commit_lsn: Lsn(number * 1_000), end_lsn: Lsn(number * 1_000 + 96), changes }
+        SimulatedTransaction { at, commit_lsn: Lsn(number * 1_000), end_lsn: Lsn(number * 1_000 + 96), changes }
     };
     (1..120).map(transaction).collect()
 }
 
-impl World {
+impl HistoryWorld {
     fn new(seed: u64, mistake: Option<Mistake>) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey][random.usize(..3)];
@@ -115,7 +115,7 @@ impl World {
         let fence = if has_journal && fence == Fence::OnePerKey { Fence::ExpectedSequence } else { fence };
         let broker = Broker::new(fence, BrokerFaults::default(), Duration::from_millis(500), random.u64(..));
         broker.refuse((0..5).map(|_| format!("event-{}", random.u32(1..170))).collect::<Vec<_>>());
-        let database = Database::new(transactions(&mut random), broker.clone(), SourceFaults::default(), seed);
+        let database = SimulatedDatabase::new(transactions(&mut random), broker.clone(), SourceFaults::default(), seed);
         database.show_visible();
         let checkpoints = MemoryCheckpoints::new(0.0, seed);
         let checkpoints = if random.bool() || has_journal { checkpoints.in_the_database() } else { checkpoints };
@@ -157,7 +157,7 @@ impl World {
 
     /// Runs a relay for a while, and closes the gap that ends it. Returns whether there was one.
     async fn relay(&mut self, life: Duration) -> bool {
-        // Some gaps are found before the start, unless a server did not answer then.
+        // Some gaps are found before the start, unless a server did not respond then.
         if let Some(gap) = self.gap_at_slot().filter(|_| life.as_millis().is_multiple_of(2)) {
             self.catch_up(gap).await;
             return true;
@@ -166,7 +166,7 @@ impl World {
         let parts = servers.database.parts(servers.checkpoints.of_another_process(), servers.checked_dead_letters());
         let checkpoint_interval = Duration::from_millis(self.random.u64(1..1_000));
         let options = PipelineOptions { checkpoint_interval, ..options() };
-        let mut pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), self.random.u64(..));
+        let mut pipeline = Pipeline::new(parts, options, status_tracker(WindowOptions::default()), self.random.u64(..));
         if let Some(journal) = &servers.journal {
             pipeline = pipeline.with_journal(Recorder::new(journal.clone(), servers.broker.clone()));
         }
@@ -196,8 +196,9 @@ impl World {
         find_holes(self.servers.journal.as_ref()?, &self.servers.broker, Timestamp(0)).await.unwrap()
     }
 
-    /// A refill leaves the sequences of deleted rows empty. A journal from before that refill takes them for holes, and
-    /// the relay waits for the operator. The answer excuses no event: its loss has to be reported by an earlier gap.
+    /// A refill leaves the sequences of deleted rows empty. A journal from before that refill mistakes them for holes,
+    /// and the relay waits for the operator. Accepting the holes excuses no event: an earlier gap must have reported
+    /// its loss.
     async fn accept_holes(&mut self) -> bool {
         let (Some(holes), Some(journal)) = (self.holes().await, &self.servers.journal) else { return false };
         self.log.push(format!("accepted: {}", holes.describe()));
@@ -266,7 +267,8 @@ impl World {
         let checkpoint = checkpoints.stored().unwrap();
         let mut refill =
             Refill { journal, stream: broker, sink: broker.sink(), originals: database.originals(), cache: None };
-        let result = refill.repair((&&self.servers, &checkpoint), (Consent::Given, Timestamp(0)), &mut |_| {}).await;
+        let result =
+            refill.repair((&&self.servers, &checkpoint), (RefillPolicy::Given, Timestamp(0)), &mut |_| {}).await;
         self.log.push(format!("refill from {}: {result:?}", journal.floor()));
         result.unwrap_or_else(|_| panic!("{}", self.log.join("\n"))).is_ok()
     }
@@ -343,7 +345,7 @@ impl World {
         }
     }
 
-    /// One of the things that operators and power failures do.
+    /// Injects one random incident: an operator's action or a power failure.
     async fn disturb(&mut self) {
         let (what, index) = (self.random.u8(..6), self.random.usize(..self.backups.len()));
         let backup = self.backups.remove(index);
@@ -387,7 +389,7 @@ impl World {
         if has_letters {
             let published = dead_letters.in_state(&[Stored]).into_iter().map(|(_, id)| id);
             let has_no_row = |id: &String| self.reported.contains(id) || self.without_row.contains(id);
-            let lost: HashSet<_> = published.filter(|id| has_no_row(id) && !broker.holds(id)).collect();
+            let lost: HashSet<_> = published.filter(|id| has_no_row(id) && !broker.contains(id)).collect();
             dead_letters.restore(&backup.dead_letters);
             self.revived.extend(&lost & &self.open_dead_letters());
         }
@@ -406,7 +408,7 @@ impl World {
         self.restore_stores(&Backup { checkpoints, count_copy, dead_letters, ..backup }, false);
         self.backups.clear();
         let Repair { database, checkpoints, .. } = &self.servers;
-        // The store in JetStream answers so if it finds nothing for a slot that was read.
+        // The store in JetStream responds like this if it finds nothing for a slot that was read.
         if let Some(before) = before.filter(|_| checkpoints.stored().is_none())
             && self.mistake != Some(Mistake::WipeIsFirstStart)
         {
@@ -415,10 +417,10 @@ impl World {
         }
     }
 
-    fn findings(&self) -> Findings {
+    fn findings(&self) -> RunViolations {
         let (ledger, stored, open) =
             (self.servers.database.ledger(), self.servers.broker.stored(), self.open_dead_letters());
-        let mut findings = Findings { forgotten: self.forgotten.clone(), ..Findings::default() };
+        let mut findings = RunViolations { forgotten: self.forgotten.clone(), ..RunViolations::default() };
         for id in &ledger {
             match stored.iter().filter(|stored| *stored == id).count() + usize::from(open.contains(id)) {
                 0 if self.removed.contains(id) => {}
@@ -429,17 +431,17 @@ impl World {
             }
         }
         let in_order = stored.iter().filter(|id| !self.revived.contains(*id));
-        let mut places: Vec<_> =
+        let mut indexes: Vec<_> =
             in_order.filter_map(|id| Some((key(id), ledger.iter().position(|event| event == id)?))).collect();
-        places.sort_by(|a, b| a.0.cmp(&b.0));
-        let reordered = places.windows(2).filter(|pair| pair[0].0 == pair[1].0 && pair[0].1 > pair[1].1);
+        indexes.sort_by(|a, b| a.0.cmp(&b.0));
+        let reordered = indexes.windows(2).filter(|pair| pair[0].0 == pair[1].0 && pair[0].1 > pair[1].1);
         findings.reordered = reordered.map(|pair| ledger[pair[1].1].clone()).collect();
         findings
     }
 }
 
-async fn simulate(seed: u64, mistake: Option<Mistake>) -> World {
-    let mut world = World::new(seed, mistake);
+async fn simulate(seed: u64, mistake: Option<Mistake>) -> HistoryWorld {
+    let mut world = HistoryWorld::new(seed, mistake);
     let troubled = Instant::now() + Duration::from_secs(70);
     while Instant::now() < troubled && !world.is_blind {
         let life = Duration::from_millis(world.random.u64(3_000..8_000));
@@ -463,7 +465,7 @@ async fn simulate(seed: u64, mistake: Option<Mistake>) -> World {
     world
 }
 
-fn run(seed: u64, mistake: Option<Mistake>) -> World {
+fn run(seed: u64, mistake: Option<Mistake>) -> HistoryWorld {
     with_paused_clock(|| simulate(seed, mistake))
 }
 
@@ -474,7 +476,7 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
         let world = run(seed, None);
         blind += u64::from(world.is_blind);
         let findings = world.findings();
-        if findings != Findings::default() {
+        if findings != RunViolations::default() {
             let (log, stream) = (world.log.join("\n  "), world.servers.broker.stored().join(" "));
             failures.push(format!("WALJET_SIM_SEED={seed} repeats {findings:?}:\n  {log}\n  stream: {stream}"));
         }
@@ -488,7 +490,7 @@ fn every_event_is_stored_once_and_in_order_or_is_a_dead_letter_or_was_reported_a
 #[test]
 fn rare_histories_end_well_too() {
     for seed in RARE_SEEDS {
-        assert_eq!(run(seed, None).findings(), Findings::default(), "WALJET_SIM_SEED={seed}");
+        assert_eq!(run(seed, None).findings(), RunViolations::default(), "WALJET_SIM_SEED={seed}");
     }
 }
 
@@ -510,8 +512,8 @@ fn the_simulation_detects_each_trust_that_loses_events() {
     }
 }
 
-/// The refill leaves the sequences of deleted rows empty. The catch-up after it must not take that for a stream with
-/// limits, and the older rows of lost dead letters for published.
+/// The refill leaves the sequences of deleted rows empty. The next catch-up must not conclude that the stream has
+/// limits, and must not treat the older rows of lost dead letters as published.
 #[test]
 fn lost_dead_letters_come_back_from_their_rows_after_a_refill() {
     for seed in [55, 62, 104, 132, 230] {

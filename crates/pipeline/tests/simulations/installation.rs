@@ -1,4 +1,4 @@
-//! Seeded lives of a whole installation: writers, relay, journal, cleanup and a consumer, with a slot or with polling.
+//! Seeded simulations of a whole installation: writers, relay, journal, cleanup and a consumer, with a slot or polling.
 //!
 //! With the built-in broker, the database goes back to any earlier moment, also in another cluster. With a shared one,
 //! it moves, and the stream loses any range of messages. The process is killed before each such incident.
@@ -24,24 +24,24 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use waljet_pipeline::testing::{Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal};
 
-use self::consumer::Consumer;
+use self::consumer::ConsumerModel;
 use self::incidents::Backup;
 use self::slot::PUBLICATION;
 use crate::polling::client::Own;
-use crate::polling::server::Server;
-use crate::polling::{Totals, World, writers};
+use crate::polling::server::PostgresModel;
+use crate::polling::{PollingViolations, PollingWorld, writers};
 use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 40;
 const INCIDENTS: usize = 10;
 
-/// The outbox has so many rows before the installation. They are no events, and stay.
+/// The number of outbox rows from before the installation. They are not events, and are never deleted.
 const OLD_ROWS: usize = 3;
 
 /// No other writer uses this key.
 const SLOW_KEY: u8 = 5;
 
-/// A mistake that is made on purpose, to show that the simulation finds it. Release 0.4.0 has the first two.
+/// A bug that is injected to show that the simulation finds it. Release 0.4.0 has the first two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {
     CatchUpAsksOnlyTheStream,
@@ -51,18 +51,18 @@ enum Mistake {
 }
 
 struct Installation {
-    world: World,
+    world: PollingWorld,
     journal: MemoryJournal,
-    consumer: RefCell<Consumer>,
+    consumer: RefCell<ConsumerModel>,
     /// The last sequence that the cleanup may have given up.
     expired_to: Cell<u64>,
     polls: bool,
     has_own_broker: bool,
     /// The bytes of its store: about ten messages, or all.
     capacity: u64,
-    /// Otherwise only the messages expire.
+    /// Whether the cleanup deletes rows. If not, only the messages expire.
     deletes_rows: bool,
-    /// Whether a transaction stays open during every second life of a process.
+    /// Whether a transaction stays open during every second run of the process.
     has_slow_writer: bool,
     mistake: Option<Mistake>,
     log: RefCell<Vec<String>>,
@@ -71,7 +71,7 @@ struct Installation {
 impl Installation {
     fn new(seed: u64, mistake: Option<Mistake>) -> Self {
         let [polls, has_own_broker, deletes_rows, has_slow_writer] = [1, 2, 4, 32].map(|bit| seed & bit != 0);
-        let mut server = Server::default();
+        let mut server = PostgresModel::default();
         let xid = server.begin();
         let rows = (0..OLD_ROWS).map(|_| server.insert(0, xid)).collect();
         server.end(xid, rows);
@@ -79,7 +79,7 @@ impl Installation {
         if !polls {
             (server.slot, own.checkpoint.publication) = (Some(server.wal), Some(PUBLICATION.to_owned()));
         }
-        let world = World {
+        let world = PollingWorld {
             server: Arc::new(Mutex::new(server)),
             own: Arc::new(Mutex::new(own)),
             // The broker's memory of ids must not hide a repeated event.
@@ -138,9 +138,11 @@ impl Installation {
             self.suffer(&mut backups, random);
         }
         self.run_until(sleep(Duration::from_secs(15)), random.fork()).await?;
-        let totals =
-            Totals::of(&self.world.server.lock().unwrap().committed[OLD_ROWS..], &self.consumer.borrow().effects);
-        if totals != Totals::default() {
+        let totals = PollingViolations::of(
+            &self.world.server.lock().unwrap().committed[OLD_ROWS..],
+            &self.consumer.borrow().effects,
+        );
+        if totals != PollingViolations::default() {
             return Err(format!("{totals:?}"));
         }
         let stream = self.readable(1).await;
@@ -165,7 +167,7 @@ fn each_event_of_the_database_takes_effect_once_whatever_is_restored_or_lost() {
     assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures[..failures.len().min(4)].join("\n"));
 }
 
-/// These seeds have both sources with both kinds of brokers.
+/// Runs enough seeds to combine both sources with both kinds of brokers.
 #[test]
 fn a_database_may_move_before_its_checkpoint_knows_the_stream() {
     for seed in [65, 227, 436, 502] {

@@ -1,5 +1,5 @@
-//! The pipeline's tests on simulated servers. They are one program, because each program compiles the generic pipeline
-//! again.
+//! Deterministic simulation tests of the pipeline. They are one test binary, because each binary would compile the
+//! generic pipeline again.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test reports by panicking and printing")]
 

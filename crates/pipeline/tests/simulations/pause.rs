@@ -6,13 +6,14 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use waljet_event::{Lsn, Timestamp};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, SourceFaults, Transaction, monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, SimulatedDatabase, SimulatedTransaction, SourceFaults, options,
+    status_tracker,
 };
 use waljet_pipeline::{NoDeadLetters, Pause, Paused, Pipeline, PipelineOptions, WindowOptions};
 
 /// Transactions of three events, one every 100 ms.
-fn transaction(number: u64) -> Transaction {
-    Transaction {
+fn transaction(number: u64) -> SimulatedTransaction {
+    SimulatedTransaction {
         at: Duration::from_millis(number * 100),
         commit_lsn: Lsn(number * 1000),
         end_lsn: Lsn(number * 1000 + 50),
@@ -27,14 +28,15 @@ fn paused() -> Paused {
 #[tokio::test(start_paused = true)]
 async fn a_pause_finishes_open_transactions_and_survives_a_lost_connection() {
     let broker = Broker::new(Fence::ExpectedSequence, BrokerFaults::default(), Duration::from_millis(1), 1);
-    let database = Database::new((1..=100).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
+    let database =
+        SimulatedDatabase::new((1..=100).map(transaction).collect(), broker.clone(), SourceFaults::default(), 1);
     // The window is smaller than one transaction.
     let window = WindowOptions { max_events: 2, ..WindowOptions::default() };
-    let (pause, monitor) = (Pause::default(), monitor(window));
+    let (pause, status_tracker) = (Pause::default(), status_tracker(window));
     let options = PipelineOptions { pause: pause.clone(), window, ..options() };
     let ends = database.parts(MemoryCheckpoints::new(0.0, 1), NoDeadLetters);
     let (stop, stopped) = watch::channel(false);
-    let running = Pipeline::new(ends, options, std::sync::Arc::clone(&monitor), 1).run(stopped);
+    let running = Pipeline::new(ends, options, std::sync::Arc::clone(&status_tracker), 1).run(stopped);
     let script = async {
         sleep(Duration::from_secs(2)).await;
         broker.fill_for(Duration::from_millis(500));
@@ -48,7 +50,7 @@ async fn a_pause_finishes_open_transactions_and_survives_a_lost_connection() {
         database.disconnect();
         sleep(Duration::from_secs(30)).await;
         assert_eq!(broker.stored().len(), stored);
-        assert!(monitor.status().live);
+        assert!(status_tracker.status().live);
 
         assert_eq!(pause.end(), Some(paused()));
         assert_eq!(pause.end(), None);

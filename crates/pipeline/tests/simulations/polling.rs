@@ -17,26 +17,26 @@ use fastrand::Rng;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
-use waljet_pipeline::journal::{Call, Entry, OutboxRows, Recorder, trim};
+use waljet_pipeline::journal::{Call, JournalEntry, OutboxRows, Recorder, trim};
 use waljet_pipeline::poll::{PollOptions, PollSource};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, MemoryJournal, options, status_tracker,
 };
 use waljet_pipeline::{DeadLetterState, Pipeline, PipelineOptions, PipelineParts, WindowOptions};
 
-use self::client::{Client, Own, Stream};
+use self::client::{Client, Own, SimulatedStream};
 use self::recipes::Recipes;
-use self::server::{Row, Shared, Snapshot};
+use self::server::{OutboxRow, PgSnapshot, SharedServer};
 use crate::seeds::{seeds, with_paused_clock};
 
 const SEEDS: u64 = 100;
 
 /// How long there are writers and faults.
-const TIME_WITH_FAULTS: Duration = Duration::from_secs(25);
+const FAULT_PERIOD: Duration = Duration::from_secs(25);
 
 /// What a poller did wrong in one run.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Totals {
+pub(crate) struct PollingViolations {
     lost: usize,
     duplicated: usize,
     reordered: usize,
@@ -44,15 +44,16 @@ pub(crate) struct Totals {
     undone: usize,
 }
 
-impl Totals {
-    pub(crate) fn of(committed: &[Row], published: &[String]) -> Self {
-        let places: HashMap<_, _> = committed.iter().zip(0..).map(|(row, place)| (&row.id, (row.key, place))).collect();
+impl PollingViolations {
+    pub(crate) fn of(committed: &[OutboxRow], published: &[String]) -> Self {
+        let indexes: HashMap<_, _> =
+            committed.iter().zip(0..).map(|(row, index)| (&row.id, (row.key, index))).collect();
         let (mut totals, mut seen, mut last) = (Self::default(), HashSet::new(), HashMap::new());
         for id in published {
-            match places.get(id) {
+            match indexes.get(id) {
                 None => totals.undone += 1,
                 Some(_) if !seen.insert(id) => totals.duplicated += 1,
-                Some((key, place)) => totals.reordered += usize::from(last.insert(key, place) > Some(place)),
+                Some((key, index)) => totals.reordered += usize::from(last.insert(key, index) > Some(index)),
             }
         }
         Self { lost: committed.len() - seen.len(), ..totals }
@@ -60,8 +61,8 @@ impl Totals {
 }
 
 #[derive(Clone)]
-pub(crate) struct World {
-    pub(crate) server: Shared,
+pub(crate) struct PollingWorld {
+    pub(crate) server: SharedServer,
     pub(crate) own: Arc<Mutex<Own>>,
     pub(crate) broker: Broker,
     pub(crate) dead_letters: MemoryDeadLetters,
@@ -69,7 +70,7 @@ pub(crate) struct World {
     pub(crate) until: Instant,
 }
 
-impl World {
+impl PollingWorld {
     fn new(seed: u64, random: &mut Rng) -> Self {
         let fence = [Fence::ExpectedSequence, Fence::OnePerKey, Fence::OneInFlight, Fence::Atomic][random.usize(..4)];
         // Without expected sequences, the broker must remember an id for as long as a replaced relay may send it.
@@ -84,7 +85,7 @@ impl World {
             full: chance(0.01),
             other_publisher: 0.0,
         };
-        let (server, failing) = (Shared::default(), chance(0.04));
+        let (server, failing) = (SharedServer::default(), chance(0.04));
         let own = Own::new(&mut server.lock().unwrap(), failing, random.fork());
         let has_journal = seed % 2 == 1 && fence != Fence::OnePerKey;
         Self {
@@ -93,7 +94,7 @@ impl World {
             broker: Broker::new(fence, faults, Duration::from_millis(window), random.u64(..)),
             dead_letters: MemoryDeadLetters::new(failing, Duration::from_millis(30), random.u64(..)),
             journal: has_journal.then(|| MemoryJournal::new(&MemoryCheckpoints::new(0.0, seed), failing, seed)),
-            until: Instant::now() + TIME_WITH_FAULTS,
+            until: Instant::now() + FAULT_PERIOD,
         }
     }
 
@@ -108,7 +109,7 @@ impl World {
                 page_bytes: random.usize(1..1_000),
                 ..PollOptions::default()
             };
-            let source = PollSource::new(Arc::new(client), Stream(self.broker.clone()), poll);
+            let source = PollSource::new(Arc::new(client), SimulatedStream(self.broker.clone()), poll);
             let (checkpoints, dead_letters) = (source.checkpoints(), self.dead_letters.clone());
             let window = WindowOptions { max_events: random.usize(1..100), max_bytes: random.usize(1..100_000) };
             let options = PipelineOptions {
@@ -117,7 +118,7 @@ impl World {
                 ..options()
             };
             let parts = PipelineParts { source, sink: self.broker.sink(), checkpoints, dead_letters };
-            let mut pipeline = Pipeline::new(parts, options, monitor(window), random.u64(..));
+            let mut pipeline = Pipeline::new(parts, options, status_tracker(window), random.u64(..));
             if let Some(journal) = &self.journal {
                 pipeline = pipeline.with_journal(Recorder::new(journal.clone(), self.broker.clone()));
             }
@@ -166,11 +167,11 @@ impl World {
 
     /// Deletes the rows that the checkpoint shows. Returns whether these are all.
     fn clean_up(&self) -> bool {
-        let stored = Snapshot::parse(&self.own.lock().unwrap().checkpoint.visible.as_ref().unwrap().snapshot);
+        let stored = PgSnapshot::parse(&self.own.lock().unwrap().checkpoint.visible.as_ref().unwrap().snapshot);
         let mut server = self.server.lock().unwrap();
         for row in server.committed.iter_mut().filter(|row| !row.deleted && stored.shows(row.xid)) {
             assert!(
-                self.broker.holds(&row.id) || self.dead_letters.holds(&row.id),
+                self.broker.contains(&row.id) || self.dead_letters.contains(&row.id),
                 "{row:?} is confirmed, but not stored"
             );
             row.deleted = true;
@@ -179,20 +180,20 @@ impl World {
     }
 }
 
-impl OutboxRows for World {
-    fn exist<'a>(&'a mut self, entries: &'a [Entry]) -> Call<'a, Vec<bool>> {
+impl OutboxRows for PollingWorld {
+    fn exist<'a>(&'a mut self, entries: &'a [JournalEntry]) -> Call<'a, Vec<bool>> {
         let rows = self.rows();
         Box::pin(async move { Ok(entries.iter().map(|entry| rows.contains(&*entry.id)).collect()) })
     }
 }
 
 /// Returns the faults of the relay and of the three recipes, and the number of events.
-async fn run(seed: u64) -> ([Totals; 4], usize) {
+async fn run(seed: u64) -> ([PollingViolations; 4], usize) {
     let mut random = Rng::with_seed(seed);
-    let world = World::new(seed, &mut random);
+    let world = PollingWorld::new(seed, &mut random);
     let (mut relays, mut database_tasks) = (JoinSet::new(), JoinSet::new());
     relays.spawn_local(world.clone().relay(random.fork()));
-    // The simulated store of dead letters does not tell two processes apart.
+    // The simulated dead-letter store does not tell two processes apart.
     if random.bool() {
         relays.spawn_local(world.clone().relay(random.fork()));
     } else {
@@ -233,14 +234,15 @@ async fn run(seed: u64) -> ([Totals; 4], usize) {
     // Late messages arrive.
     sleep(Duration::from_secs(10)).await;
     let committed = &world.server.lock().unwrap().committed;
-    let Recipes { after_last, horizon, not_durable } = recipes;
+    let Recipes { after_last, below_xmin, not_durable } = recipes;
     (
-        [world.broker.stored(), after_last.1, horizon.1, not_durable.1].map(|ids| Totals::of(committed, &ids)),
+        [world.broker.stored(), after_last.1, below_xmin.1, not_durable.1]
+            .map(|ids| PollingViolations::of(committed, &ids)),
         committed.len(),
     )
 }
 
-fn simulate(seed: u64) -> ([Totals; 4], usize) {
+fn simulate(seed: u64) -> ([PollingViolations; 4], usize) {
     let ran = std::panic::catch_unwind(|| with_paused_clock(async || LocalSet::new().run_until(run(seed)).await));
     ran.unwrap_or_else(|_| panic!("repeat with WALJET_SIM_SEED={seed}"))
 }
@@ -250,11 +252,11 @@ fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
     let seeds = seeds(SEEDS);
     let (runs, mut events, mut found) = (seeds.end - seeds.start, 0, [0; 4]);
     for seed in seeds {
-        let ([relay, after_last, horizon, not_durable], committed) = simulate(seed);
-        assert_eq!(relay, Totals::default(), "repeat with WALJET_SIM_SEED={seed}");
+        let ([relay, after_last, below_xmin, not_durable], committed) = simulate(seed);
+        assert_eq!(relay, PollingViolations::default(), "repeat with WALJET_SIM_SEED={seed}");
         events += committed;
         for (runs, faults) in
-            found.iter_mut().zip([after_last.lost, horizon.reordered, not_durable.lost, not_durable.undone])
+            found.iter_mut().zip([after_last.lost, below_xmin.reordered, not_durable.lost, not_durable.undone])
         {
             *runs += u64::from(faults > 0);
         }
@@ -273,6 +275,6 @@ fn the_writers_find_the_faults_of_the_usual_pollers_and_none_in_the_relay() {
 fn a_planned_event_that_has_never_fitted_holds_up_no_refill() {
     for seed in [1911, 3857, 4705, 4757, 4933] {
         let ([relay, ..], _) = simulate(seed);
-        assert_eq!(relay, Totals::default(), "repeat with WALJET_SIM_SEED={seed}");
+        assert_eq!(relay, PollingViolations::default(), "repeat with WALJET_SIM_SEED={seed}");
     }
 }

@@ -14,8 +14,8 @@ use waljet_fault::Fault;
 use waljet_pipeline::error::STREAM_WENT_BACK;
 use waljet_pipeline::recovery::{CatchUps, Policy, after_new_slot};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SourceFaults,
-    Transaction, key, monitor, options,
+    Broker, BrokerFaults, Fence, Flaw, MemoryCheckpoints, MemoryDeadLetters, Repair, SimulatedDatabase,
+    SimulatedTransaction, SourceFaults, key, options, status_tracker,
 };
 use waljet_pipeline::{Checkpoints, Confirmed, Pipeline, PipelineOptions, Replace, WindowOptions};
 
@@ -25,14 +25,14 @@ const SEEDS: u64 = 60;
 
 /// The violations in one run.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Totals {
+struct RecoveryViolations {
     lost: Vec<String>,
     duplicated: Vec<String>,
     violations: Vec<String>,
 }
 
 /// Single events or small groups, over about 30 s.
-fn transactions(random: &mut fastrand::Rng) -> Vec<Transaction> {
+fn transactions(random: &mut fastrand::Rng) -> Vec<SimulatedTransaction> {
     let (mut lsn, mut at, mut number) = (1_000, Duration::ZERO, 0);
     let mut transaction = |_| {
         at += Duration::from_millis(random.u64(0..600));
@@ -43,30 +43,30 @@ fn transactions(random: &mut fastrand::Rng) -> Vec<Transaction> {
         let changes = (0..random.usize(0..4)).map(event).collect();
         let commit_lsn = Lsn(lsn + random.u64(5..500));
         lsn = commit_lsn.0 + random.u64(1..100);
-        Transaction { at, commit_lsn, end_lsn: Lsn(lsn), changes }
+        SimulatedTransaction { at, commit_lsn, end_lsn: Lsn(lsn), changes }
     };
     (0..100).map(&mut transaction).collect()
 }
 
-struct World {
-    database: Database,
+struct RecoveryWorld {
+    database: SimulatedDatabase,
     broker: Broker,
     checkpoints: MemoryCheckpoints,
     random: fastrand::Rng,
-    /// The mistake of its recoveries, if they are wrong on purpose.
+    /// The bug that is injected into recoveries, if any.
     flaw: Option<Flaw>,
     /// The steps, to print them for a failing seed.
     log: Vec<String>,
 }
 
-impl World {
+impl RecoveryWorld {
     fn new(seed: u64) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::OnePerKey][random.usize(..3)];
         let window = Duration::from_millis(random.u64(100..20_000));
         let broker = Broker::new(fence, BrokerFaults::default(), window, random.u64(..));
         let database =
-            Database::new(transactions(&mut random), broker.clone(), SourceFaults::default(), random.u64(..));
+            SimulatedDatabase::new(transactions(&mut random), broker.clone(), SourceFaults::default(), random.u64(..));
         if random.bool() {
             database.show_visible();
         }
@@ -75,7 +75,7 @@ impl World {
         Self { database, broker, checkpoints, random, flaw: None, log: Vec::new() }
     }
 
-    /// One of the things that operators and power failures do.
+    /// Injects one random incident: an operator's action or a power failure.
     fn disturb(&mut self, round: u32) {
         let (random, database) = (&mut self.random, &self.database);
         let what = random.u32(..8);
@@ -108,7 +108,7 @@ impl World {
             self.database.parts(self.checkpoints.of_another_process(), MemoryDeadLetters::new(0.0, Duration::ZERO, 0));
         let interval = Duration::from_millis(self.random.u64(1..3_000));
         let options = PipelineOptions { checkpoint_interval: interval, ..options() };
-        let pipeline = Pipeline::new(ends, options, monitor(WindowOptions::default()), self.random.u64(..));
+        let pipeline = Pipeline::new(ends, options, status_tracker(WindowOptions::default()), self.random.u64(..));
         let (stop, stopped) = watch::channel(false);
         let clean = self.random.bool();
         let script = async {
@@ -158,7 +158,7 @@ impl World {
         committed == stored
     }
 
-    fn totals(&self) -> Totals {
+    fn totals(&self) -> RecoveryViolations {
         let mut count: HashMap<String, usize> = HashMap::new();
         for id in self.broker.stored() {
             *count.entry(id).or_default() += 1;
@@ -167,7 +167,7 @@ impl World {
         let of = |wanted: fn(usize) -> bool| {
             ledger.iter().filter(|id| wanted(count.get(*id).copied().unwrap_or(0))).cloned().collect()
         };
-        Totals {
+        RecoveryViolations {
             lost: of(|found| found == 0),
             duplicated: of(|found| found > 1),
             violations: self.database.violations(),
@@ -175,8 +175,8 @@ impl World {
     }
 }
 
-async fn run(seed: u64) -> (Totals, Vec<String>) {
-    let mut world = World::new(seed);
+async fn run(seed: u64) -> (RecoveryViolations, Vec<String>) {
+    let mut world = RecoveryWorld::new(seed);
     let troubled = Instant::now() + Duration::from_secs(40);
     let mut number = 0;
     while Instant::now() < troubled {
@@ -204,23 +204,23 @@ async fn run(seed: u64) -> (Totals, Vec<String>) {
 fn whatever_goes_back_every_committed_event_is_stored_once_or_a_gap_is_reported_and_closed() {
     for seed in seeds(SEEDS) {
         let (totals, log) = with_paused_clock(|| run(seed));
-        assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it:\n{}", log.join("\n"));
+        assert_eq!(totals, RecoveryViolations::default(), "WALJET_SIM_SEED={seed} repeats it:\n{}", log.join("\n"));
     }
 }
 
 /// The slot continues after the events from the tables, and no event has come since. What is written there after the
 /// database went back is new.
-async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
-    let mut world = World::new(seed);
+async fn goes_back_behind_a_recovery(seed: u64) -> RecoveryViolations {
+    let mut world = RecoveryWorld::new(seed);
     world.checkpoints = MemoryCheckpoints::new(0.0, seed);
-    let transaction = |number: u64| Transaction {
+    let transaction = |number: u64| SimulatedTransaction {
         at: Duration::from_secs(number),
         commit_lsn: Lsn(number * 1_000 + 500),
         end_lsn: Lsn(number * 1_000 + 600),
         changes: vec![(number < 3).then(|| format!("event-{number}"))],
     };
     let transactions = (1..100).map(transaction).collect();
-    world.database = Database::new(transactions, world.broker.clone(), SourceFaults::default(), seed);
+    world.database = SimulatedDatabase::new(transactions, world.broker.clone(), SourceFaults::default(), seed);
     world.relay(Duration::from_secs(5), None).await;
     world.database.commit_unpublished("unpublished");
     let gap = world.relay(Duration::from_secs(5), None).await.unwrap();
@@ -238,14 +238,18 @@ async fn goes_back_behind_a_recovery(seed: u64) -> Totals {
 #[test]
 fn what_is_written_after_a_database_went_back_behind_a_recovery_is_stored() {
     for seed in seeds(20) {
-        assert_eq!(with_paused_clock(|| goes_back_behind_a_recovery(seed)), Totals::default(), "seed {seed}");
+        assert_eq!(
+            with_paused_clock(|| goes_back_behind_a_recovery(seed)),
+            RecoveryViolations::default(),
+            "seed {seed}"
+        );
     }
 }
 
 /// The database goes back, services write, and then the slot is created again: before the checkpoint, but after some of
 /// the new rows.
-async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> Totals {
-    let mut world = World { checkpoints: MemoryCheckpoints::new(0.0, seed), ..World::new(seed) };
+async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> RecoveryViolations {
+    let mut world = RecoveryWorld { checkpoints: MemoryCheckpoints::new(0.0, seed), ..RecoveryWorld::new(seed) };
     world.relay(Duration::from_secs(10), None).await;
     let stored = world.checkpoints.stored().unwrap();
     let kept = world.database.go_back(Lsn(world.random.u64(1..=stored.confirmed.lsn.0)));
@@ -264,14 +268,14 @@ async fn new_slot_after_going_back(seed: u64, is_recorded: bool) -> Totals {
 fn a_slot_that_is_created_after_the_database_went_back_hides_no_row() {
     for seed in seeds(SEEDS) {
         let totals = with_paused_clock(|| new_slot_after_going_back(seed, true));
-        assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
+        assert_eq!(totals, RecoveryViolations::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
     assert!((0..SEEDS).any(|seed| !with_paused_clock(|| new_slot_after_going_back(seed, false)).lost.is_empty()));
 }
 
 /// Why events have to come from the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
+enum GapCause {
     Backfill,
     LostSlot,
     MovedSlot,
@@ -280,26 +284,29 @@ enum Cause {
 }
 
 /// One gap while services write, and a recovery that crashes now and then. Gaps of the publication need no operator.
-async fn one_gap(seed: u64, cause: Cause, flaw: Option<Flaw>) -> World {
-    let mut world = World { flaw, ..World::new(seed) };
-    if cause != Cause::Backfill {
+async fn one_gap(seed: u64, cause: GapCause, flaw: Option<Flaw>) -> RecoveryWorld {
+    let mut world = RecoveryWorld { flaw, ..RecoveryWorld::new(seed) };
+    if cause != GapCause::Backfill {
         assert!(world.relay(Duration::from_secs(5), None).await.is_none());
     }
     tokio::time::sleep(Duration::from_secs(5)).await;
     let database = &world.database;
     match cause {
-        Cause::Backfill | Cause::LostSlot => database.drop_slot(),
-        Cause::MovedSlot => database.advance(Lsn(database.slot_confirmed().0 + 2_000)),
-        Cause::TableNotPublished => database.commit_unpublished("unpublished"),
-        Cause::TableRenamed => {
+        GapCause::Backfill | GapCause::LostSlot => database.drop_slot(),
+        GapCause::MovedSlot => database.advance(Lsn(database.slot_confirmed().0 + 2_000)),
+        GapCause::TableNotPublished => database.commit_unpublished("unpublished"),
+        GapCause::TableRenamed => {
             database.rename_table();
             database.commit_unpublished("unpublished");
         }
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let policy =
-        if matches!(cause, Cause::TableNotPublished | Cause::TableRenamed) { Policy::Publication } else { Policy::Any };
-    if cause == Cause::Backfill {
+    let policy = if matches!(cause, GapCause::TableNotPublished | GapCause::TableRenamed) {
+        Policy::Publication
+    } else {
+        Policy::Any
+    };
+    if cause == GapCause::Backfill {
         world.catch_up(policy).await;
     } else if let Some(gap) = world.relay(Duration::from_secs(2), None).await {
         assert!(CatchUps::new(policy).begins(std::slice::from_ref(&gap)), "{gap:?}");
@@ -312,11 +319,17 @@ async fn one_gap(seed: u64, cause: Cause, flaw: Option<Flaw>) -> World {
 
 #[test]
 fn one_recovery_closes_each_kind_of_gap_in_order_wherever_it_crashes() {
-    let causes = [Cause::Backfill, Cause::LostSlot, Cause::MovedSlot, Cause::TableNotPublished, Cause::TableRenamed];
+    let causes = [
+        GapCause::Backfill,
+        GapCause::LostSlot,
+        GapCause::MovedSlot,
+        GapCause::TableNotPublished,
+        GapCause::TableRenamed,
+    ];
     for seed in seeds(SEEDS) {
         let cause = causes[seed as usize % causes.len()];
         let world = with_paused_clock(|| one_gap(seed, cause, None));
-        assert_eq!(world.totals(), Totals::default(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
+        assert_eq!(world.totals(), RecoveryViolations::default(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
         assert!(world.is_in_order(), "{cause:?}: WALJET_SIM_SEED={seed} repeats it");
     }
 }
@@ -324,14 +337,14 @@ fn one_recovery_closes_each_kind_of_gap_in_order_wherever_it_crashes() {
 #[test]
 fn the_simulation_detects_a_recovery_that_omits_repeats_or_reorders_rows() {
     let runs = |cause, flaw| (0..50).map(move |seed| with_paused_clock(|| one_gap(seed, cause, Some(flaw))));
-    assert!(runs(Cause::LostSlot, Flaw::OmitsRow).any(|world| !world.totals().lost.is_empty()));
-    assert!(runs(Cause::LostSlot, Flaw::ForgetsStream).any(|world| !world.totals().duplicated.is_empty()));
-    assert!(runs(Cause::TableRenamed, Flaw::IgnoresRename).any(|world| !world.is_in_order()));
+    assert!(runs(GapCause::LostSlot, Flaw::OmitsRow).any(|world| !world.totals().lost.is_empty()));
+    assert!(runs(GapCause::LostSlot, Flaw::ForgetsStream).any(|world| !world.totals().duplicated.is_empty()));
+    assert!(runs(GapCause::TableRenamed, Flaw::IgnoresRename).any(|world| !world.is_in_order()));
 }
 
 /// Returns whether events are lost if a server goes back between two runs of a relay with this store.
-async fn loses_events(seed: u64, checkpoints: MemoryCheckpoints, go_back: fn(&World)) -> bool {
-    let mut world = World { checkpoints, ..World::new(seed) };
+async fn loses_events(seed: u64, checkpoints: MemoryCheckpoints, go_back: fn(&RecoveryWorld)) -> bool {
+    let mut world = RecoveryWorld { checkpoints, ..RecoveryWorld::new(seed) };
     world.relay(Duration::from_secs(10), None).await;
     go_back(&world);
     while let Some(gap) = world.relay(Duration::from_secs(60), None).await {
@@ -342,7 +355,7 @@ async fn loses_events(seed: u64, checkpoints: MemoryCheckpoints, go_back: fn(&Wo
 
 #[test]
 fn the_simulation_detects_a_relay_that_compares_histories_by_numbers() {
-    let faults: [fn(&World); 2] =
+    let faults: [fn(&RecoveryWorld); 2] =
         [|world| _ = world.database.go_back(Lsn(3_000)), |world| world.broker.go_back(20, 40)];
     for fault in faults {
         let store = |seed| MemoryCheckpoints::new(0.0, seed);
@@ -352,8 +365,8 @@ fn the_simulation_detects_a_relay_that_compares_histories_by_numbers() {
 }
 
 /// The stream loses its last messages this long after a recovery has begun.
-async fn stream_goes_back_during_a_recovery(seed: u64, after: Duration) -> Totals {
-    let mut world = World::new(seed);
+async fn stream_goes_back_during_a_recovery(seed: u64, after: Duration) -> RecoveryViolations {
+    let mut world = RecoveryWorld::new(seed);
     world.relay(Duration::from_secs(5), None).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     if world.random.bool() {
@@ -378,20 +391,20 @@ async fn stream_goes_back_during_a_recovery(seed: u64, after: Duration) -> Total
 fn a_stream_that_goes_back_at_any_step_of_a_recovery_loses_nothing() {
     for seed in seeds(SEEDS) {
         let totals = with_paused_clock(|| stream_goes_back_during_a_recovery(seed, Duration::from_millis(seed % 200)));
-        assert_eq!(totals, Totals::default(), "WALJET_SIM_SEED={seed} repeats it");
+        assert_eq!(totals, RecoveryViolations::default(), "WALJET_SIM_SEED={seed} repeats it");
     }
 }
 
 /// A relay has stored events, and then the publication has omitted one. No relay runs.
-async fn with_an_unpublished_event(seed: u64) -> World {
-    let mut world = World::new(seed);
+async fn with_an_unpublished_event(seed: u64) -> RecoveryWorld {
+    let mut world = RecoveryWorld::new(seed);
     world.relay(Duration::from_secs(60), None).await;
     world.database.commit_unpublished("unpublished");
     world
 }
 
 /// Begins a recovery, which crashes after it has stored that it is not finished.
-async fn begin_a_recovery(world: &World, policy: Policy) {
+async fn begin_a_recovery(world: &RecoveryWorld, policy: Policy) {
     let mut repair = Repair::new(&world.database, &world.broker, &world.checkpoints, 0);
     let writes = world.checkpoints.writes();
     let stored = async {
@@ -420,7 +433,7 @@ fn a_stream_that_is_lost_during_an_automatic_recovery_needs_one_decision_of_an_o
             }
             begin_a_recovery(&world, Policy::Any).await;
             repair().run(Policy::Publication).await.unwrap();
-            assert_eq!(world.totals(), Totals::default(), "seed {seed}");
+            assert_eq!(world.totals(), RecoveryViolations::default(), "seed {seed}");
         });
     }
 }
@@ -432,7 +445,7 @@ fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
         let mut repair = Repair::new(&world.database, &world.broker, &world.checkpoints, 1);
         repair.stale_readings.set(3);
         repair.run(Policy::Publication).await.unwrap();
-        assert_eq!(world.totals(), Totals::default());
+        assert_eq!(world.totals(), RecoveryViolations::default());
     });
 }
 
@@ -440,13 +453,13 @@ fn a_new_leader_that_is_behind_for_a_moment_is_no_gap_for_a_recovery() {
 fn another_creation_time_alone_is_no_gap() {
     for seed in seeds(20) {
         with_paused_clock(|| async {
-            let mut world = World::new(seed);
+            let mut world = RecoveryWorld::new(seed);
             for _ in 0..4 {
                 let gap = world.relay(Duration::from_secs(15), None).await;
                 assert!(gap.is_none(), "seed {seed}: {gap:?}");
                 world.broker.change_creation_time();
             }
-            assert_eq!(world.totals(), Totals::default(), "seed {seed}");
+            assert_eq!(world.totals(), RecoveryViolations::default(), "seed {seed}");
         });
     }
 }

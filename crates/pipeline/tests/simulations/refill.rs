@@ -10,11 +10,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use waljet_event::{Lsn, Timestamp};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::journal::{Consent, Journal, Obstacle, Recorder, Refill};
+use waljet_pipeline::journal::{Journal, Recorder, Refill, RefillBlockReason, RefillPolicy};
 use waljet_pipeline::recovery::CatchUps;
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryJournal, Repair, SourceFaults, Transaction, key,
-    monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryJournal, Repair, SimulatedDatabase, SimulatedTransaction,
+    SourceFaults, key, options, status_tracker,
 };
 use waljet_pipeline::{Checkpoints, DeadLetterState, Pipeline, WindowOptions};
 
@@ -23,27 +23,27 @@ use crate::seeds::{seeds, with_paused_clock};
 const EVENTS: u64 = 300;
 
 /// The time in which the events are committed.
-const BUSY: Duration = Duration::from_secs(30);
+const COMMIT_PERIOD: Duration = Duration::from_secs(30);
 
 /// A time in which a relay finishes all that it has to do, if nothing fails.
-const ENOUGH: Duration = Duration::from_secs(120);
+const SETTLE_PERIOD: Duration = Duration::from_secs(120);
 
-struct World {
+struct RefillWorld {
     servers: Repair,
     journal: MemoryJournal,
-    consent: Consent,
+    policy: RefillPolicy,
     /// Whether lost events get new sequences if a refill is not possible.
     republishes: bool,
 }
 
 /// Why a relay has ended.
 #[derive(Debug, PartialEq)]
-enum End {
-    Obstacle(Obstacle),
+enum RelayExit {
+    Blocked(RefillBlockReason),
     Fault(String),
 }
 
-impl World {
+impl RefillWorld {
     /// Starts servers whose requests fail with this probability.
     fn new(fence: Fence, failing: f64, seed: u64) -> Self {
         let some = failing / 10.0;
@@ -55,45 +55,46 @@ impl World {
             ..Default::default()
         };
         let broker = Broker::new(fence, faults, Duration::from_secs(3600), seed);
-        let transaction = |number: u64| Transaction {
-            at: BUSY / EVENTS as u32 * 3 * number as u32,
+        let transaction = |number: u64| SimulatedTransaction {
+            at: COMMIT_PERIOD / EVENTS as u32 * 3 * number as u32,
             commit_lsn: Lsn(number * 1_000),
             end_lsn: Lsn(number * 1_000 + 96),
             changes: (3 * number - 2..=3 * number).map(|event| Some(format!("event-{event}"))).collect(),
         };
         let faults = SourceFaults { lost: some, refused: failing, garbled: 0.0 };
-        let database = Database::new((1..=EVENTS / 3).map(transaction).collect(), broker.clone(), faults, seed);
+        let database =
+            SimulatedDatabase::new((1..=EVENTS / 3).map(transaction).collect(), broker.clone(), faults, seed);
         let servers = Repair::new(&database, &broker, &MemoryCheckpoints::new(failing, seed).in_the_database(), seed);
         database.set_dead_letters(servers.dead_letters.clone(), []);
         let journal = MemoryJournal::new(&servers.checkpoints, failing, seed);
-        Self { journal, servers, consent: Consent::Given, republishes: false }
+        Self { journal, servers, policy: RefillPolicy::Given, republishes: false }
     }
 
     /// Starts servers that do not fail, and lets a relay store all events.
     async fn filled() -> Self {
         let world = Self::new(Fence::ExpectedSequence, 0.0, 1);
-        assert_eq!(world.run_for(ENOUGH).await, None);
+        assert_eq!(world.run_for(SETTLE_PERIOD).await, None);
         world
     }
 
     /// Runs a process, and kills it after a time.
-    async fn run_for(&self, time: Duration) -> Option<End> {
+    async fn run_for(&self, time: Duration) -> Option<RelayExit> {
         timeout(time, Box::pin(self.process())).await.ok()
     }
 
-    /// Publishes and refills by turns, as `waljet run` does.
-    async fn process(&self) -> End {
+    /// Alternates between publishing and refilling, as `waljet run` does.
+    async fn process(&self) -> RelayExit {
         loop {
             let faults = [self.publish().await];
             if !CatchUps::is_closed_by_refill(&faults) {
-                return End::Fault(faults[0].summary());
+                return RelayExit::Fault(faults[0].summary());
             }
             loop {
                 match Box::pin(self.refill()).await {
                     Ok(Ok(_)) => break,
-                    Ok(Err(obstacle)) => return End::Obstacle(obstacle),
+                    Ok(Err(block_reason)) => return RelayExit::Blocked(block_reason),
                     Err(fault) if fault.action == Action::Retry => sleep(Duration::from_millis(100)).await,
-                    Err(fault) => return End::Fault(fault.summary()),
+                    Err(fault) => return RelayExit::Fault(fault.summary()),
                 }
             }
         }
@@ -102,16 +103,16 @@ impl World {
     async fn publish(&self) -> Fault {
         let Repair { database, broker, checkpoints, seed, .. } = &self.servers;
         let parts = database.parts(checkpoints.of_another_process(), self.servers.checked_dead_letters());
-        let pipeline = Pipeline::new(parts, options(), monitor(WindowOptions::default()), *seed);
+        let pipeline = Pipeline::new(parts, options(), status_tracker(WindowOptions::default()), *seed);
         let (_stop, stopped) = watch::channel(false);
         let recorder = Recorder::new(self.journal.clone(), broker.clone());
         Box::pin(pipeline.with_journal(recorder).run(stopped)).await.unwrap_err()
     }
 
-    async fn refill(&self) -> Result<Result<u64, Obstacle>, Fault> {
+    async fn refill(&self) -> Result<Result<u64, RefillBlockReason>, Fault> {
         let Repair { database, broker, checkpoints, .. } = &self.servers;
         let Some(checkpoint) = checkpoints.of_another_process().load().await? else {
-            return Ok(Err(Obstacle::NoJournal));
+            return Ok(Err(RefillBlockReason::NoJournal));
         };
         let mut refill = Refill {
             journal: &self.journal,
@@ -121,11 +122,11 @@ impl World {
             cache: None,
         };
         let servers = (&&self.servers, &checkpoint);
-        match refill.repair(servers, (self.consent, Timestamp(0)), &mut |_| {}).await? {
-            Err(obstacle) if self.republishes && obstacle.allows_new_sequences() => {
+        match refill.repair(servers, (self.policy, Timestamp(0)), &mut |_| {}).await? {
+            Err(block_reason) if self.republishes && block_reason.allows_new_sequences() => {
                 refill.sink = broker.sink_by_id();
-                let terms = (obstacle, self.consent, Timestamp(0));
-                Ok(refill.republish(servers, terms, &mut |_| {}).await?.map(|()| 0))
+                let options = (block_reason, self.policy, Timestamp(0));
+                Ok(refill.republish(servers, options, &mut |_| {}).await?.map(|()| 0))
             }
             refilled => Ok(refilled),
         }
@@ -151,10 +152,10 @@ impl World {
 }
 
 /// Lets the stream lose messages at random times, with and without a crash of the relay. Returns what is wrong then.
-async fn simulate(seed: u64, prepare: fn(&World)) -> Result<(), String> {
+async fn simulate(seed: u64, prepare: fn(&RefillWorld)) -> Result<(), String> {
     let mut random = fastrand::Rng::with_seed(seed);
     let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::Atomic][seed as usize % 3];
-    let world = World::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
+    let world = RefillWorld::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
     let broker = &world.servers.broker;
     prepare(&world);
     broker.too_large((0..random.usize(..6)).map(|_| format!("event-{}", random.u64(1..=EVENTS))));
@@ -185,13 +186,13 @@ async fn simulate(seed: u64, prepare: fn(&World)) -> Result<(), String> {
 }
 
 /// Lets a relay work without faults, and compares the stream with the database, and with what readers may have `seen`.
-async fn finish(world: &World, seen: &[Vec<Option<String>>]) -> Result<(), String> {
+async fn finish(world: &RefillWorld, seen: &[Vec<Option<String>>]) -> Result<(), String> {
     let broker = &world.servers.broker;
     world.heal();
     broker.too_large([]);
     for _ in 0..2 {
         world.retry_dead_letters();
-        world.run_for(ENOUGH).await.map_or(Ok(()), |end| Err(format!("the last relay has ended: {end:?}")))?;
+        world.run_for(SETTLE_PERIOD).await.map_or(Ok(()), |end| Err(format!("the last relay has ended: {end:?}")))?;
     }
     let stream = world.stream();
     if let Some(changed) = seen.iter().find_map(|before| {
@@ -217,8 +218,8 @@ fn whatever_the_stream_loses_and_whenever_relays_crash_each_event_keeps_its_sequ
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
 
-/// With the first three seeds, the stream is lost just after a refill that had nothing to do. With the last one, it loses
-/// messages while the refill checks its plan.
+/// With the first three seeds, the stream is lost just after a refill that had nothing to do. With the last one, it
+/// loses messages while the refill checks its plan.
 #[test]
 fn a_second_loss_between_two_requests_of_a_refill_is_no_obstacle() {
     for seed in [518, 841, 980, 1304] {
@@ -233,71 +234,74 @@ fn the_simulation_finds_a_journal_that_is_not_written_before_dead_letters_return
 
 #[tokio::test(start_paused = true)]
 async fn a_refill_sends_each_lost_message_once() {
-    let world = World::filled().await;
+    let world = RefillWorld::filled().await;
     let (before, sent) = (world.stream(), world.servers.broker.messages_sent());
     world.servers.broker.go_back(100, 0);
-    assert_eq!(world.run_for(ENOUGH).await, None);
+    assert_eq!(world.run_for(SETTLE_PERIOD).await, None);
     assert_eq!((world.stream(), world.servers.broker.messages_sent() - sent), (before, 100));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_stream_is_filled_only_with_consent() {
-    let mut world = World { consent: Consent::None, ..World::filled().await };
+    let mut world = RefillWorld { policy: RefillPolicy::None, ..RefillWorld::filled().await };
     let before = world.stream();
     world.servers.broker.recreate(0);
-    assert_eq!((world.run_for(ENOUGH).await, world.stream()), (Some(End::Obstacle(Obstacle::NewStream)), Vec::new()));
-    world.consent = Consent::Given;
-    assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, before));
+    assert_eq!(
+        (world.run_for(SETTLE_PERIOD).await, world.stream()),
+        (Some(RelayExit::Blocked(RefillBlockReason::NewStream)), Vec::new())
+    );
+    world.policy = RefillPolicy::Given;
+    assert_eq!((world.run_for(SETTLE_PERIOD).await, world.stream()), (None, before));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_sequences_of_missing_rows_stay_empty_only_with_consent() {
-    let mut world = World { consent: Consent::None, ..World::filled().await };
+    let mut world = RefillWorld { policy: RefillPolicy::None, ..RefillWorld::filled().await };
     let mut expected = world.stream();
     let rows: HashSet<_> = [250, 251, 299].into_iter().filter_map(|index| expected[index].take()).collect();
     world.servers.database.set_deleted_rows(rows);
     world.servers.broker.go_back(100, 0);
-    assert_eq!(world.run_for(ENOUGH).await, Some(End::Obstacle(Obstacle::MissingRows(3))));
-    world.consent = Consent::Given;
-    assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, expected));
+    assert_eq!(world.run_for(SETTLE_PERIOD).await, Some(RelayExit::Blocked(RefillBlockReason::MissingRows(3))));
+    world.policy = RefillPolicy::Given;
+    assert_eq!((world.run_for(SETTLE_PERIOD).await, world.stream()), (None, expected));
 }
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_were_purged_or_deleted_do_not_come_back() {
-    let world = World::filled().await;
+    let world = RefillWorld::filled().await;
     let mut process = Box::pin(world.process());
-    assert!(timeout(ENOUGH, &mut process).await.is_err());
+    assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
     world.servers.broker.remove(1..=40);
     world.servers.broker.remove(100..=102);
-    assert!(timeout(ENOUGH, process).await.is_err());
+    assert!(timeout(SETTLE_PERIOD, process).await.is_err());
     let before = world.stream();
     world.servers.broker.recreate(0);
-    assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, before));
+    assert_eq!((world.run_for(SETTLE_PERIOD).await, world.stream()), (None, before));
 }
 
 #[tokio::test(start_paused = true)]
 async fn sequences_that_another_publisher_has_used_are_not_refilled() {
-    let world = World::filled().await;
+    let world = RefillWorld::filled().await;
     world.servers.broker.go_back(10, 3);
     let before = world.stream();
     assert_eq!(
-        (world.run_for(ENOUGH).await, world.stream()),
-        (Some(End::Obstacle(Obstacle::SequencesAreUsed)), before)
+        (world.run_for(SETTLE_PERIOD).await, world.stream()),
+        (Some(RelayExit::Blocked(RefillBlockReason::SequencesAreUsed)), before)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_sequences_of_a_replay_stay_empty_without_consent_and_go_to_no_event() {
     for lost in [5, 20, 30] {
-        let world = World { consent: Consent::None, ..World::filled().await };
+        let world = RefillWorld { policy: RefillPolicy::None, ..RefillWorld::filled().await };
         let mut process = Box::pin(world.process());
-        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
         world.servers.broker.replay(20);
-        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
         let mut expected = world.stream();
         expected[EVENTS as usize + 20 - lost.min(20)..].fill(None);
         world.servers.broker.go_back(lost, 0);
-        assert_eq!((timeout(ENOUGH, process).await.ok(), world.stream()), (None, expected), "{lost} are lost");
+        assert_eq!((timeout(SETTLE_PERIOD, process).await.ok(), world.stream()), (None, expected), "{lost} are lost");
     }
 }
 
@@ -306,26 +310,30 @@ async fn what_a_restart_of_the_broker_has_lost_comes_back_in_a_new_stream_and_wh
     for (lost, relay_survives) in
         [1..=40, 100..=140, 280..=300].into_iter().flat_map(|lost| [(lost.clone(), true), (lost, false)])
     {
-        let world = World::filled().await;
+        let world = RefillWorld::filled().await;
         let (broker, mut expected, mut process) = (&world.servers.broker, world.stream(), Box::pin(world.process()));
-        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
         broker.remove(lost.clone());
         broker.go_back(0, 0);
         if !relay_survives {
             process = Box::pin(world.process());
         }
-        assert!(timeout(ENOUGH, &mut process).await.is_err());
+        assert!(timeout(SETTLE_PERIOD, &mut process).await.is_err());
         broker.remove(141..=141);
         expected[140] = None;
-        assert!(timeout(ENOUGH, process).await.is_err());
+        assert!(timeout(SETTLE_PERIOD, process).await.is_err());
         broker.recreate(0);
-        assert_eq!((world.run_for(ENOUGH).await, world.stream()), (None, expected), "{lost:?}, {relay_survives}");
+        assert_eq!(
+            (world.run_for(SETTLE_PERIOD).await, world.stream()),
+            (None, expected),
+            "{lost:?}, {relay_survives}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_killed_refill_has_noted_the_sequences_that_it_has_left_empty() {
-    let world = World::filled().await;
+    let world = RefillWorld::filled().await;
     world.servers.database.set_deleted_rows(world.stream()[210].take().into_iter().collect::<HashSet<_>>());
     world.servers.broker.go_back(100, 0);
     let mut process = Box::pin(world.process());

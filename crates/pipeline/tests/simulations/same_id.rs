@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use waljet_event::{Lsn, Position};
 use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::LetterSearch;
-use waljet_pipeline::status::Monitor;
+use waljet_pipeline::status::StatusTracker;
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryDeadLetters, SimulatedSink, SourceFaults, Transaction, monitor,
-    options,
+    Broker, BrokerFaults, Fence, MemoryDeadLetters, SimulatedDatabase, SimulatedSink, SimulatedTransaction,
+    SourceFaults, options, status_tracker,
 };
 use waljet_pipeline::{
     Ack, DeadLetterState, IdDigest, NoCheckpoints, Opened, OutboundMessage, Pipeline, PipelineParts, Placement,
@@ -19,8 +19,8 @@ use waljet_pipeline::{
 };
 
 /// One transaction a second.
-fn transactions(all: &[&[&str]]) -> Vec<Transaction> {
-    let transaction = |(changes, number): (&&[&str], u64)| Transaction {
+fn transactions(all: &[&[&str]]) -> Vec<SimulatedTransaction> {
+    let transaction = |(changes, number): (&&[&str], u64)| SimulatedTransaction {
         at: Duration::from_secs(number),
         commit_lsn: Lsn(number * 100),
         end_lsn: Lsn(number * 100 + 50),
@@ -30,13 +30,13 @@ fn transactions(all: &[&[&str]]) -> Vec<Transaction> {
 }
 
 /// The results of a relay after half a minute.
-struct Outcome {
+struct RunResult {
     broker: Broker,
     dead_letters: MemoryDeadLetters,
-    database: Database,
+    database: SimulatedDatabase,
 }
 
-impl Outcome {
+impl RunResult {
     /// Returns the events that were confirmed without being stored.
     fn lost(&self) -> Vec<String> {
         self.database.violations()
@@ -51,22 +51,22 @@ impl Outcome {
 async fn run<K: Sink>(
     fence: Fence,
     all: &[&[&str]],
-    sink: impl FnOnce(SimulatedSink, Arc<Monitor>) -> K,
-    operate: impl AsyncFnOnce(&Outcome),
-) -> Outcome {
+    sink: impl FnOnce(SimulatedSink, Arc<StatusTracker>) -> K,
+    operate: impl AsyncFnOnce(&RunResult),
+) -> RunResult {
     let broker = Broker::new(fence, BrokerFaults::default(), Duration::from_secs(120), 1);
-    let database = Database::new(transactions(all), broker.clone(), SourceFaults::default(), 1);
+    let database = SimulatedDatabase::new(transactions(all), broker.clone(), SourceFaults::default(), 1);
     let dead_letters = MemoryDeadLetters::new(0.0, Duration::from_millis(3), 1);
-    let monitor = monitor(WindowOptions::default());
+    let status_tracker = status_tracker(WindowOptions::default());
     let ends = PipelineParts {
         source: database.source(),
-        sink: sink(broker.sink(), Arc::clone(&monitor)),
+        sink: sink(broker.sink(), Arc::clone(&status_tracker)),
         checkpoints: NoCheckpoints,
         dead_letters: dead_letters.clone(),
     };
-    let pipeline = Pipeline::new(ends, options(), monitor, 1);
+    let pipeline = Pipeline::new(ends, options(), status_tracker, 1);
     let (stop, stopped) = watch::channel(false);
-    let outcome = Outcome { broker, dead_letters, database };
+    let outcome = RunResult { broker, dead_letters, database };
     let script = async {
         tokio::time::sleep(Duration::from_secs(30)).await;
         operate(&outcome).await;
@@ -90,7 +90,7 @@ async fn the_second_event_with_an_id_is_a_dead_letter_until_it_gets_a_unique_id(
             async |outcome| {
                 assert_eq!(outcome.dead(), ["event-1"], "{fence:?}");
                 assert_eq!(outcome.broker.stored(), ["event-1", "event-2", "event-4", "event-5"], "{fence:?}");
-                // Without a change, it is refused again.
+                // Without a change, it is rejected again.
                 outcome.dead_letters.retry(1);
                 tokio::time::sleep(Duration::from_secs(10)).await;
                 assert_eq!(outcome.dead(), ["event-1"], "{fence:?}");
@@ -136,8 +136,8 @@ impl<F: FnMut(Opened) -> Opened + Send + 'static> Sink for OnOpen<F> {
         self.0.open(from, seen).await.map(&mut self.1)
     }
 
-    async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, place: Placement) -> Result<(), Fault> {
-        self.0.send(token, message, place).await
+    async fn send(&mut self, token: u64, message: &Arc<OutboundMessage>, placement: Placement) -> Result<(), Fault> {
+        self.0.send(token, message, placement).await
     }
 
     async fn flush(&mut self) -> Result<(), Fault> {
@@ -179,9 +179,9 @@ async fn an_event_that_an_earlier_version_has_stored_without_its_blanks_is_not_s
 #[tokio::test(start_paused = true)]
 async fn the_relay_stays_ready_while_it_reads_the_stream_back_without_a_failure() {
     let (observe, readiness) = mpsc::sync_channel(8);
-    let sink = |sink, monitor: Arc<Monitor>| {
+    let sink = |sink, status_tracker: Arc<StatusTracker>| {
         OnOpen(sink, move |opened| {
-            observe.try_send(monitor.status().ready).unwrap();
+            observe.try_send(status_tracker.status().ready).unwrap();
             opened
         })
     };

@@ -15,8 +15,8 @@ pub(crate) fn seeds(usual: u64) -> Range<u64> {
     number("WALJET_SIM_SEED").map_or(first..first + count, |seed| seed..seed + 1)
 }
 
-/// Runs one simulation on a new thread. Each thread counts its beats from its first timer, so on a thread that has run
-/// another simulation, the result would depend on the real time that has passed since.
+/// Runs one simulation on a new thread. Each thread aligns its ticks to its first timer, so on a thread that has
+/// already run a simulation, the result would depend on the real time that has passed since.
 pub(crate) fn with_paused_clock<T: Send, F: Future<Output = T>>(run: impl FnOnce() -> F + Send) -> T {
     let runtime = || Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let ran = thread::scope(|scope| scope.spawn(|| runtime().block_on(run())).join());

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use waljet_event::{Lsn, Timestamp};
 use waljet_pipeline::testing::{
-    Broker, BrokerFaults, Database, Fence, MemoryCheckpoints, MemoryDeadLetters, SourceFaults, Together, Transaction,
-    key, monitor, options,
+    Broker, BrokerFaults, Fence, MemoryCheckpoints, MemoryDeadLetters, SimulatedDatabase, SimulatedTransaction,
+    SourceFaults, Together, key, options, status_tracker,
 };
 use waljet_pipeline::{DeadLetterOrder, DeadLetterState, Pipeline, PipelineOptions, ReplayWindow, WindowOptions};
 
@@ -23,7 +23,7 @@ const SEEDS: u64 = 40;
 
 /// The violations in one run.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Totals {
+struct RunViolations {
     lost: usize,
     duplicated: usize,
     reordered: usize,
@@ -33,18 +33,18 @@ struct Totals {
 }
 
 /// In runs with batches, a window always has space for this many events.
-const ROOM: usize = 5;
+const MIN_WINDOW_EVENTS: usize = 5;
 
 thread_local! {
     /// How often the clock was read in a run.
-    static LOOKS: Cell<i64> = const { Cell::new(0) }
+    static CLOCK_READS: Cell<i64> = const { Cell::new(0) }
 }
 
 /// A wall clock that jumps by years, back and forth, at every reading: nothing that is stored or confirmed may depend
 /// on it.
 fn stepping_clock() -> Timestamp {
-    let looks = LOOKS.replace(LOOKS.get() + 1);
-    let years = (looks * 7_919) % 200 - 100;
+    let reads = CLOCK_READS.replace(CLOCK_READS.get() + 1);
+    let years = (reads * 7_919) % 200 - 100;
     Timestamp(years * 365 * 86_400 * 1_000_000)
 }
 
@@ -52,9 +52,10 @@ fn random_options(random: &mut fastrand::Rng, fence: Fence) -> PipelineOptions {
     PipelineOptions {
         window: match fence {
             // After a reconnect, up to 64 KiB of skipped changes count for the next event.
-            Fence::Atomic | Fence::Torn => {
-                WindowOptions { max_events: random.usize(ROOM..100), max_bytes: random.usize(70_000..100_000) }
-            }
+            Fence::Atomic | Fence::Torn => WindowOptions {
+                max_events: random.usize(MIN_WINDOW_EVENTS..100),
+                max_bytes: random.usize(70_000..100_000),
+            },
             _ => WindowOptions { max_events: random.usize(1..100), max_bytes: random.usize(1..100_000) },
         },
         drain_timeout: Duration::from_secs(4),
@@ -71,7 +72,7 @@ fn random_options(random: &mut fastrand::Rng, fence: Fence) -> PipelineOptions {
 }
 
 /// Transactions of different sizes over about 30 s. Some contain rows of another table, and some contain nothing else.
-fn transactions(random: &mut fastrand::Rng) -> Vec<Transaction> {
+fn transactions(random: &mut fastrand::Rng) -> Vec<SimulatedTransaction> {
     let mut lsn = 1_000;
     let mut at = Duration::ZERO;
     let mut number = 0;
@@ -86,7 +87,7 @@ fn transactions(random: &mut fastrand::Rng) -> Vec<Transaction> {
             .collect();
         let commit_lsn = Lsn(lsn + random.u64(1..500));
         lsn = commit_lsn.0 + random.u64(1..100);
-        Transaction { at, commit_lsn, end_lsn: Lsn(lsn), changes }
+        SimulatedTransaction { at, commit_lsn, end_lsn: Lsn(lsn), changes }
     };
     (0..100).map(&mut transaction).collect()
 }
@@ -111,8 +112,8 @@ fn is_shared(fence: Fence) -> bool {
     matches!(fence, Fence::OneInFlight | Fence::OnePerKey)
 }
 
-async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals {
-    LOOKS.set(0);
+async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> RunViolations {
+    CLOCK_READS.set(0);
     let mut random = fastrand::Rng::with_seed(seed);
     let (broker_faults, source_faults) = faults(&mut random, fence);
     let window = match fence {
@@ -129,7 +130,7 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals 
     let transactions = transactions(&mut random);
     let committed: Vec<Vec<String>> =
         transactions.iter().map(|tx| tx.changes.iter().flatten().cloned().collect()).collect();
-    let database = Database::new(transactions, broker.clone(), source_faults, random.u64(..));
+    let database = SimulatedDatabase::new(transactions, broker.clone(), source_faults, random.u64(..));
 
     let failing = if random.bool() { random.f64() * 0.98 } else { 0.0 };
     let slow = Duration::from_millis([3, 1_500][random.usize(..2)]);
@@ -146,12 +147,12 @@ async fn run(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals 
     let troubled = Instant::now() + Duration::from_secs(60);
     let mut given_up = Instant::now() + Duration::from_secs(600);
     loop {
-        let monitor = monitor(WindowOptions::default());
+        let status_tracker = status_tracker(WindowOptions::default());
         let ends = database.parts(checkpoints.clone(), dead_letters.clone());
         let mut options = random_options(&mut random, fence);
         options.dead_letters.order = order.unwrap_or_default();
         options.dead_letters.max_events = max_dead_letters;
-        let pipeline = Pipeline::new(ends, options, Arc::clone(&monitor), random.u64(..));
+        let pipeline = Pipeline::new(ends, options, Arc::clone(&status_tracker), random.u64(..));
         let (stop, stopped) = watch::channel(false);
         let healed = Instant::now() >= troubled;
         let life = Duration::from_millis(if healed { 60_000 } else { random.u64(10..15_000) });
@@ -226,7 +227,7 @@ fn torn(committed: &[Vec<String>], stored: &[Together], dead_events: &DeadEvents
     let torn = |together: &&Together| {
         let transaction = whole[&together.ids[0]];
         // A transaction is not stored as a whole without its dead letters, nor with events that had to be parked.
-        let needless = transaction.len() <= ROOM && !transaction.iter().any(|id| dead_events.concerns(id));
+        let needless = transaction.len() <= MIN_WINDOW_EVENTS && !transaction.iter().any(|id| dead_events.concerns(id));
         if together.split { needless } else { together.ids != *transaction }
     };
     stored.iter().filter(torn).count()
@@ -265,13 +266,13 @@ fn ids(dead_letters: &MemoryDeadLetters, states: &[DeadLetterState]) -> HashSet<
 
 /// Events that can never be published as they are.
 struct Unpublishable {
-    /// Those with invalid rows.
+    /// The events with invalid rows.
     malformed: Vec<String>,
-    /// Those that are too large to be sent.
+    /// The events that are too large to be sent.
     too_large: Vec<String>,
-    /// Those that the broker refuses.
+    /// The events that the broker rejects.
     refused: Vec<String>,
-    /// Those that an operator gave another key, with that key. One event may be moved several times.
+    /// The events whose key an operator has changed, each with the new key. One event may be moved several times.
     moved: RefCell<Vec<(String, String)>>,
 }
 
@@ -280,7 +281,7 @@ impl Unpublishable {
     fn new(share: u8, committed: &[Vec<String>], fence: Fence, random: &mut fastrand::Rng) -> Self {
         let mut unpublishable =
             Self { malformed: Vec::new(), too_large: Vec::new(), refused: Vec::new(), moved: RefCell::default() };
-        // A broker does not say which event of a batch it refuses.
+        // A broker does not say which event of a batch it rejects.
         let kinds = if matches!(fence, Fence::Atomic | Fence::Torn) { 2 } else { 3 };
         for id in committed.iter().flatten() {
             if random.u8(..) >= share {
@@ -293,7 +294,7 @@ impl Unpublishable {
         unpublishable
     }
 
-    fn put(&self, database: &Database, broker: &Broker, dead_letters: &MemoryDeadLetters) {
+    fn put(&self, database: &SimulatedDatabase, broker: &Broker, dead_letters: &MemoryDeadLetters) {
         database.set_dead_letters(dead_letters.clone(), self.malformed.iter().cloned());
         broker.too_large(self.too_large.iter().cloned());
         broker.refuse(self.refused.iter().cloned());
@@ -337,16 +338,16 @@ fn totals(
     violations: Vec<String>,
     fence: Fence,
     dead_events: &DeadEvents,
-) -> Totals {
-    let places: HashMap<_, _> = committed.iter().zip(0..).collect();
+) -> RunViolations {
+    let indexes: HashMap<_, _> = committed.iter().zip(0..).collect();
     let mut seen = HashSet::new();
     let mut last: HashMap<String, usize> = HashMap::new();
     let mut reordered = 0;
     for id in stored.iter().filter(|id| seen.insert(*id)) {
         let was_aside = dead_events.all.contains(id);
         let mut follows = |order: String| {
-            let before = last.insert(order, places[id]);
-            reordered += usize::from(before.is_some_and(|before| before > places[id]));
+            let before = last.insert(order, indexes[id]);
+            reordered += usize::from(before.is_some_and(|before| before > indexes[id]));
         };
         // A dead letter and the events parked behind it keep their order within their key; all other keys keep the
         // order of all events. An event that was discarded after it was sent may arrive at any time, and one whose key
@@ -361,7 +362,7 @@ fn totals(
     }
     let lost = lost(committed, stored, &dead_events.given_up);
     let duplicated = stored.len() - seen.len();
-    Totals { lost, duplicated, reordered, torn: 0, violations }
+    RunViolations { lost, duplicated, reordered, torn: 0, violations }
 }
 
 /// Returns how many events are neither stored nor discarded.
@@ -370,7 +371,7 @@ fn lost(committed: &[String], stored: &[String], given_up: &HashSet<String>) -> 
     committed.iter().filter(|id| !there.contains(id)).count()
 }
 
-fn simulate(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> Totals {
+fn simulate(seed: u64, fence: Fence, order: Option<DeadLetterOrder>) -> RunViolations {
     with_paused_clock(|| run(seed, fence, order))
 }
 
@@ -384,7 +385,7 @@ fn check_with(fence: Fence, order: Option<DeadLetterOrder>) {
     let share = if order.is_some() { 5 } else { 1 } * if end - start < SEEDS { 4 } else { 1 };
     for seed in start..start + (end - start).div_ceil(share) {
         let totals = simulate(seed, fence, order);
-        assert_eq!(totals, Totals::default(), "{fence:?} {order:?}: repeat with WALJET_SIM_SEED={seed}");
+        assert_eq!(totals, RunViolations::default(), "{fence:?} {order:?}: repeat with WALJET_SIM_SEED={seed}");
     }
 }
 
@@ -423,7 +424,7 @@ fn with_order_pass_dead_letters_block_no_events_whatever_fails() {
 }
 
 /// Checks that a mistake shows in more than 10 of these runs. With few seeds, it need not show as often.
-fn detects(fence: Fence, runs: u64, shows: fn(&Totals) -> bool) {
+fn detects(fence: Fence, runs: u64, shows: fn(&RunViolations) -> bool) {
     let wanted = seeds(SEEDS).count().min(100) / 10 + 1;
     let found = (0..runs).filter(|seed| shows(&simulate(*seed, fence, None))).take(wanted).count();
     assert_eq!(found, wanted, "too few of {runs} runs with {fence:?} went wrong: the simulation sees too little");

@@ -1,11 +1,11 @@
-//! The results of the changes of a source: the order of transactions, and the position of each event.
+//! Tests of how a source's changes become events: the order of transactions, and the position of each event.
 
 use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::Fault;
 use waljet_pgoutput::{Oid, Tuple, Value, Xid};
 use waljet_pipeline::error::PROTOCOL;
 use waljet_pipeline::testing::options;
-use waljet_pipeline::{Assembler, ColumnLayout, Columns, Moves, Operation, SourceChange, Step, TableLayout};
+use waljet_pipeline::{Assembler, AssemblerStep, ColumnLayout, Columns, Moves, Operation, SourceChange, TableLayout};
 
 const OUTBOX: Oid = Oid(1);
 const OTHER: Oid = Oid(2);
@@ -14,7 +14,7 @@ fn assembler() -> Assembler {
     let mut options = options();
     options.outbox.tables[0].columns = Columns { headers: None, ..Columns::waljet() };
     let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
-    assembler.connected(History { system_id: 7, timeline: 1 });
+    assembler.begin_connection(History { system_id: 7, timeline: 1 });
     assembler
 }
 
@@ -50,15 +50,15 @@ fn commit(commit_lsn: u64) -> SourceChange {
 /// Handles changes, and returns the result of each one in short form.
 fn results(assembler: &mut Assembler, changes: impl IntoIterator<Item = SourceChange>) -> Result<Vec<String>, Fault> {
     let shown = |step| match step {
-        Step::Nothing => "-".to_owned(),
-        Step::Ignored(operation) => operation.label().to_owned(),
-        Step::Dropped(id) => format!("dropped {id}"),
-        Step::Seen => "seen".to_owned(),
-        Step::Event(message) => format!("{} at {}", message.id, message.position),
-        Step::Refused(event) => format!("refused {}", event.fault.code),
-        Step::Commit(lsn) => format!("commit {lsn}"),
+        AssemblerStep::Nothing => "-".to_owned(),
+        AssemblerStep::Ignored(operation) => operation.label().to_owned(),
+        AssemblerStep::Dropped(id) => format!("dropped {id}"),
+        AssemblerStep::Seen => "seen".to_owned(),
+        AssemblerStep::Event(message) => format!("{} at {}", message.id, message.position),
+        AssemblerStep::Refused(event) => format!("refused {}", event.fault.code),
+        AssemblerStep::Commit(lsn) => format!("commit {lsn}"),
     };
-    changes.into_iter().map(|change| assembler.step(change, 10).map(shown)).collect()
+    changes.into_iter().map(|change| assembler.handle_change(change, 10).map(shown)).collect()
 }
 
 #[test]
@@ -104,14 +104,14 @@ fn changes_that_come_again_over_another_connection_are_skipped() {
     let begun = [outbox(), begin(16), insert(OUTBOX, "a")];
     results(&mut assembler, begun.clone()).unwrap();
     assert!(assembler.in_transaction());
-    assembler.connected(History { system_id: 7, timeline: 1 });
+    assembler.begin_connection(History { system_id: 7, timeline: 1 });
     assert!(!assembler.in_transaction());
     let again = results(&mut assembler, begun.iter().cloned().chain([insert(OUTBOX, "b")])).unwrap();
     assert_eq!(again, ["-", "-", "seen", "b at 7:1:0/10:1"]);
 
     // Another reader had the slot, and has not confirmed them.
-    assembler.connected(History { system_id: 7, timeline: 1 });
-    assembler.forget();
+    assembler.begin_connection(History { system_id: 7, timeline: 1 });
+    assembler.forget_returned_changes();
     assert_eq!(results(&mut assembler, begun).unwrap(), ["-", "-", "a at 7:1:0/10:0"]);
 }
 
@@ -217,11 +217,11 @@ fn a_transactional_message_with_the_prefix_is_an_event_but_proves_no_publication
         options.outbox.message_prefix = Some("ours".into());
         let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
         for [first, second] in [["m at 7:1:0/10:4", "m at 7:1:0/10:5"], ["seen", "seen"]] {
-            assembler.connected(History { system_id: 7, timeline: 1 });
+            assembler.begin_connection(History { system_id: 7, timeline: 1 });
             let others =
                 [message(false, "ours"), begin(0x10), message(true, "theirs"), SourceChange::Unrelated { count: 3 }];
             assert_eq!(results(&mut assembler, others).unwrap(), ["message", "-", "-", "-"]);
-            assert_eq!(assembler.begun(), Some(Lsn(0x10)));
+            assert_eq!(assembler.current_commit_lsn(), Some(Lsn(0x10)));
             let ours = [message(true, "ours"), message(true, "ours"), commit(0x10)];
             assert_eq!(results(&mut assembler, ours).unwrap(), [first, second, end]);
         }
@@ -233,6 +233,9 @@ fn an_event_counts_the_bytes_that_were_received_since_the_last_one() {
     let mut assembler = assembler();
     results(&mut assembler, [outbox(), begin(0x10)]).unwrap();
     for received in [27, 7] {
-        assert!(matches!(assembler.step(insert(OUTBOX, "a"), 7), Ok(Step::Event(event)) if event.received == received));
+        assert!(matches!(
+            assembler.handle_change(insert(OUTBOX, "a"), 7),
+            Ok(AssemblerStep::Event(event)) if event.received == received
+        ));
     }
 }

@@ -1,10 +1,10 @@
-//! What the steps do not show outside the crate. The other tests are in `tests/simulations/transactions.rs`.
+//! Tests of the assembler that need private access. The others are in `tests/simulations/transactions.rs`.
 
 use waljet_pgoutput::Value;
 
 use super::*;
 use crate::ColumnLayout;
-use crate::log::tests::Log;
+use crate::log::tests::TestLog;
 use crate::testing::options;
 
 const TABLE: Oid = Oid(1);
@@ -17,14 +17,14 @@ fn begun(commit_lsn: u64, moves: Moves, columns: &[&str]) -> Assembler {
     let mut assembler = Assembler::new(&options.outbox, options.route, options.headers);
     let columns =
         columns.iter().map(|name| ColumnLayout { name: (*name).into(), now: None, type_oid: Oid(25) }).collect();
-    assembler.layout(&TableLayout {
+    assembler.handle_layout(&TableLayout {
         table: TABLE,
         outbox: Some("public.second".into()),
         moves,
         columns,
         unclear: Vec::new(),
     });
-    assembler.begin(Lsn(commit_lsn), Timestamp(0), Xid(1)).unwrap();
+    assembler.handle_begin(Lsn(commit_lsn), Timestamp(0), Xid(1)).unwrap();
     assembler
 }
 
@@ -38,14 +38,14 @@ fn row(xid: &str) -> Tuple {
 
 /// Returns the event of a row that was written in the first second of 2000.
 pub(crate) fn event_at(commit_lsn: u64) -> Arc<OutboundMessage> {
-    let step = begun(commit_lsn, Moves::Never, &COLUMNS).insert(TABLE, &row("7"));
-    let Ok(Step::Event(event)) = step else { panic!("{step:?}") };
+    let step = begun(commit_lsn, Moves::Never, &COLUMNS).handle_insert(TABLE, &row("7"));
+    let Ok(AssemblerStep::Event(event)) = step else { panic!("{step:?}") };
     event
 }
 
 #[test]
 fn one_warning_tells_of_rows_that_may_have_been_moved() {
-    let log = Log::start();
+    let log = TestLog::start();
     for (moves, deleted, xid, is_event, warning) in [
         (Moves::Never, Some(&["a", "bill"][..]), "7", true, None),
         (Moves::Whole, None, "7", true, None),
@@ -58,10 +58,10 @@ fn one_warning_tells_of_rows_that_may_have_been_moved() {
         let mut assembler = begun(16, moves, &COLUMNS);
         for warning in [warning, None] {
             if let Some(key) = deleted {
-                assembler.step(SourceChange::Delete { table: TABLE, key: tuple(key) }, 1).unwrap();
+                assembler.handle_change(SourceChange::Delete { table: TABLE, key: tuple(key) }, 1).unwrap();
             }
             assert_eq!(
-                matches!(assembler.insert(TABLE, &row(xid)), Ok(Step::Event(_))),
+                matches!(assembler.handle_insert(TABLE, &row(xid)), Ok(AssemblerStep::Event(_))),
                 is_event,
                 "{moves:?} {deleted:?}"
             );
@@ -80,7 +80,7 @@ fn only_an_event_of_a_catch_up_has_the_age_of_its_row() {
 
 #[test]
 fn a_row_without_a_mapped_column_is_refused_and_still_names_its_table() {
-    let step = begun(16, Moves::Never, &["id"]).insert(TABLE, &tuple(&["a"]));
-    let Ok(Step::Refused(event)) = step else { panic!("{step:?}") };
+    let step = begun(16, Moves::Never, &["id"]).handle_insert(TABLE, &tuple(&["a"]));
+    let Ok(AssemblerStep::Refused(event)) = step else { panic!("{step:?}") };
     assert!(String::from_utf8_lossy(&event.raw.context.unwrap()).contains("public.second"));
 }

@@ -1,6 +1,7 @@
-//! Removes the oldest messages of a cache, unless a reader needs one that the database cannot give it.
+//! FIFO eviction: removes the oldest messages of a cache, unless a reader needs one that the database cannot provide.
 //!
-//! Only the lane evicts, while nothing is in flight. So no eviction comes between the two halves of a read-back.
+//! Only the sink task evicts, and only while nothing is in flight. So no eviction can happen between reading the stream
+//! back and adding the evicted events to the result.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -9,17 +10,19 @@ use tracing::debug;
 use waljet_event::Timestamp;
 use waljet_fault::Fault;
 
-use super::{Cache, Holder, ReaderPosition, Reason, Room};
-use crate::journal::{Call, Head, Journal, Origin, Reader, Recorder, Status, StreamState, removals, sequences};
+use super::{BlockerReason, Cache, CreditSource, EvictionBlocker, ReaderPosition};
+use crate::journal::{
+    Call, EntryOrigin, Head, Journal, JournalReader, JournalStatus, Recorder, StreamState, removals, sequences,
+};
 
-/// The first message that has to stay, and for whom.
-type Held = (u64, Holder);
+/// The sequence of the first message that must not be evicted, and the reader that needs it.
+type EvictionLimit = (u64, EvictionBlocker);
 
-impl Room for Recorder {
+impl CreditSource for Recorder {
     fn credit(&self, now: Timestamp) -> Call<'_, u64> {
         Box::pin(async move {
             let Some(cache) = &self.cache else { return Ok(u64::MAX) };
-            let has_evicted = cache.unless_lasting(self.make_room(cache, now).await)?;
+            let has_evicted = cache.unless_lasting(self.evict_until_capacity(cache, now).await)?;
             // A replay may be waiting for more.
             cache.is_crowded.store(has_evicted == Some(true), Ordering::Relaxed);
             Ok(cache.capacity.credit())
@@ -28,19 +31,20 @@ impl Room for Recorder {
 }
 
 impl Recorder {
-    /// Returns whether it has evicted messages, and enough of them.
-    async fn make_room(&self, cache: &Cache, now: Timestamp) -> Result<bool, Fault> {
+    /// Evicts until the cache has capacity. Returns whether it evicted anything and now has enough.
+    async fn evict_until_capacity(&self, cache: &Cache, now: Timestamp) -> Result<bool, Fault> {
         let mut has_evicted = false;
-        while self.status() == Status::On {
-            // A deletion that the journal does not know would be undone by the eviction.
+        while self.status() == JournalStatus::On {
+            // Record deletions first. After the eviction, readers would get a deleted message back from the journal.
             let state = self.follow_removals(now).await?;
-            if cache.capacity.has_room(&state) {
+            if cache.capacity.has_capacity(&state) {
                 cache.report(None);
                 return Ok(has_evicted);
             }
             let wanted = cache.capacity.wanted_first(&state);
             let Some(head) = self.covering(&state, wanted - 1).await? else {
-                let holder = Holder { kind: "journal".to_owned(), name: String::new(), reason: Reason::NoPage };
+                let holder =
+                    EvictionBlocker { kind: "journal".to_owned(), name: String::new(), reason: BlockerReason::NoPage };
                 cache.report((state.bytes > cache.capacity.0).then_some(holder));
                 break;
             };
@@ -64,9 +68,9 @@ impl Recorder {
         Ok(false)
     }
 
-    async fn held_by_durable(&self, among: Range<u64>) -> Result<Option<Held>, Fault> {
+    async fn held_by_durable(&self, among: Range<u64>) -> Result<Option<EvictionLimit>, Fault> {
         let Some((done_to, name)) = self.stream.slowest_durable().await? else { return Ok(None) };
-        let holder = Holder { kind: "consumer".to_owned(), name, reason: Reason::Durable };
+        let holder = EvictionBlocker { kind: "consumer".to_owned(), name, reason: BlockerReason::Durable };
         Ok((done_to + 1 < among.end).then_some((among.start.max(done_to + 1), holder)))
     }
 
@@ -81,22 +85,27 @@ impl Recorder {
 }
 
 impl Cache {
-    async fn first_held(&self, journal: &dyn Journal, head: &Head, among: Range<u64>) -> Result<Option<Held>, Fault> {
+    async fn first_held(
+        &self,
+        journal: &dyn Journal,
+        head: &Head,
+        among: Range<u64>,
+    ) -> Result<Option<EvictionLimit>, Fault> {
         let readers = self.readers().await?;
         let next_of = |reader: &ReaderPosition| among.start.max(reader.done_to.saturating_add(1));
         let held_by = |reader: &ReaderPosition| {
             if reader.reads_only_stream {
-                return Some(held(next_of(reader), reader, Reason::NoDispatcher));
+                return Some(held(next_of(reader), reader, BlockerReason::NoDispatcher));
             }
             let accepted = reader.replays.iter().filter_map(|replay| head.copies.get(replay));
             let copy = accepted.filter_map(|copies| sequences::next(copies, next_of(reader))).min()?;
-            Some(held(copy, reader, Reason::Replay))
+            Some(held(copy, reader, BlockerReason::Replay))
         };
         let first = readers.iter().filter_map(held_by).filter(|(at, _)| *at < among.end).min_by_key(|(at, _)| *at);
         let Some(slowest) = readers.iter().min() else { return Ok(None) };
         let unread = next_of(slowest).max(head.floor)..first.as_ref().map_or(among.end, |(at, _)| *at);
         let without_row = self.first_without_row(journal, head, unread).await?;
-        Ok(without_row.map(|at| held(at, slowest, Reason::NoRow)).or(first))
+        Ok(without_row.map(|at| held(at, slowest, BlockerReason::NoRow)).or(first))
     }
 
     /// Finds the first message that the database cannot give back. That includes those of other publishers.
@@ -106,11 +115,12 @@ impl Cache {
         head: &Head,
         among: Range<u64>,
     ) -> Result<Option<u64>, Fault> {
-        let (mut reader, mut from) = (Reader::new(journal, None, among.start..=among.end - 1), among.start);
+        let (mut reader, mut from) = (JournalReader::new(journal, None, among.start..=among.end - 1), among.start);
         while let Some(entries) = reader.next_entries().await? {
             let (has_rows, mut backed) = (self.database.has_rows(&entries).await?, Vec::new());
-            // The store of dead letters keeps an edited one for as long as the journal has it.
-            let kept = entries.iter().zip(has_rows).filter(|(entry, has_row)| *has_row || entry.origin != Origin::Row);
+            // A dead letter needs no row: its store keeps it, with any edits, for as long as the journal has it.
+            let kept =
+                entries.iter().zip(has_rows).filter(|(entry, has_row)| *has_row || entry.origin != EntryOrigin::Row);
             sequences::extend(&mut backed, kept.map(|(entry, _)| entry.sequence));
             let others = sequences::without(&[from..=reader.reached()], &backed);
             if let Some(first) = sequences::without(&others, &head.deleted).first() {
@@ -122,6 +132,6 @@ impl Cache {
     }
 }
 
-fn held(sequence: u64, reader: &ReaderPosition, reason: Reason) -> Held {
-    (sequence, Holder { kind: reader.kind.clone(), name: reader.name.clone(), reason })
+fn held(sequence: u64, reader: &ReaderPosition, reason: BlockerReason) -> EvictionLimit {
+    (sequence, EvictionBlocker { kind: reader.kind.clone(), name: reader.name.clone(), reason })
 }

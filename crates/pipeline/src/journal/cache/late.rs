@@ -1,4 +1,4 @@
-//! Finds the readers of the stream alone that need evicted events, or have begun without them.
+//! Detects readers that can read only the stream, and that need evicted events or have started without them.
 
 use std::sync::atomic::Ordering;
 
@@ -6,31 +6,35 @@ use tracing::warn;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, Hint, hint, shell_operand};
 
-use super::fill::MOST_EVENTS;
+use super::fill::MAX_FILL_EVENTS;
 use super::{Cache, LateReader, ReaderPosition, Shortfall};
-use crate::journal::{Journal, JournaledStream, Reader, StreamState, removals};
+use crate::journal::{Journal, JournalReader, JournaledStream, StreamState, removals};
 
-const KEEP_ALL: &str = "for such readers, set serve.max_store = \"all\", and restart waljet serve";
+const KEEP_ALL: &str =
+    "to keep all events available to such consumers, set serve.max_store = \"all\", and restart waljet serve";
 
 impl Cache {
-    /// Looks for a crate without a dispatcher that needs evicted events, because it is new or was rewound.
-    pub(in crate::journal) async fn look_at_crates(
+    /// Looks for an embedded consumer that needs evicted events, because it is new or was rewound.
+    pub(in crate::journal) async fn check_embedded_consumers(
         &self,
         journal: &dyn Journal,
         state: &StreamState,
     ) -> Result<(), Fault> {
-        let mut crates = self.unless_lasting(self.readers().await)?.unwrap_or_default();
-        crates.retain(|reader| reader.reads_only_stream);
-        // A crate that does not see the journal takes the store's beginning for that of the stream. Its position does
-        // not show whether it has asked only for new events, so a person has to decide.
-        for ReaderPosition { name, done_to, .. } in &crates {
+        let mut embedded = self.unless_lasting(self.readers().await)?.unwrap_or_default();
+        embedded.retain(|reader| reader.reads_only_stream);
+        // An embedded consumer cannot see the journal, so it mistakes the start of the cache for the first event. Its
+        // position does not show whether it asked only for new events, so the operator has to decide.
+        for ReaderPosition { name, done_to, .. } in &embedded {
             if self.is_new(name) && done_to + 1 >= state.first && self.has_evicted(journal, state, 0).await? {
                 let rewind = command(format!("consumers rewind --since 2020-01-01T00:00:00Z {}", shell_operand(name)));
-                let hint = hint!("{KEEP_ALL}; to give it all kept events, which repeats its effects: {}", rewind);
+                let hint = hint!(
+                    "{KEEP_ALL}; to redeliver all retained events to it, which repeats its effects, run: {}",
+                    rewind
+                );
                 self.report_late(name.clone(), hint);
             }
         }
-        if let Some(slowest) = crates.into_iter().min().filter(|slowest| slowest.done_to + 1 < state.first)
+        if let Some(slowest) = embedded.into_iter().min().filter(|slowest| slowest.done_to + 1 < state.first)
             && self.has_evicted(journal, state, slowest.done_to).await?
         {
             let sequences = slowest.done_to + 1..state.first;
@@ -40,7 +44,7 @@ impl Cache {
     }
 
     /// Looks for new consumers of other NATS clients. An ephemeral one may exist for only a few seconds.
-    pub(in crate::journal) async fn look_at_clients(
+    pub(in crate::journal) async fn check_nats_clients(
         &self,
         (journal, stream): (&dyn Journal, &dyn JournaledStream),
         state: &StreamState,
@@ -55,17 +59,18 @@ impl Cache {
         Ok(())
     }
 
-    /// Returns `true` once for each crate that was not there at first.
+    /// Returns `true` once for each embedded consumer that appeared after the first eviction.
     fn is_new(&self, name: &str) -> bool {
-        self.known_crates.get().and_then(|known| known.lock().ok()).is_some_and(|mut known| known.insert(name.into()))
+        self.known_embedded.get().and_then(|known| known.lock().ok()).is_some_and(|mut known| known.insert(name.into()))
     }
 
-    /// Returns whether a larger store would have more events after a sequence. It would not if the last ones before
-    /// this store have expired, or their rows are gone.
+    /// Returns whether a larger cache would have more events after a sequence. It would not if the events just before
+    /// the cache's first message have expired, or their rows are deleted.
     async fn has_evicted(&self, journal: &dyn Journal, state: &StreamState, after: u64) -> Result<bool, Fault> {
         let Some(head) = removals::head_of(journal, state).await? else { return Ok(false) };
-        let from = state.first.saturating_sub(MOST_EVENTS).max(after + 1).max(head.floor);
-        let mut entries = Reader::new(journal, None, from..=state.first - 1).next_entries().await?.unwrap_or_default();
+        let from = state.first.saturating_sub(MAX_FILL_EVENTS).max(after + 1).max(head.floor);
+        let mut entries =
+            JournalReader::new(journal, None, from..=state.first - 1).next_entries().await?.unwrap_or_default();
         entries.retain(|entry| !head.is_deleted(entry.sequence));
         Ok(!entries.is_empty() && self.database.has_rows(&entries).await?.contains(&true))
     }

@@ -1,4 +1,4 @@
-//! Goes through the lost sequences, and decides what each one gets.
+//! Plans a refill: iterates over the lost sequences, and decides for each whether it gets a message or stays empty.
 
 use std::sync::Arc;
 
@@ -6,18 +6,18 @@ use tokio::sync::mpsc;
 use waljet_event::{Timestamp, headers};
 use waljet_fault::Fault;
 
-use super::{Attempt, Consent, Obstacle};
+use super::{Attempt, RefillBlockReason, RefillPolicy};
 use crate::OutboundMessage;
 use crate::journal::page::shape;
-use crate::journal::publisher::Step;
-use crate::journal::{Entry, Head, Journal, Originals, Page, Reader, Source, StreamState};
+use crate::journal::publisher::RefillStep;
+use crate::journal::{Head, Journal, JournalEntry, JournalPage, JournalReader, Originals, PageSource, StreamState};
 
-/// The most messages that go to the publisher together, and their bytes.
+/// The limits of a batch for the publisher, in messages and in bytes.
 const BATCH: usize = 256;
 const BATCH_BYTES: usize = 512 * 1024;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct RefillCounts {
     pub(super) events: u64,
     pub(super) missing: u64,
     pub(super) different: u64,
@@ -27,7 +27,7 @@ pub(super) struct Counts {
 enum Stop {
     /// After the checkpoint, a sequence cannot be filled.
     SourceContinues,
-    Obstacle(Obstacle),
+    Blocked(RefillBlockReason),
     Fault(Fault),
 }
 
@@ -41,7 +41,7 @@ impl From<Fault> for Stop {
 pub(super) struct Walk<'a> {
     head: &'a Head,
     floor: u64,
-    /// Whether the sequences below the floor are known to be of no use, so that they do not count as missing.
+    /// Whether the sequences below the floor are known to be obsolete, so that they do not count as missing.
     begins_at_floor: bool,
     attempt: Attempt,
     /// The last sequence that is decided.
@@ -50,12 +50,12 @@ pub(super) struct Walk<'a> {
     sent: u64,
     /// How many of the missing events are in those steps.
     sent_missing: u64,
-    batch: Vec<Step>,
+    batch: Vec<RefillStep>,
     batch_bytes: usize,
-    steps: Option<mpsc::Sender<Vec<Step>>>,
-    /// The last time of storing, with its text. Many events share one.
+    steps: Option<mpsc::Sender<Vec<RefillStep>>>,
+    /// The last storage time, cached with its formatted text, because many events share one.
     time: (Timestamp, String),
-    pub(super) counts: Counts,
+    pub(super) counts: RefillCounts,
 }
 
 impl<'a> Walk<'a> {
@@ -63,7 +63,7 @@ impl<'a> Walk<'a> {
         head: &'a Head,
         (floor, state): (u64, &StreamState),
         attempt: Attempt,
-        steps: mpsc::Sender<Vec<Step>>,
+        steps: mpsc::Sender<Vec<RefillStep>>,
     ) -> Self {
         Self {
             head,
@@ -77,7 +77,7 @@ impl<'a> Walk<'a> {
             batch_bytes: 0,
             steps: Some(steps),
             time: (Timestamp(i64::MIN), String::new()),
-            counts: Counts::default(),
+            counts: RefillCounts::default(),
         }
     }
 
@@ -91,44 +91,44 @@ impl<'a> Walk<'a> {
         &mut self,
         journal: &dyn Journal,
         originals: &mut impl Originals,
-        plan: Option<Page>,
+        plan: Option<JournalPage>,
         end: u64,
-    ) -> Result<Option<Obstacle>, Fault> {
-        let obstacle = match self.walk(journal, originals, plan, end).await {
+    ) -> Result<Option<RefillBlockReason>, Fault> {
+        let block_reason = match self.walk(journal, originals, plan, end).await {
             Err(Stop::Fault(fault)) => return Err(fault),
-            Err(Stop::Obstacle(obstacle)) => Some(obstacle),
+            Err(Stop::Blocked(block_reason)) => Some(block_reason),
             Ok(()) | Err(Stop::SourceContinues) => {
-                self.only_counts().then_some(Obstacle::MissingRows(self.counts.missing))
+                self.only_counts().then_some(RefillBlockReason::MissingRows(self.counts.missing))
             }
         };
-        if obstacle.is_none() {
+        if block_reason.is_none() {
             self.leave_empty_up_to(self.decided);
         }
-        self.hand_over().await;
+        self.flush_batch().await;
         self.steps = None;
-        Ok(obstacle)
+        Ok(block_reason)
     }
 
     async fn walk(
         &mut self,
         journal: &dyn Journal,
         originals: &mut impl Originals,
-        plan: Option<Page>,
+        plan: Option<JournalPage>,
         end: u64,
     ) -> Result<(), Stop> {
         if self.decided + 1 < self.floor {
             self.counts.missing += if self.begins_at_floor { 0 } else { self.floor - 1 - self.decided };
             self.decided = self.floor - 1;
         }
-        let (head, mut reader) = (self.head, Reader::for_refill(journal, plan, self.decided + 1..=end));
-        let is_kept = |entry: &Entry| !head.is_deleted(entry.sequence);
+        let (head, mut reader) = (self.head, JournalReader::for_refill(journal, plan, self.decided + 1..=end));
+        let is_kept = |entry: &JournalEntry| !head.is_deleted(entry.sequence);
         while let Some((entry, message)) = reader.next_message(originals, &is_kept).await? {
             let sequence = entry.sequence;
             self.pass_over(sequence - 1)?;
             match message.filter(|_| self.attempt.unstorable != Some(sequence)) {
                 Some(message) => self.store(&entry, message).await,
                 None if self.may_be_of_another_relay(&entry, reader.source(&entry)) && !self.source_has(sequence) => {
-                    return Err(Stop::Obstacle(Obstacle::MayBeOfAnotherRelay(sequence)));
+                    return Err(Stop::Blocked(RefillBlockReason::MayBeOfAnotherRelay(sequence)));
                 }
                 None => self.pass_over(sequence)?,
             }
@@ -136,7 +136,7 @@ impl<'a> Walk<'a> {
         self.pass_over(reader.reached())?;
         match self.decided + 1 {
             next if next > end || self.source_has(next) => Ok(()),
-            next => Err(Stop::Obstacle(Obstacle::NotCovered(next))),
+            next => Err(Stop::Blocked(RefillBlockReason::NotCovered(next))),
         }
     }
 
@@ -154,7 +154,7 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    async fn store(&mut self, entry: &Entry, mut message: OutboundMessage) {
+    async fn store(&mut self, entry: &JournalEntry, mut message: OutboundMessage) {
         self.decided = entry.sequence;
         if self.only_counts() {
             return;
@@ -167,21 +167,21 @@ impl<'a> Walk<'a> {
         }
         message.headers = message.headers.with(headers::FIRST_STORED, &self.time.1);
         self.batch_bytes += message.size();
-        self.batch.push(Step::Store(Arc::new(message)));
+        self.batch.push(RefillStep::Store(Arc::new(message)));
         self.sent = entry.sequence;
         if self.batch.len() >= BATCH || self.batch_bytes >= BATCH_BYTES {
-            self.hand_over().await;
+            self.flush_batch().await;
         }
     }
 
     fn leave_empty_up_to(&mut self, last: u64) {
         if self.sent < last {
-            self.batch.push(Step::LeaveEmpty(self.sent + 1..=last, self.counts.missing - self.sent_missing));
+            self.batch.push(RefillStep::LeaveEmpty(self.sent + 1..=last, self.counts.missing - self.sent_missing));
             (self.sent, self.sent_missing) = (last, self.counts.missing);
         }
     }
 
-    async fn hand_over(&mut self) {
+    async fn flush_batch(&mut self) {
         self.batch_bytes = 0;
         if let Some(steps) = self.steps.as_ref().filter(|_| !self.batch.is_empty()) {
             // The publisher ends earlier only if it has failed. Then this future is dropped, too.
@@ -189,20 +189,21 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Returns whether there is evidence of another relay: its checkpoint, or its subjects, whose entries have no id.
-    /// That a message was read back is none, since each crash and each upgrade leaves such pages.
-    fn may_be_of_another_relay(&self, entry: &Entry, source: Source) -> bool {
+    /// Returns whether there is evidence of another relay: its checkpoint, or an entry without an id, which is on
+    /// another relay's subject. A read-back page alone is no evidence, since every crash and every upgrade leaves such
+    /// pages.
+    fn may_be_of_another_relay(&self, entry: &JournalEntry, source: PageSource) -> bool {
         let is_shared = self.head.is_shared || entry.id.is_empty();
-        is_shared && source == Source::ReadBack && self.attempt.terms.consent != Consent::OwnBroker
+        is_shared && source == PageSource::ReadBack && self.attempt.options.policy != RefillPolicy::OwnBroker
     }
 
     /// Returns whether the relay's source sends the event of a sequence again.
     fn source_has(&self, sequence: u64) -> bool {
-        sequence > self.attempt.terms.confirmed
+        sequence > self.attempt.options.confirmed
     }
 
     /// Returns whether an event is missing, and the operator has to decide. The rest is only read to count such events.
     fn only_counts(&self) -> bool {
-        self.counts.missing > 0 && self.attempt.terms.consent == Consent::None
+        self.counts.missing > 0 && self.attempt.options.policy == RefillPolicy::None
     }
 }

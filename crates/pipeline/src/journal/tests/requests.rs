@@ -1,11 +1,11 @@
-//! What a refill and a recorder ask the servers to change, beside messages and pages.
+//! Tests of the changes, other than messages and pages, that a refill and a recorder request from the servers.
 
 use std::sync::Mutex;
 
 use super::*;
-use crate::journal::refill::Terms;
+use crate::journal::refill::RefillOptions;
 
-/// Passes requests on to both simulated servers, and notes those that change something.
+/// A spy that forwards requests to both simulated servers, and records those that change something.
 #[derive(Clone, Debug)]
 pub(super) struct Watched {
     pub(super) broker: Broker,
@@ -17,7 +17,7 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    pub(super) fn new(servers: &Servers) -> Self {
+    pub(super) fn new(servers: &TestServers) -> Self {
         let (broker, journal) = (servers.broker.clone(), servers.journal.clone());
         Self { broker, journal, noted: Arc::default(), max_age: None, is_frozen: false }
     }
@@ -32,9 +32,15 @@ impl Watched {
     }
 
     /// Returns the requests of a refill.
-    async fn refill(&self, servers: &Servers, terms: Terms, gone: &'static [u64], cache: Option<Cache>) -> Vec<String> {
+    async fn refill(
+        &self,
+        servers: &TestServers,
+        options: RefillOptions,
+        gone: &'static [u64],
+        cache: Option<Cache>,
+    ) -> Vec<String> {
         let mut refill = Refill { journal: self, stream: self, cache, ..servers.refill_to(self.broker.sink(), gone) };
-        refill.run(terms, &mut |_| {}).await.unwrap().unwrap();
+        refill.run(options, &mut |_| {}).await.unwrap().unwrap();
         self.requests()
     }
 }
@@ -48,7 +54,7 @@ impl JournaledStream for Watched {
         self.broker.messages(range)
     }
 
-    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<Entry>>> {
+    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<JournalEntry>>> {
         self.broker.entry_at(sequence)
     }
 
@@ -90,23 +96,23 @@ impl Journal for Watched {
         self.journal.boundary()
     }
 
-    fn change(&self, change: Change) -> Call<'_, ()> {
+    fn change(&self, change: JournalChange) -> Call<'_, ()> {
         self.note(match &change {
-            Change::Begin(head) => format!("new journal after {}", head.end),
-            Change::Continue(_, end) => format!("continue to {end}"),
-            Change::Copies(copies) => format!("note copies {:?}", Vec::from_iter(copies.values().flatten())),
-            Change::GiveUp { events, sequences, .. } => format!("give up {events} of {sequences:?}"),
-            Change::IdRules(rules) => format!("ids from {}", rules[0].from),
+            JournalChange::Begin(head) => format!("new journal after {}", head.end),
+            JournalChange::Continue(_, end) => format!("continue to {end}"),
+            JournalChange::Copies(copies) => format!("note copies {:?}", Vec::from_iter(copies.values().flatten())),
+            JournalChange::GiveUp { events, sequences, .. } => format!("give up {events} of {sequences:?}"),
+            JournalChange::IdRules(rules) => format!("ids from {}", rules[0].from),
             other => format!("{other:?}"),
         });
         self.journal.change(change)
     }
 
-    fn add<'a>(&'a self, page: &'a Page, created: &'a str) -> Call<'a, bool> {
+    fn add<'a>(&'a self, page: &'a JournalPage, created: &'a str) -> Call<'a, bool> {
         self.journal.add(page, created)
     }
 
-    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<Page>> {
+    fn pages(&self, from: u64, bytes: usize) -> Call<'_, Vec<JournalPage>> {
         self.journal.pages(from, bytes)
     }
 
@@ -119,15 +125,15 @@ impl Journal for Watched {
     }
 }
 
-fn terms(confirmed: u64, consent: Consent) -> Terms {
-    Terms { confirmed, consent, stands_by: false, now: Timestamp(2_000_000) }
+fn options(confirmed: u64, policy: RefillPolicy) -> RefillOptions {
+    RefillOptions { confirmed, policy, stands_by: false, now: Timestamp(2_000_000) }
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_events_are_given_up_before_their_sequences_are_left_empty() {
-    let servers = Servers::with(8).await;
-    let (watched, terms) = (Watched::new(&servers), terms(8, Consent::Given));
-    servers.change(Change::Deleted(vec![4..=4])).await;
+    let servers = TestServers::with(8).await;
+    let (watched, options) = (Watched::new(&servers), options(8, RefillPolicy::Given));
+    servers.change(JournalChange::Deleted(vec![4..=4])).await;
     servers.broker.recreate(0);
     let expected = [
         "announce history to 8",
@@ -138,25 +144,25 @@ async fn missing_events_are_given_up_before_their_sequences_are_left_empty() {
         "give up 1 of [6..=6]",
         "leave 6..=6 empty",
     ];
-    assert_eq!(watched.refill(&servers, terms, &[1, 2, 6], None).await, expected);
-    assert!(watched.refill(&servers, terms, &[], None).await.is_empty(), "a complete stream needs nothing");
+    assert_eq!(watched.refill(&servers, options, &[1, 2, 6], None).await, expected);
+    assert!(watched.refill(&servers, options, &[], None).await.is_empty(), "a complete stream needs nothing");
 }
 
 #[tokio::test(start_paused = true)]
 async fn lost_sequences_without_events_are_announced_as_copies_only_in_a_built_in_store() {
     let (own, note, announce, leave) =
-        (terms(4, Consent::OwnBroker), "note copies [3..=4]", "announce copies [3..=4]", "leave 3..=4 empty");
-    for (terms, lost, expected) in [
+        (options(4, RefillPolicy::OwnBroker), "note copies [3..=4]", "announce copies [3..=4]", "leave 3..=4 empty");
+    for (options, lost, expected) in [
         (own, 2, &["continue to 4", note, announce, leave][..]),
         (own, 0, &[note]),
-        (Terms { stands_by: true, ..own }, 2, &[announce, leave]),
-        (terms(4, Consent::Given), 2, &["continue to 4", leave]),
+        (RefillOptions { stands_by: true, ..own }, 2, &[announce, leave]),
+        (options(4, RefillPolicy::Given), 2, &["continue to 4", leave]),
     ] {
-        let servers = Servers::with(2).await;
+        let servers = TestServers::with(2).await;
         servers.broker.replay(2);
         servers.recorder.write_up_to(4).await.unwrap();
         servers.broker.go_back(lost, 0);
-        assert_eq!(Watched::new(&servers).refill(&servers, terms, &[], None).await, expected);
+        assert_eq!(Watched::new(&servers).refill(&servers, options, &[], None).await, expected);
     }
 }
 
@@ -165,10 +171,10 @@ async fn a_cache_gets_only_the_newest_events() {
     for (lost, requests, stream) in
         [(3, &["continue to 6", "begin at 5"][..], "----56"), (2, &["continue to 6"], "123456")]
     {
-        let servers = Servers::with(6).await;
+        let servers = TestServers::with(6).await;
         servers.broker.go_back(lost, 0);
         assert_eq!(
-            Watched::new(&servers).refill(&servers, terms(6, Consent::OwnBroker), &[], Some(cache())).await,
+            Watched::new(&servers).refill(&servers, options(6, RefillPolicy::OwnBroker), &[], Some(cache())).await,
             requests
         );
         assert_eq!(servers.stream(), stream);
@@ -177,15 +183,18 @@ async fn a_cache_gets_only_the_newest_events() {
 
 #[tokio::test(start_paused = true)]
 async fn events_beyond_the_maximum_age_are_neither_stored_again_nor_missing() {
-    let servers = Servers::with(6).await;
+    let servers = TestServers::with(6).await;
     servers.broker.go_back(6, 0);
     let watched = Watched { max_age: Some(Duration::from_secs(1)), ..Watched::new(&servers) };
-    assert_eq!(watched.refill(&servers, terms(6, Consent::None), &[], None).await, ["continue to 6", "begin at 7"]);
+    assert_eq!(
+        watched.refill(&servers, options(6, RefillPolicy::None), &[], None).await,
+        ["continue to 6", "begin at 7"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_recorder_notes_from_where_its_ids_apply_and_ends_a_history_that_it_gives_up() {
-    let servers = Servers::with(2).await;
+    let servers = TestServers::with(2).await;
     let (watched, rule) = (Watched::new(&servers), IdRule::of(&crate::testing::options().outbox));
     let recorder = Recorder::new(watched.clone(), watched.clone()).with_id_rule(rule);
     recorder.attach(Mismatch::IsGap).await.unwrap();

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use waljet_pgoutput::Oid;
 
-use super::{ColumnTemplate, Format, HeaderTemplate, Part, Placeholder, Segment};
+use super::{ColumnTemplate, Format, HeaderTemplate, Placeholder, Segment, TemplatePart};
 use crate::EventError;
 use crate::message::{json, row_headers};
 
@@ -16,10 +16,10 @@ pub(crate) enum ColumnType {
     Text,
     Number,
     Boolean,
-    /// Its values are known to be valid JSON.
+    /// `json` or `jsonb`, whose values are known to be valid JSON.
     Json,
     Timestamp,
-    /// Its values are kept in hexadecimal form, and decoded for rendering.
+    /// `bytea`, whose values are kept in hexadecimal form, and decoded for rendering.
     Bytea,
 }
 
@@ -82,16 +82,18 @@ impl ColumnTemplate {
     fn render(&self, lookup: Lookup<'_, '_>, out: &mut Vec<u8>) -> Result<(), EventError> {
         for part in &self.parts {
             match part {
-                Part::Literal(literal) => out.extend_from_slice(literal.as_bytes()),
-                Part::Value(placeholder) => match lookup(&placeholder.column)? {
+                TemplatePart::Literal(literal) => out.extend_from_slice(literal.as_bytes()),
+                TemplatePart::Value(placeholder) => match lookup(&placeholder.column)? {
                     Some(value) => placeholder.write_value(value, out)?,
                     None => out.extend_from_slice(b"null"),
                 },
-                Part::String(segments) => match concatenate(segments, lookup)? {
+                TemplatePart::String(segments) => match concatenate(segments, lookup)? {
                     Some(text) => write_string(&text, out),
                     None => out.extend_from_slice(b"null"),
                 },
-                Part::Text(segments) => out.extend(concatenate(segments, lookup)?.unwrap_or_default().into_bytes()),
+                TemplatePart::Text(segments) => {
+                    out.extend(concatenate(segments, lookup)?.unwrap_or_default().into_bytes());
+                }
             }
         }
         Ok(())
@@ -101,7 +103,7 @@ impl ColumnTemplate {
 impl HeaderTemplate {
     /// Renders the header's value. Returns `None` if one of its columns is NULL.
     pub(crate) fn render(&self, lookup: Lookup<'_, '_>) -> Result<Option<String>, EventError> {
-        let (is_text, mut unsendable) = (matches!(self.value.parts[..], [Part::Text(_)]), None);
+        let (is_text, mut unsendable) = (matches!(self.value.parts[..], [TemplatePart::Text(_)]), None);
         for column in self.value.columns() {
             let Some(value) = lookup(column)? else { return Ok(None) };
             unsendable = unsendable.or((is_text && !row_headers::is_value(&value.text)).then_some(column));

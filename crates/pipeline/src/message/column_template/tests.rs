@@ -7,7 +7,7 @@ use waljet_event::{History, Lsn, Position, Timestamp};
 use waljet_pgoutput::{Oid, Tuple, Value};
 
 use super::*;
-use crate::message::compose::{Composer, Made, SubjectBy};
+use crate::message::compose::{ComposeOutcome, Composer, SubjectBy};
 use crate::message::logical_message;
 use crate::message::outbox::Mapping;
 use crate::{
@@ -29,9 +29,9 @@ const POSITION: Position = Position { history: History { system_id: 1, timeline:
 type Rendered = Result<(Bytes, Headers), EventError>;
 
 /// A relay with templates, whose ids are numbers and get a prefix.
-struct Relay(Composer);
+struct TestRelay(Composer);
 
-impl Relay {
+impl TestRelay {
     fn new(body: &str, templates: Vec<HeaderTemplate>) -> Self {
         let body = ColumnTemplate::json(body).unwrap();
         let used = body.columns().chain(templates.iter().flat_map(|header| header.value.columns()));
@@ -69,15 +69,17 @@ impl Relay {
     }
 
     fn live(&mut self, row: &PackedRow) -> Rendered {
-        let Made::Message(made) = self.0.make(row, POSITION, Timestamp(0), SubjectBy::Route)? else {
+        let ComposeOutcome::Message(made) = self.0.compose(row, POSITION, Timestamp(0), SubjectBy::Route)? else {
             panic!("dropped")
         };
-        let message = made.of(row.clone(), POSITION, Timestamp(0), 0);
+        let message = made.into_message(row.clone(), POSITION, Timestamp(0), 0);
         Ok((message.payload, message.headers))
     }
 
     fn retried(&mut self, letter: &RawEvent) -> Rendered {
-        self.0.message(letter, POSITION, Timestamp(0), None).map(|message| (message.payload, message.headers))
+        self.0
+            .compose_dead_letter(letter, POSITION, Timestamp(0), None)
+            .map(|message| (message.payload, message.headers))
     }
 
     /// Renders a row, and checks that a retry of its dead letter has the same result.
@@ -96,7 +98,7 @@ impl Relay {
 /// Renders a body template for a row whose `value` column has this type and text.
 fn body(template: &str, type_oid: u32, value: &str) -> Result<String, EventError> {
     let columns = [("payload", TEXT, None), ("value", type_oid, Some(value.as_bytes()))];
-    Ok(String::from_utf8(Relay::new(template, Vec::new()).render(&columns)?.0.into()).unwrap())
+    Ok(String::from_utf8(TestRelay::new(template, Vec::new()).render(&columns)?.0.into()).unwrap())
 }
 
 #[test]
@@ -168,13 +170,13 @@ fn an_invalid_template_is_rejected_with_its_cause() {
 
 #[test]
 fn a_null_payload_is_not_announced_if_a_template_builds_the_body() {
-    let (body, headers) = Relay::new("{}", Vec::new()).render(&[("payload", TEXT, None)]).unwrap();
+    let (body, headers) = TestRelay::new("{}", Vec::new()).render(&[("payload", TEXT, None)]).unwrap();
     assert_eq!((&*body, headers.get("Waljet-Payload")), (&b"{}"[..], None));
 }
 
 #[test]
 fn rows_without_a_column_of_the_template_stop_the_relay_unless_it_is_known_to_be_new() {
-    let mut relay = Relay::new(r#"["{column.region}"]"#, Vec::new());
+    let mut relay = TestRelay::new(r#"["{column.region}"]"#, Vec::new());
     let error = relay.render(&[("payload", TEXT, None)]).unwrap_err();
     assert!(matches!(&error, EventError::NoColumn { column, .. } if column == "region"), "{error}");
     relay.0.origins[0].columns.earlier = vec![("region".into(), "area".into()), ("region".into(), String::new())];
@@ -184,7 +186,7 @@ fn rows_without_a_column_of_the_template_stop_the_relay_unless_it_is_known_to_be
 
 #[test]
 fn edits_of_a_dead_letter_reach_the_body_and_cannot_break_it() {
-    let mut relay = Relay::new(r#"["{column.id}","{column.payload}","{column.value}"]"#, Vec::new());
+    let mut relay = TestRelay::new(r#"["{column.id}","{column.payload}","{column.value}"]"#, Vec::new());
     let mut letter = RawEvent::from(relay.pack(&[("payload", JSON, Some(b"1")), ("value", INT8, Some(b"2"))]).unwrap());
     (letter.id, letter.payload) = (Some("shop-8".into()), Some("{}".into()));
     assert_eq!(letter.set_column("value", Some("1],[2")), Some("2".into()));
@@ -197,13 +199,13 @@ fn edits_of_a_dead_letter_reach_the_body_and_cannot_break_it() {
 
 #[test]
 fn a_dead_letter_from_before_the_template_is_not_published_with_guessed_values() {
-    let letter = Relay::new("{}", Vec::new()).pack(&[("payload", JSON, Some(b"1"))]).unwrap().into();
+    let letter = TestRelay::new("{}", Vec::new()).pack(&[("payload", JSON, Some(b"1"))]).unwrap().into();
     for (template, expected) in [
         (r#"["{column.id:text}","{column.payload:json}"]"#, Ok(r#"["7",1]"#.into())),
         (r#""{column.payload}""#, Err(EventError::NotInDeadLetter("payload".into()))),
         (r#""{column.value:text}""#, Err(EventError::NotInDeadLetter("value".into()))),
     ] {
-        assert_eq!(Relay::new(template, Vec::new()).retried(&letter).map(|(body, _)| body), expected);
+        assert_eq!(TestRelay::new(template, Vec::new()).retried(&letter).map(|(body, _)| body), expected);
     }
 }
 
@@ -211,7 +213,7 @@ fn a_dead_letter_from_before_the_template_is_not_published_with_guessed_values()
 fn a_logical_message_gets_the_header_templates_but_no_body_template() {
     let headers =
         ["A: {column.id}/{column.value}", "B: {column.absent}"].map(|line| HeaderTemplate::text(line).unwrap());
-    let mut relay = Relay::new("{}", headers.into());
+    let mut relay = TestRelay::new("{}", headers.into());
     let content =
         r#"{"id": "e", "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "value": 5, "payload": [1]}"#;
     let (body, headers) = relay.live(&logical_message::parse(&content.into(), &relay.0.origins[1]).0).unwrap();
@@ -246,7 +248,8 @@ proptest! {
         let header = HeaderTemplate::json(&format!("X-Json: {template}")).unwrap();
         let hex = value.as_ref().map(|bytes| bytes.iter().fold("\\x".to_owned(), |hex, byte| format!("{hex}{byte:02x}")));
         let (type_oid, sent) = if is_bytea { (BYTEA, hex.as_deref().map(str::as_bytes)) } else { (TEXT, value.as_deref()) };
-        let rendered = Relay::new(&template, vec![header]).render(&[("payload", type_oid, sent), ("value", type_oid, sent)]);
+        let rendered = TestRelay::new(&template, vec![header])
+            .render(&[("payload", type_oid, sent), ("value", type_oid, sent)]);
 
         let Ok(text) = value.map(String::from_utf8).transpose() else {
             prop_assert_eq!(rendered, Err(EventError::NotUtf8(column.into())));
@@ -267,7 +270,7 @@ proptest! {
 
     #[test]
     fn any_value_gives_one_text_header_with_that_value_or_an_error_that_names_its_column(value in values()) {
-        let mut relay = Relay::new("{}", vec![HeaderTemplate::text("X-Text: v={column.value}").unwrap()]);
+        let mut relay = TestRelay::new("{}", vec![HeaderTemplate::text("X-Text: v={column.value}").unwrap()]);
         let rendered = relay.render(&[("payload", TEXT, None), ("value", TEXT, value.as_deref())]);
         let expected = match value.map(String::from_utf8).transpose() {
             Err(_) => Err(EventError::NotUtf8("value".into())),

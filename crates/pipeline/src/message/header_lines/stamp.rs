@@ -1,4 +1,4 @@
-//! The headers of position and commit time. For the events of one transaction, they differ only in the ordinal.
+//! Formats the position and commit-time headers, with a cache: within a transaction, they differ only in the ordinal.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ pub(crate) struct Stamp {
     of: Option<(History, Lsn, Timestamp)>,
     /// The header up to the ordinal.
     position: String,
-    /// Its length up to the LSN.
+    /// The length of the position header up to the LSN.
     history: usize,
     /// The header; empty if the time cannot be written.
     time: String,
@@ -73,7 +73,7 @@ impl Stamp {
 /// Writes a number as `{:X}` does, but ten times faster: each transaction has one.
 fn push_hex(text: &mut String, number: u64) {
     let digits = (u64::BITS - number.leading_zeros()).div_ceil(4).max(1);
-    let digit = |place| char::from(b"0123456789ABCDEF"[(number >> (4 * place)) as usize % 16]);
+    let digit = |index| char::from(b"0123456789ABCDEF"[(number >> (4 * index)) as usize % 16]);
     text.extend((0..digits).rev().map(digit));
 }
 

@@ -16,7 +16,7 @@ pub enum EventError {
     #[error("column {0:?} is null or empty")]
     Empty(String),
     /// PostgreSQL did not send the value.
-    #[error("column {0:?} holds an unchanged TOAST value, which an insert never does")]
+    #[error("column {0:?} contains an unchanged TOAST value, which PostgreSQL never sends for an insert")]
     UnchangedToast(String),
     /// The value came in binary form, and this type is not supported.
     #[error("column {0:?} came in binary form, which is not supported for its type")]
@@ -105,10 +105,11 @@ impl EventError {
                 "set both with {}, where TYPE is text, number, boolean, json, timestamp, bytea or null",
                 command(format!("dead-letters edit NUMBER --set column.{column}=VALUE --set column.{column}::type=TYPE"))
             ),
-            Self::Message(_) => "write messages with waljet.emit, which waljet init installs; discard this one".into(),
+            Self::Message(_) => "write messages with waljet.emit, which waljet init installs, and discard this dead \
+                letter".into(),
             Self::Route(RouteError::Outside(_)) => hint!(
-                "if the subject is right, add it to route.subjects and to the stream, restart the relay, and retry this \
-                 event; otherwise correct it with: {}",
+                "if the subject is correct, add it to route.subjects and to the stream, restart the relay, and retry \
+                 this event; otherwise correct it with: {}",
                 command("dead-letters edit")
             ),
             _ => hint!(

@@ -54,7 +54,7 @@ pub(crate) struct Mapping {
     created_at: Option<usize>,
 }
 
-/// Who wrote a row that was inserted into a partitioned table.
+/// Which transaction wrote a row that was inserted into a partitioned table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Writer {
     /// The transaction that inserts it.
@@ -66,7 +66,7 @@ pub(crate) enum Writer {
 }
 
 impl Mapping {
-    /// Finds the mapped columns by their names: those at the time when the rows were written, or the present ones.
+    /// Finds the mapped columns by their names: those at the time when the rows were written, or the current ones.
     /// Optional columns that the table lacks are skipped.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl Mapping {
                 .or_else(|| layout.columns.iter().position(|column| column.now.as_deref() == Some(name)))?;
             Some(FieldSource::Column(index, layout.columns[index].type_oid))
         };
-        let place = |name: &str| match constant(name) {
+        let source = |name: &str| match constant(name) {
             Some(value) => Some(FieldSource::Constant(value.to_owned())),
             None => find(name),
         };
@@ -94,11 +94,11 @@ impl Mapping {
             key,
             found: column_names(layout),
         };
-        let required = |key, name: &str| place(name).ok_or_else(|| missing(Some(key), name));
+        let required = |key, name: &str| source(name).ok_or_else(|| missing(Some(key), name));
         let unclear = |name: &String| layout.unclear.contains(name) && earlier(name).is_empty();
         let optional = |key, name: &Option<String>| {
             let Some(name) = name else { return Ok(None) };
-            let found = place(name);
+            let found = source(name);
             if found.is_none() && unclear(name) { Err(missing(Some(key), name)) } else { Ok(found) }
         };
         let further = |name: &String| match find(name) {
@@ -213,8 +213,8 @@ impl Mapping {
             event.headers = event.headers.map(text_in_bytea);
         }
         let (mut further, mut invalid) = (Vec::new(), None);
-        for (name, place) in &self.further {
-            let Some(value) = self.field(row, place, name, &mut first) else { continue };
+        for (name, source) in &self.further {
+            let Some(value) = self.field(row, source, name, &mut first) else { continue };
             match std::str::from_utf8(&value) {
                 Ok(text) => further.push((name.clone(), text.to_owned())),
                 Err(_) => drop(invalid.get_or_insert_with(|| EventError::NotUtf8(name.clone()))),
@@ -247,17 +247,17 @@ impl Mapping {
         TemplateValues { columns: Arc::clone(&self.template_columns), values }
     }
 
-    /// Returns the value of a field. `first` keeps the first error of the row. A call would cost more than the usual
-    /// cases.
+    /// Returns the value of a field. `first` keeps the first error of the row. It is inlined, because a call would cost
+    /// more than the common cases.
     #[inline(always)]
     fn field<'a>(
         &self,
         row: &'a Tuple,
-        place: &'a FieldSource,
+        source: &'a FieldSource,
         name: &str,
         first: &mut Option<EventError>,
     ) -> Option<Cow<'a, [u8]>> {
-        match place {
+        match source {
             FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
             FieldSource::Column(index, type_oid) => match row.get(*index) {
                 Some(Value::Text(bytes)) if *type_oid != BPCHAR => Some(Cow::Borrowed(bytes)),
@@ -267,16 +267,16 @@ impl Mapping {
         }
     }
 
-    /// The same for a field that a table need not have.
+    /// Returns the value of an optional field, whose column the table may lack.
     #[inline(always)]
     fn optional<'a>(
         &self,
         row: &'a Tuple,
-        place: Option<&'a FieldSource>,
+        source: Option<&'a FieldSource>,
         name: Option<&str>,
         first: &mut Option<EventError>,
     ) -> Option<Cow<'a, [u8]>> {
-        match place? {
+        match source? {
             FieldSource::Constant(value) => Some(Cow::Borrowed(value.as_bytes())),
             column @ FieldSource::Column(..) => self.field(row, column, name?, first),
         }
@@ -299,17 +299,19 @@ impl Mapping {
     }
 }
 
-/// Returns the key of a row, or one that no other event has. Some languages store an empty text for a missing key.
+/// Returns the row's ordering key, or a unique one if it has none. Some languages store an empty text for a missing
+/// key.
 fn key_or_own<'a>(key: Option<Cow<'a, [u8]>>, id: Option<&[u8]>) -> Option<Cow<'a, [u8]>> {
     match key.filter(|key| !key.trim_ascii().is_empty()) {
-        // A service may copy the key of an event that it has received. That must not join another event's key.
+        // A service may copy a generated key from an event that it received. The new event must not share that key.
         Some(key) if key.starts_with(b"waljet:") => Some([b"waljet:key:", &*key].concat().into()),
         Some(key) => Some(key),
         None => Some([OWN_KEY, id?].concat().into()),
     }
 }
 
-/// Returns the text that a `bytea` has. Other bytes keep their hexadecimal form, which a dead letter can store and show.
+/// Returns the text that a `bytea` has. Other bytes keep their hexadecimal form, which a dead letter can store and
+/// show.
 fn text_in_bytea(value: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_text = |bytes: &Vec<u8>| !bytes.contains(&0) && std::str::from_utf8(bytes).is_ok();
     decode_hex(&value).filter(is_text).map_or(value, Cow::Owned)

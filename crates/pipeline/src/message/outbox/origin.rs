@@ -10,7 +10,7 @@ use crate::{ColumnTemplate, Columns, EventIds, OutboxOptions, OutboxTable};
 pub(crate) struct EventOrigin {
     /// The table, by schema and name.
     pub(crate) name: String,
-    /// Its name in errors.
+    /// The origin's name in error messages.
     pub(crate) shown: String,
     /// The context of its events if there are several origins: see [`RawEvent::context`].
     pub(crate) context: Option<Bytes>,
@@ -63,7 +63,7 @@ impl EventOrigin {
         all
     }
 
-    /// Returns the context of an event with these further columns; `None` if it is empty.
+    /// Returns the context of an event with these additional columns; `None` if it is empty.
     pub(crate) fn context_with(&self, columns: Vec<(String, String)>) -> Option<Bytes> {
         if columns.is_empty() {
             return self.context.clone();
@@ -78,12 +78,12 @@ impl EventOrigin {
 pub(crate) struct Context {
     /// The origin, if there are several.
     pub(crate) table: Option<String>,
-    /// Further columns that are not NULL.
+    /// Additional columns that are not NULL.
     pub(crate) columns: Vec<(String, String)>,
 }
 
 impl Context {
-    /// Sets or removes the value of a further column, and returns its previous value.
+    /// Sets or removes the value of an additional column, and returns its previous value.
     pub(crate) fn set(&mut self, column: &str, value: Option<&str>) -> Option<String> {
         let before = self.columns.iter().position(|(name, _)| name == column).map(|index| self.columns.remove(index).1);
         self.columns.extend(value.map(|value| (column.to_owned(), value.to_owned())));

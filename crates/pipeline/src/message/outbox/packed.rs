@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use super::{RawEvent, TemplateValues};
 
-/// The mapped columns of a row in one piece.
+/// The mapped columns of a row, as zero-copy ranges of one buffer.
 ///
-/// Every event has one until it is stored, and few become dead letters. So its texts are only ranges in the received
-/// data. If they are needed separately, they are converted to a [`RawEvent`].
+/// Every event keeps its row until it is stored, but few become dead letters. So the texts are only ranges in the
+/// received data, and are converted to a [`RawEvent`] on demand.
 #[derive(Clone, Default)]
 pub struct PackedRow {
     data: Bytes,
@@ -56,10 +56,10 @@ impl PackedRow {
         let payload = payload.map(|payload| shared(data, payload));
         let texts = [id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context];
         let mut row = Self { data: data.clone(), texts: [None; 8], payload, age: None, template_values: None };
-        for (text, place) in texts.iter().zip(&mut row.texts) {
+        for (text, range) in texts.iter().zip(&mut row.texts) {
             let Some(text) = text else { continue };
-            *place = TextRange::within(data, text);
-            if place.is_none() {
+            *range = TextRange::within(data, text);
+            if range.is_none() {
                 return row.copied(&texts);
             }
         }
@@ -82,7 +82,7 @@ impl PackedRow {
     pub fn columns(&self) -> RawEvent<&[u8]> {
         let [id, aggregate_type, aggregate_id, event_type, headers, tenant_id, schema_version, context] = self.texts;
         // All ranges are within the data.
-        let text = |place: Option<TextRange>| Some(self.data.get(place?.at..place?.end()).unwrap_or_default());
+        let text = |range: Option<TextRange>| Some(self.data.get(range?.at..range?.end()).unwrap_or_default());
         RawEvent {
             id: text(id),
             aggregate_type: text(aggregate_type),
@@ -108,7 +108,7 @@ impl PackedRow {
 pub(super) fn shared(data: &Bytes, value: Cow<'_, [u8]>) -> Bytes {
     match value {
         Cow::Borrowed(slice) => match TextRange::within(data, slice) {
-            Some(place) => data.slice(place.at..place.end()),
+            Some(range) => data.slice(range.at..range.end()),
             None => Bytes::copy_from_slice(slice),
         },
         Cow::Owned(made) => made.into(),
@@ -192,11 +192,11 @@ mod tests {
             ..RawEvent::default()
         };
         let row = PackedRow::new(&data, event.clone());
-        let place = |slice: Option<&[u8]>| slice.map(<[u8]>::as_ptr);
-        assert_eq!(place(row.columns().id), Some(data.as_ptr()));
+        let range = |slice: Option<&[u8]>| slice.map(<[u8]>::as_ptr);
+        assert_eq!(range(row.columns().id), Some(data.as_ptr()));
         let made = RawEvent { id: Some(Cow::Owned(b"a:1".to_vec())), ..event };
         let row = PackedRow::new(&data, made);
         assert_eq!((row.columns().id, row.columns().event_type), (Some(&b"a:1"[..]), Some(&b"order"[..])));
-        assert_eq!(place(row.columns().payload), Some(data[8..].as_ptr()));
+        assert_eq!(range(row.columns().payload), Some(data[8..].as_ptr()));
     }
 }

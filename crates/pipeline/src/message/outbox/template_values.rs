@@ -8,7 +8,8 @@
 //! {"columns": {"payload::type": "json", "total": "9.50", "total::type": "number", "note::type": "null"}}
 //! ```
 //!
-//! This is the stored format of further columns, so releases without templates read it too, and ignore these entries.
+//! This is the stored format of additional columns, so releases without templates read it too, and ignore these
+//! entries.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The filters that limit where rows can send their events.
+//! Validates `route.subjects`, the allowlist of subject filters that rows may publish to.
 
 use waljet_event::Subject;
 
@@ -8,10 +8,10 @@ pub enum InvalidFilter {
     /// Rows could choose any subject.
     #[error("the first token must be literal, such as orders in orders.>")]
     Prefix,
-    /// Rows could call the API of JetStream, or answer a request.
+    /// Rows could call the API of JetStream, or reply to a request.
     #[error("subjects that begin with $ or _ are reserved for NATS, for inboxes and for waljet")]
     Reserved,
-    /// It is not a filter at all.
+    /// The text is not a valid subject filter.
     #[error("each token must be a word without white space, a single *, or a single > at the end")]
     Syntax,
 }

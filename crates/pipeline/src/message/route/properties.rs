@@ -1,9 +1,9 @@
-//! What holds for every pattern. The fuzz target `patterns` calls [`check`], too.
+//! A property test of the glob matching in routing rules. The fuzz target `patterns` calls [`check`], too.
 
 use super::matches_pattern;
 
-/// [`matches_pattern`] takes the first place for each part of the pattern. It must agree with a table that tries all
-/// places.
+/// [`matches_pattern`] greedily takes the first match for each part of the pattern. It must agree with a reference
+/// implementation that tries all matches, by dynamic programming.
 pub(super) fn check(pattern: &str, text: &str) -> bool {
     let letters: Vec<char> = text.chars().collect();
     // For each length: whether the pattern so far matches that beginning of the text.

@@ -1,4 +1,4 @@
-//! A template of subjects, such as `outbox.{aggregate_type}.{event_type}`: how it is read, and how it is filled.
+//! Parses and renders subject templates, such as `outbox.{aggregate_type}.{event_type}`.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -11,11 +11,11 @@ use crate::{OutboxEvent, constant};
 /// A subject with placeholders for fields of an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template {
-    parts: Vec<Part>,
+    parts: Vec<SubjectPart>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum SubjectPart {
     Literal(String),
     Field(Field),
     /// A field that has the whole subject, with its dots.
@@ -24,7 +24,7 @@ enum Part {
     Partition(u32),
 }
 
-/// Partitions that a template may have.
+/// The maximum number of partitions in a template.
 const MAX_PARTITIONS: u32 = 65_536;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ enum Field {
     EventType,
     TenantId,
     SchemaVersion,
-    /// A further column.
+    /// An additional column.
     Column(String),
     /// A header from the row.
     Header(String),
@@ -88,7 +88,7 @@ impl Field {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTemplate {
     /// A brace without its partner.
-    #[error("a brace is not closed, or closed without being opened")]
+    #[error("the braces are not balanced")]
     Brace,
     /// A name that is not a field of an event.
     #[error(
@@ -96,7 +96,7 @@ pub enum InvalidTemplate {
          header.NAME or partition:NUMBER in braces, found {0:?}"
     )]
     Field(String),
-    /// A number of partitions that is none.
+    /// The number of partitions is invalid.
     #[error("expected a number of partitions from 1 to {MAX_PARTITIONS}, such as {{partition:16}}, found {0:?}")]
     Partitions(String),
     /// The first token is made of data, so that rows could choose any subject.
@@ -106,7 +106,7 @@ pub enum InvalidTemplate {
     #[error("{0}")]
     Literal(#[from] InvalidSubject),
     /// Templates that do not lie below one subject.
-    #[error("{0:?} and {1:?} have no first token in common, and one stream takes all events")]
+    #[error("{0:?} and {1:?} have no first token in common, but all events must go to one stream")]
     Apart(String, String),
 }
 
@@ -116,8 +116,10 @@ pub enum RouteError {
     /// A field that the template needs is empty or null.
     #[error("the subject needs {0}, which is empty")]
     Empty(Cow<'static, str>),
-    /// A field contains characters that are not allowed in a subject, and the configuration says to refuse the event.
-    #[error("{0} holds a dot, a wildcard, white space, a control character or %, and route.unsafe_token is \"refuse\"")]
+    /// A field contains characters that are not allowed in a subject, and the configuration says to reject the event.
+    #[error(
+        "{0} contains a dot, a wildcard, white space, a control character or %, and route.unsafe_token is \"refuse\""
+    )]
     Unsafe(Cow<'static, str>),
     /// A subject that a row or an operator chose is not one of the route.
     #[error("the subject must be within {0:?}, like all subjects of the route")]
@@ -138,19 +140,21 @@ impl std::str::FromStr for Template {
             let (name, tail) =
                 after.strip_prefix('{').and_then(|body| body.split_once('}')).ok_or(InvalidTemplate::Brace)?;
             if !literal.is_empty() {
-                parts.push(Part::Literal(literal.to_owned()));
+                parts.push(SubjectPart::Literal(literal.to_owned()));
             }
             parts.push(match name.strip_prefix("partition:") {
-                Some(number) => Part::Partition(partitions(number)?),
-                None => Part::Field(Field::named(name).ok_or_else(|| InvalidTemplate::Field(name.to_owned()))?),
+                Some(number) => SubjectPart::Partition(partitions(number)?),
+                None => SubjectPart::Field(Field::named(name).ok_or_else(|| InvalidTemplate::Field(name.to_owned()))?),
             });
             rest = tail;
         }
         if !rest.is_empty() {
-            parts.push(Part::Literal(rest.to_owned()));
+            parts.push(SubjectPart::Literal(rest.to_owned()));
         }
         let template = Self { parts };
-        let token = |part: &Part| if let Part::Literal(literal) = part { literal.clone() } else { "x".to_owned() };
+        let token = |part: &SubjectPart| {
+            if let SubjectPart::Literal(literal) = part { literal.clone() } else { "x".to_owned() }
+        };
         Subject::new(template.parts.iter().map(token).collect::<String>())?;
         Ok(template)
     }
@@ -161,31 +165,34 @@ impl Template {
     #[must_use]
     pub fn of_column(column: &str, event_type: &str) -> Self {
         let part = match constant(column) {
-            Some(subject) => Part::Literal(subject.to_owned()),
-            // A further column would cost a copy of the value for each event.
-            None if column == event_type => Part::Whole(Field::EventType),
-            None => Part::Whole(Field::Column(column.to_owned())),
+            Some(subject) => SubjectPart::Literal(subject.to_owned()),
+            // An additional column would cost a copy of the value for each event.
+            None if column == event_type => SubjectPart::Whole(Field::EventType),
+            None => SubjectPart::Whole(Field::Column(column.to_owned())),
         };
         Self { parts: vec![part] }
     }
 
-    /// Checks that the first token is literal. Otherwise, only the bounds of a route keep a row from choosing any subject.
+    /// Checks that the first token is literal. Otherwise, only the bounds of a route keep a row from choosing any
+    /// subject.
     pub fn check_prefix(&self) -> Result<(), InvalidTemplate> {
         match self.parts.as_slice() {
-            [Part::Literal(first), rest @ ..] if first.contains('.') || rest.is_empty() => Ok(()),
+            [SubjectPart::Literal(first), rest @ ..] if first.contains('.') || rest.is_empty() => Ok(()),
             _ => Err(InvalidTemplate::Prefix),
         }
     }
 
     /// Returns whether a column has the whole subject.
     pub(crate) fn is_column(&self) -> bool {
-        matches!(self.parts.as_slice(), [Part::Whole(_)])
+        matches!(self.parts.as_slice(), [SubjectPart::Whole(_)])
     }
 
-    /// Returns the further columns that it is filled from.
+    /// Returns the additional columns that it is filled from.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Field(Field::Column(column)) | Part::Whole(Field::Column(column)) => Some(column.as_str()),
+            SubjectPart::Field(Field::Column(column)) | SubjectPart::Whole(Field::Column(column)) => {
+                Some(column.as_str())
+            }
             _ => None,
         })
     }
@@ -194,8 +201,8 @@ impl Template {
     #[must_use]
     pub fn subject_space(&self) -> String {
         match self.parts.as_slice() {
-            [Part::Literal(whole)] => whole.clone(),
-            [Part::Literal(first), ..] => {
+            [SubjectPart::Literal(whole)] => whole.clone(),
+            [SubjectPart::Literal(first), ..] => {
                 first.rsplit_once('.').map_or(">".to_owned(), |(tokens, _)| format!("{tokens}.>"))
             }
             _ => ">".to_owned(),
@@ -204,7 +211,9 @@ impl Template {
 
     /// Returns a filter with `*` for each token that has a placeholder, such as `outbox.*.*`.
     pub(super) fn filter(&self) -> String {
-        let star = |part: &Part| if let Part::Literal(literal) = part { literal.clone() } else { "*".to_owned() };
+        let star = |part: &SubjectPart| {
+            if let SubjectPart::Literal(literal) = part { literal.clone() } else { "*".to_owned() }
+        };
         let text: String = self.parts.iter().map(star).collect();
         text.split('.').map(|token| if token.contains('*') { "*" } else { token }).collect::<Vec<_>>().join(".")
     }
@@ -212,8 +221,9 @@ impl Template {
     /// Returns whether it cannot make the subjects of a table without an aggregate type.
     #[must_use]
     pub fn needs_aggregate_type(&self) -> bool {
-        let is_needed =
-            |(index, part): (usize, &Part)| *part == Part::Field(Field::AggregateType) && !self.is_inner(index);
+        let is_needed = |(index, part): (usize, &SubjectPart)| {
+            *part == SubjectPart::Field(Field::AggregateType) && !self.is_inner(index)
+        };
         self.parts.iter().enumerate().any(is_needed)
     }
 
@@ -221,7 +231,10 @@ impl Template {
     fn is_inner(&self, index: usize) -> bool {
         let (before, after) =
             (index.checked_sub(1).and_then(|before| self.parts.get(before)), self.parts.get(index + 1));
-        matches!((before, after), (Some(Part::Literal(a)), Some(Part::Literal(b))) if a.ends_with('.') && b.starts_with('.'))
+        matches!(
+            (before, after),
+            (Some(SubjectPart::Literal(a)), Some(SubjectPart::Literal(b))) if a.ends_with('.') && b.starts_with('.')
+        )
     }
 
     /// Appends the subject of an event to `text`.
@@ -232,24 +245,24 @@ impl Template {
         text: &mut String,
     ) -> Result<(), RouteError> {
         let begin = text.len();
-        // The literal parts were found to make a subject with any tokens in between, and these are tokens.
+        // The literal parts were validated to form a subject with any valid tokens in between.
         for (index, part) in self.parts.iter().enumerate() {
             let field = match part {
-                Part::Literal(literal) => {
+                SubjectPart::Literal(literal) => {
                     text.push_str(literal);
                     continue;
                 }
-                Part::Partition(of) => {
+                SubjectPart::Partition(of) => {
                     // Writing to a String cannot fail.
                     let _ = write!(text, "{}", partition(event, *of));
                     continue;
                 }
                 // The route checks the value, since only it knows which subjects are allowed.
-                Part::Whole(field) => {
+                SubjectPart::Whole(field) => {
                     text.push_str(field.value(event).ok_or_else(|| RouteError::Empty(field.name()))?);
                     continue;
                 }
-                Part::Field(field) => field,
+                SubjectPart::Field(field) => field,
             };
             let Some(value) = field.value(event) else {
                 if *field != Field::AggregateType || !self.is_inner(index) {
@@ -279,9 +292,9 @@ impl Template {
 impl fmt::Display for Template {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.parts.iter().try_for_each(|part| match part {
-            Part::Literal(literal) => f.write_str(literal),
-            Part::Field(field) | Part::Whole(field) => write!(f, "{{{}}}", field.name()),
-            Part::Partition(of) => write!(f, "{{partition:{of}}}"),
+            SubjectPart::Literal(literal) => f.write_str(literal),
+            SubjectPart::Field(field) | SubjectPart::Whole(field) => write!(f, "{{{}}}", field.name()),
+            SubjectPart::Partition(of) => write!(f, "{{partition:{of}}}"),
         })
     }
 }

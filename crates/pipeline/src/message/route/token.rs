@@ -1,4 +1,4 @@
-//! Makes a token of a subject from a value of a row.
+//! Escapes a column value, so that it is a valid token of a NATS subject.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ pub enum UnsafeToken {
     /// Dots, wildcards, white space, control characters and `%` are written as `%XX` for each byte, as in URLs.
     #[default]
     Escape,
-    /// The event is refused.
+    /// The event is rejected.
     Refuse,
 }
 

@@ -1,4 +1,4 @@
-//! The simulated stream, as a journal sees it.
+//! Implements the journal's stream operations for the simulated broker.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use tokio::time::sleep;
 use waljet_fault::Fault;
 
 use super::{Broker, State, fault};
-use crate::journal::{Call, Copies, Entry, JournaledStream, Messages, Origin, StreamState};
+use crate::journal::{Call, Copies, EntryOrigin, JournalEntry, JournaledStream, Messages, StreamState};
 
-/// The time that a request and its answer each take, so that a crash can come before and after a change.
-const WAY: Duration = Duration::from_millis(2);
+/// The one-way latency of a request or a response, so that a crash can happen before and after a change.
+const ONE_WAY_LATENCY: Duration = Duration::from_millis(2);
 
 /// The size of each message.
 const MESSAGE_BYTES: u64 = 300;
@@ -19,7 +19,7 @@ const MESSAGE_BYTES: u64 = 300;
 const COPY: &str = "copy";
 
 impl Broker {
-    /// Stores so many copies, as a replay does.
+    /// Stores this many copies, as a replay does.
     pub fn replay(&self, copies: usize) {
         let mut state = self.lock();
         for _ in 0..copies {
@@ -44,25 +44,25 @@ impl Broker {
 
     fn request<'a, T: Send>(&'a self, work: impl FnOnce(&mut State) -> Result<T, Fault> + Send + 'a) -> Call<'a, T> {
         Box::pin(async move {
-            sleep(WAY).await;
-            let answer = {
+            sleep(ONE_WAY_LATENCY).await;
+            let response = {
                 let mut state = self.lock();
                 state.deliver();
                 let refused = state.faults.refused;
                 if state.chance(refused) { Err(fault("no-responders")) } else { work(&mut state) }
             };
-            sleep(WAY).await;
-            answer
+            sleep(ONE_WAY_LATENCY).await;
+            response
         })
     }
 }
 
 impl State {
-    fn entry(&self, sequence: u64) -> Option<Entry> {
+    fn entry(&self, sequence: u64) -> Option<JournalEntry> {
         let record = self.stream.get(sequence as usize - 1).filter(|record| !record.removed)?;
-        let origin = if record.late { Origin::Retried } else { Origin::Row };
+        let origin = if record.late { EntryOrigin::Retried } else { EntryOrigin::Row };
         let (id, commit_time) = (record.id.as_str().into(), record.commit_time);
-        Some(Entry { sequence, id, position: record.position?, commit_time, origin, ..Entry::default() })
+        Some(JournalEntry { sequence, id, position: record.position?, commit_time, origin, ..JournalEntry::default() })
     }
 
     fn first(&self) -> u64 {
@@ -108,7 +108,7 @@ impl JournaledStream for Broker {
         })
     }
 
-    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<Entry>>> {
+    fn entry_at(&self, sequence: u64) -> Call<'_, Option<Option<JournalEntry>>> {
         self.request(move |state| Ok(state.at(sequence).map(|_| state.entry(sequence))))
     }
 

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 use waljet_event::{Position, headers};
 use waljet_fault::{Action, Code, Fault};
 
-use super::{Broker, Fence, InFlight, Message, Record, State, fault};
+use super::{Broker, Fence, PendingPublish, SimulatedMessage, State, StoredMessage, fault};
 use crate::dead_letter::LetterSearch;
 use crate::{
     Ack, IdDigest, Opened, OutboundMessage, Placement, PublisherMode, ReadBack, Rejection, Sink, StreamMark,
-    StreamReading,
+    StreamSample,
 };
 
 /// A sink of a [`Broker`].
@@ -26,15 +26,15 @@ pub struct SimulatedSink {
     in_flight: usize,
     heard: Instant,
     /// Messages that wait for the last one of their batch; `None` for one that will be lost.
-    batch: Vec<Option<Message>>,
+    batch: Vec<Option<SimulatedMessage>>,
     /// The last batch that was sent.
-    last_batch: Vec<Option<Message>>,
-    /// What is sent only when nothing is in flight, each with the token of its last message.
-    waiting: VecDeque<(u64, Vec<Option<Message>>)>,
+    last_batch: Vec<Option<SimulatedMessage>>,
+    /// Messages that are held until nothing is in flight, each batch with the token of its last message.
+    waiting: VecDeque<(u64, Vec<Option<SimulatedMessage>>)>,
     /// How many messages of this generation got no sequence, because they were duplicates.
     duplicates: u64,
-    /// Whether the last answer was about an id that the broker knows. Like a real sink, this one then repeats a batch
-    /// message by message if the broker refuses its ids.
+    /// Whether the last response reported a duplicate id. Like a real sink, this one then resends a batch message by
+    /// message if the broker rejects its ids.
     follows_known_id: bool,
 }
 
@@ -48,7 +48,7 @@ const MAX_BATCH: usize = 24;
 const LATENCY: Duration = Duration::from_millis(1);
 
 /// How soon a sink detects that its connection was lost.
-const NOTICE_WITHIN: Duration = Duration::from_secs(1);
+const DISCONNECT_DETECTION_DELAY: Duration = Duration::from_secs(1);
 
 /// The simulated acknowledgement deadline.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,7 +86,7 @@ impl SimulatedSink {
     }
 
     /// Sends a message or a batch, which arrives after `delay`. `token` is that of its last message.
-    fn transmit(&mut self, state: &mut State, token: u64, messages: Vec<Option<Message>>, delay: Duration) {
+    fn transmit(&mut self, state: &mut State, token: u64, messages: Vec<Option<SimulatedMessage>>, delay: Duration) {
         let Some(generation) = self.generation else { return };
         if self.in_flight == 0 {
             self.heard = Instant::now();
@@ -97,24 +97,29 @@ impl SimulatedSink {
         if messages.last().is_some_and(Option::is_some) || state.fence == Fence::Torn {
             let expected = self.last_sequence + token + 1 - messages.len() as u64 - self.duplicates;
             self.last_batch.clone_from(&messages);
-            state.wire.push(InFlight { generation, token, expected, arrives: Instant::now() + delay, messages });
+            state.wire.push(PendingPublish { generation, token, expected, arrives: Instant::now() + delay, messages });
         }
     }
 
-    /// Handles an answer, and returns it if it concerns the caller.
-    fn answered(&mut self, state: &mut State, answer: Result<Ack, Rejection>) -> Option<Result<Ack, Rejection>> {
+    /// Handles a response, and returns it if it concerns the caller.
+    fn handle_response(
+        &mut self,
+        state: &mut State,
+        response: Result<Ack, Rejection>,
+    ) -> Option<Result<Ack, Rejection>> {
         self.heard = Instant::now();
         self.in_flight = self.in_flight.saturating_sub(1);
-        let is_duplicate = answer.as_ref().is_ok_and(|ack| ack.duplicate);
-        let refusal = answer.as_ref().err().filter(|rejection| rejection.fault.code.name() == "batch-duplicate");
+        let is_duplicate = response.as_ref().is_ok_and(|ack| ack.duplicate);
+        let refusal = response.as_ref().err().filter(|rejection| rejection.fault.code.name() == "batch-duplicate");
         let repeated =
             refusal.and_then(|refusal| refusal.token).filter(|_| self.follows_known_id && self.in_flight == 0);
         self.follows_known_id = is_duplicate || refusal.is_some();
         if let Some(last) = repeated {
             for (message, token) in std::mem::take(&mut self.last_batch).into_iter().rev().zip((0..=last).rev()) {
-                self.waiting.push_front((token, vec![message.map(|message| Message { split: true, ..message })]));
+                self.waiting
+                    .push_front((token, vec![message.map(|message| SimulatedMessage { split: true, ..message })]));
             }
-        } else if answer.is_err() {
+        } else if response.is_err() {
             self.generation = None;
         }
         if self.in_flight == 0 {
@@ -123,7 +128,7 @@ impl SimulatedSink {
                 self.transmit(state, token, messages, LATENCY);
             }
         }
-        repeated.is_none().then_some(answer)
+        repeated.is_none().then_some(response)
     }
 }
 
@@ -139,9 +144,9 @@ impl Sink for SimulatedSink {
         state.deliver();
         let mark = state.mark();
         if let Some(seen) = seen {
-            let found = seen.to_look_for(&mark).and_then(|event| state.at(event.sequence));
+            let found = seen.event_to_verify(&mark).and_then(|event| state.at(event.sequence));
             let has_removed = state.stream.iter().any(|record| record.removed);
-            seen.check(&StreamReading { now: mark.clone(), found, has_removed })?;
+            seen.check(&StreamSample { now: mark.clone(), found, has_removed })?;
         }
         state.generations += 1;
         self.generation = Some(state.generations);
@@ -199,12 +204,12 @@ impl Sink for SimulatedSink {
         let (id, position, commit_time) = (message.id.to_string(), message.position, message.commit_time);
         let arrived = !state.chance(faults.message_lost);
         let late = message.headers.get(headers::DEAD_LETTER).is_some();
-        self.batch.push(arrived.then_some(Message { id, position, commit_time, split: !whole, late }));
+        self.batch.push(arrived.then_some(SimulatedMessage { id, position, commit_time, split: !whole, late }));
         if last {
             // Messages that were sent before the connection broke may still arrive, even much later.
-            let longest = u64::try_from(state.longest_delay.as_millis()).unwrap_or(u64::MAX);
+            let max_millis = u64::try_from(state.max_delay.as_millis()).unwrap_or(u64::MAX);
             let is_late = broken && (arrived || state.fence == Fence::Torn);
-            let delay = if is_late { Duration::from_millis(state.random.u64(0..longest)) } else { LATENCY };
+            let delay = if is_late { Duration::from_millis(state.random.u64(0..max_millis)) } else { LATENCY };
             let messages = std::mem::take(&mut self.batch);
             if self.waiting.is_empty() {
                 self.transmit(&mut state, token, messages, delay);
@@ -235,7 +240,7 @@ impl Sink for SimulatedSink {
         tokio::time::sleep(Duration::from_millis(5)).await;
         let mut state = self.broker.lock();
         state.deliver();
-        let found = |(record, sequence): (&Record, u64)| {
+        let found = |(record, sequence): (&StoredMessage, u64)| {
             let position = record.position.filter(|_| !record.removed)?;
             Some((search.number_of(Some(IdDigest::of(&record.id)), position, record.commit_time)?, sequence))
         };
@@ -258,9 +263,9 @@ impl Sink for SimulatedSink {
                 let now = Instant::now();
                 state.acks.retain(|(of, _, _)| *of >= generation);
                 if let Some(index) = state.acks.iter().position(|(of, at, _)| *of == generation && *at <= now) {
-                    let (_, _, answer) = state.acks.remove(index);
-                    match self.answered(&mut state, answer) {
-                        Some(answer) => return answer,
+                    let (_, _, response) = state.acks.remove(index);
+                    match self.handle_response(&mut state, response) {
+                        Some(response) => return response,
                         None => continue,
                     }
                 }
@@ -269,7 +274,7 @@ impl Sink for SimulatedSink {
                 self.generation = None;
                 return Err(Rejection { token: None, fault: fault("ack-timeout") });
             }
-            let soon = Instant::now() + NOTICE_WITHIN;
+            let soon = Instant::now() + DISCONNECT_DETECTION_DELAY;
             let wake = self.broker.lock().next_event(generation).min(self.deadline()).min(soon);
             tokio::time::sleep_until(wake).await;
         }

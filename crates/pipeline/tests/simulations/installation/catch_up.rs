@@ -1,45 +1,45 @@
-//! The model, as a catch-up sees it. Its ids are never used again, and its publication never changes.
+//! Implements the recovery traits for the database model. The model never reuses ids or changes its publication.
 
 use std::collections::HashSet;
 
 use tokio::time::sleep;
 use waljet_event::{Lsn, Position, Timestamp};
 use waljet_fault::Fault;
-use waljet_pipeline::journal::{Limits, Recorder};
-use waljet_pipeline::poll::Lease;
+use waljet_pipeline::journal::{Recorder, TableLimits};
+use waljet_pipeline::poll::LeaseStore;
 use waljet_pipeline::recovery::{
-    KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovery, Remains, RowAge, RowId, Rows,
-    ServerState, Site, SlotPosition, Snapshot, Terms,
+    KeptSlot, KnownId, Missing, Pass, PassStore, Passed, Passes, Policy, Recovery, RecoveryBackend, RecoveryOptions,
+    RetainedRange, RowAge, RowId, Rows, ServerState, SlotPosition, TableSnapshot,
 };
 use waljet_pipeline::testing::ListSource;
 use waljet_pipeline::{BrokerView, Confirmed, IdDigest, KnownRows, Visible};
 
-use super::slot::{STEP, identity, transaction, visible, wal};
+use super::slot::{REQUEST_LATENCY, identity, transaction, visible, wal};
 use super::{Installation, Mistake};
-use crate::polling::World;
-use crate::polling::server::{self, Row};
+use crate::polling::PollingWorld;
+use crate::polling::server::{self, OutboxRow};
 
 pub(super) const TABLE: &str = "public.outbox";
 
 impl Installation {
     pub(super) async fn catch_up(&self) -> Result<(), Fault> {
-        let mut servers = Servers { of: self, snapshot: Vec::new() };
-        let terms = Terms { accepts_move: true, has_own_broker: self.has_own_broker, ..Policy::Any.into() };
-        let Some(mut recovery) = Recovery::prepare(&mut servers, terms).await? else { return Ok(()) };
+        let mut servers = ModelBackend { of: self, snapshot: Vec::new() };
+        let options = RecoveryOptions { accepts_move: true, has_own_broker: self.has_own_broker, ..Policy::Any.into() };
+        let Some(mut recovery) = Recovery::prepare(&mut servers, options).await? else { return Ok(()) };
         let (known, store, end) = (recovery.take_rows(), recovery.pass_store(), recovery.snapshot().at.lsn);
-        recovery.run(&servers, &mut Publisher { servers: &servers, known, store, end }).await.map(drop)
+        recovery.run(&servers, &mut PassPublisher { servers: &servers, known, store, end }).await.map(drop)
     }
 }
 
-struct Servers<'a> {
+struct ModelBackend<'a> {
     of: &'a Installation,
-    snapshot: Vec<Row>,
+    snapshot: Vec<OutboxRow>,
 }
 
-impl Servers<'_> {
+impl ModelBackend<'_> {
     /// Returns the rows that are not certainly stored, by their sequence.
-    fn rows(&self, stored: Option<&Visible>) -> Vec<Row> {
-        let stored = stored.map(|stored| server::Snapshot::parse(&stored.snapshot)).unwrap_or_default();
+    fn rows(&self, stored: Option<&Visible>) -> Vec<OutboxRow> {
+        let stored = stored.map(|stored| server::PgSnapshot::parse(&stored.snapshot)).unwrap_or_default();
         let mut rows = self.of.world.server.lock().unwrap().committed.clone();
         rows.retain(|row| !row.deleted && !stored.shows(row.xid) && row.xmin >= stored.xmin());
         rows.sort_by_key(|row| row.seq);
@@ -47,10 +47,10 @@ impl Servers<'_> {
     }
 }
 
-impl Site for Servers<'_> {
-    type Store = World;
+impl RecoveryBackend for ModelBackend<'_> {
+    type Store = PollingWorld;
 
-    fn store(&self) -> &World {
+    fn store(&self) -> &PollingWorld {
         &self.of.world
     }
 
@@ -83,13 +83,13 @@ impl Site for Servers<'_> {
     }
 
     async fn drop_slot(&mut self) -> Result<(), Fault> {
-        sleep(STEP).await;
+        sleep(REQUEST_LATENCY).await;
         self.of.world.server.lock().unwrap().slot = None;
         Ok(())
     }
 
-    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<Snapshot, Fault> {
-        sleep(STEP).await;
+    async fn snapshot(&mut self, kept: bool, stored: Option<&Visible>) -> Result<TableSnapshot, Fault> {
+        sleep(REQUEST_LATENCY).await;
         self.snapshot = self.rows(stored);
         let mut server = self.of.world.server.lock().unwrap();
         server.write();
@@ -97,11 +97,11 @@ impl Site for Servers<'_> {
             server.slot = Some(server.wal);
         }
         let at = Confirmed { history: server.history(), lsn: Lsn(server.wal) };
-        Ok(Snapshot { at, visible: visible(&server), rows: self.snapshot.len() as u64 })
+        Ok(TableSnapshot { at, visible: visible(&server), rows: self.snapshot.len() as u64 })
     }
 }
 
-impl Rows for Servers<'_> {
+impl Rows for ModelBackend<'_> {
     fn stream_name(&self) -> &str {
         "SIM"
     }
@@ -122,7 +122,7 @@ impl Rows for Servers<'_> {
         self.of.world.clone()
     }
 
-    async fn remains(&self) -> Result<Remains, Fault> {
+    async fn remains(&self) -> Result<RetainedRange, Fault> {
         unreachable!("a refill brings back all that the stream loses")
     }
 
@@ -130,7 +130,7 @@ impl Rows for Servers<'_> {
         unreachable!("a refill brings back all that the stream loses")
     }
 
-    fn leave_out(&mut self, _: &Limits) {}
+    fn leave_out(&mut self, _: &TableLimits) {}
 
     async fn ages(
         &self,
@@ -138,7 +138,7 @@ impl Rows for Servers<'_> {
         _: Option<&Visible>,
         mut each: impl FnMut(&str, IdDigest, RowAge),
     ) -> Result<(), Fault> {
-        for Row { id, seq, created_at, xid, .. } in self.rows(stored) {
+        for OutboxRow { id, seq, created_at, xid, .. } in self.rows(stored) {
             let age = RowAge { sequence: Some(seq), created_at: Some(created_at), xid: Some(xid), ..RowAge::default() };
             each(TABLE, IdDigest::of(&id), age);
         }
@@ -178,18 +178,18 @@ impl Rows for Servers<'_> {
     }
 }
 
-struct Publisher<'a> {
-    servers: &'a Servers<'a>,
+struct PassPublisher<'a> {
+    servers: &'a ModelBackend<'a>,
     known: KnownRows,
     store: PassStore,
     end: Lsn,
 }
 
-impl Passes for Publisher<'_> {
+impl Passes for PassPublisher<'_> {
     type Error = Fault;
 
     async fn publish(&mut self, pass: Pass) -> Result<Passed, Fault> {
-        let Servers { of, snapshot } = self.servers;
+        let ModelBackend { of, snapshot } = self.servers;
         let source = {
             let server = of.world.server.lock().unwrap();
             let frames = match pass {

@@ -2,16 +2,16 @@
 
 use std::collections::HashSet;
 
-/// Its tables.
+/// The tables of the simulated consumer.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Consumer {
+pub(super) struct ConsumerModel {
     pub(super) effects: Vec<String>,
     pub(super) done_to: u64,
     /// The finished events that its position has not passed.
     marks: HashSet<String>,
 }
 
-impl Consumer {
+impl ConsumerModel {
     /// Processes the events up to the first empty sequence. Its position stays within the journal.
     pub(super) fn work(&mut self, stream: &[Option<String>], journal_end: u64) {
         for id in stream.iter().skip(self.done_to as usize).map_while(Option::as_ref) {

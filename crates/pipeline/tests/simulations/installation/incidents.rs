@@ -1,19 +1,19 @@
-//! What happens to the servers while no process runs.
+//! The incidents that are injected into the servers while no process runs.
 
 use fastrand::Rng;
 use waljet_pipeline::testing::MemoryJournal;
 
 use super::Installation;
-use super::consumer::Consumer;
+use super::consumer::ConsumerModel;
 use crate::polling::client::Own;
-use crate::polling::server::Server;
+use crate::polling::server::PostgresModel;
 
 /// The database at one moment.
 pub(super) struct Backup {
-    server: Server,
+    server: PostgresModel,
     own: Own,
     journal: MemoryJournal,
-    consumer: Consumer,
+    consumer: ConsumerModel,
     expired_to: u64,
 }
 

@@ -13,23 +13,24 @@ use waljet_pipeline::clean_up::check_broker;
 use waljet_pipeline::error::STREAM_WENT_BACK;
 use waljet_pipeline::journal::upkeep::expire;
 use waljet_pipeline::journal::{
-    Boundary, Consent, Entry, Journal, Limit, Limits, Originals, Recorder, Refill, Survey, Surveyor, find_holes, trim,
+    Boundary, Journal, JournalEntry, Limit, Originals, Recorder, Refill, RefillPolicy, Survey, Surveyor, TableLimits,
+    find_holes, trim,
 };
 use waljet_pipeline::poll::{PollOptions, PollSource};
 use waljet_pipeline::recovery::{CatchUps, NextStep, Policy};
-use waljet_pipeline::testing::{SimulatedSink, monitor, options};
+use waljet_pipeline::testing::{SimulatedSink, options, status_tracker};
 use waljet_pipeline::{
-    Checkpoint, Checkpoints, OutboundMessage, Pipeline, PipelineOptions, PipelineParts, Source, WindowOptions,
+    ChangeSource, Checkpoint, Checkpoints, OutboundMessage, Pipeline, PipelineOptions, PipelineParts, WindowOptions,
 };
 
 use super::catch_up::TABLE;
-use super::slot::{STEP, Slot};
+use super::slot::{REQUEST_LATENCY, Slot};
 use super::{Installation, Mistake, OLD_ROWS};
-use crate::polling::World;
-use crate::polling::client::{Client, Stream};
+use crate::polling::PollingWorld;
+use crate::polling::client::{Client, SimulatedStream};
 
 impl Installation {
-    /// Runs a process until it is killed. An error is something for which it needs a person.
+    /// Runs a process until it is killed. An error means that the process needs an operator.
     pub(super) async fn run_until(&self, killed: impl Future<Output = ()>, mut random: Rng) -> Result<(), String> {
         self.world.own.lock().unwrap().owner = None;
         let pause = Duration::from_millis(random.u64(20..200));
@@ -129,7 +130,7 @@ impl Installation {
         if self.polls {
             let options =
                 PollOptions { interval: Duration::from_millis(random.u64(50..400)), ..PollOptions::default() };
-            let source = PollSource::new(Arc::new(self.client()), Stream(self.world.broker.clone()), options);
+            let source = PollSource::new(Arc::new(self.client()), SimulatedStream(self.world.broker.clone()), options);
             return self.publish_from(source.checkpoints(), source, random).await;
         }
         let checked = Slot::check(&self.world.server.lock().unwrap());
@@ -139,12 +140,12 @@ impl Installation {
         }
     }
 
-    async fn publish_from(&self, checkpoints: impl Checkpoints, source: impl Source, random: &mut Rng) -> Fault {
+    async fn publish_from(&self, checkpoints: impl Checkpoints, source: impl ChangeSource, random: &mut Rng) -> Fault {
         let (sink, dead_letters) = (self.world.broker.sink(), self.world.dead_letters.clone());
         let options =
             PipelineOptions { checkpoint_interval: Duration::from_millis(random.u64(20..1_000)), ..options() };
         let parts = PipelineParts { source, sink, checkpoints, dead_letters };
-        let pipeline = Pipeline::new(parts, options, monitor(WindowOptions::default()), random.u64(..));
+        let pipeline = Pipeline::new(parts, options, status_tracker(WindowOptions::default()), random.u64(..));
         let (_stop, stopped) = watch::channel(false);
         let [boundaries, clean_ups] = [(); 2].map(|()| Duration::from_millis(random.u64(100..3_000)));
         tokio::select! {
@@ -161,10 +162,10 @@ impl Installation {
     }
 
     async fn repair(&self) -> Result<(), String> {
-        let consent = if self.has_own_broker { Consent::OwnBroker } else { Consent::Given };
+        let policy = if self.has_own_broker { RefillPolicy::OwnBroker } else { RefillPolicy::Given };
         let stored = self.world.own.lock().unwrap().checkpoint.clone();
-        let repaired = self.refill().repair((&self.world, &stored), (consent, Timestamp(0)), &mut |_| {}).await;
-        repaired.map_err(|fault| fault.summary())?.map_err(|obstacle| obstacle.to_string())?;
+        let repaired = self.refill().repair((&self.world, &stored), (policy, Timestamp(0)), &mut |_| {}).await;
+        repaired.map_err(|fault| fault.summary())?.map_err(|block_reason| block_reason.to_string())?;
         // The journal in memory does not know this checkpoint.
         let checkpoint = &mut self.world.own.lock().unwrap().checkpoint;
         checkpoint.stream.iter_mut().for_each(|stream| stream.created = self.world.broker.mark().created);
@@ -211,7 +212,7 @@ impl Surveyor for Installation {
     }
 
     async fn checkpoint_changed(&self) {
-        sleep(10 * STEP).await;
+        sleep(10 * REQUEST_LATENCY).await;
     }
 
     async fn survey(&self) -> Result<Survey, Fault> {
@@ -220,11 +221,11 @@ impl Surveyor for Installation {
         let limit = newest.map_or(Limit::Empty, |(last, time)| Limit::Sequence { last, created_at: Some(time) });
         let writers = server().running.clone();
         while self.mistake != Some(Mistake::BoundaryIgnoresWriters) && !server().running.is_disjoint(&writers) {
-            sleep(5 * STEP).await;
+            sleep(5 * REQUEST_LATENCY).await;
         }
         let witness = server().begin();
         server().end(witness, Vec::new());
-        Ok(Survey { limits: Limits::from([(TABLE.to_owned(), limit)]), witness: Some(witness) })
+        Ok(Survey { limits: TableLimits::from([(TABLE.to_owned(), limit)]), witness: Some(witness) })
     }
 
     async fn dead_letters_in_broker(&self, _: &Checkpoint) -> Result<Vec<String>, Fault> {
@@ -233,14 +234,14 @@ impl Surveyor for Installation {
 }
 
 /// The rows that the cleanup has left for a refill.
-struct ExistingRows(World);
+struct ExistingRows(PollingWorld);
 
 impl Originals for ExistingRows {
-    async fn look_up(&mut self, _: &[Entry]) -> Result<(), Fault> {
+    async fn look_up(&mut self, _: &[JournalEntry]) -> Result<(), Fault> {
         Ok(())
     }
 
-    async fn message(&mut self, index: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
+    async fn message(&mut self, index: usize, entry: &JournalEntry) -> Result<Option<OutboundMessage>, Fault> {
         let exists = self.0.server.lock().unwrap().committed.iter().any(|row| !row.deleted && *row.id == *entry.id);
         if exists { self.0.message(index, entry).await } else { Ok(None) }
     }

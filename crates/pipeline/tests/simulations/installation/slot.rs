@@ -10,19 +10,20 @@ use waljet_pgoutput::Xid;
 use waljet_pipeline::error::SLOT_MISSING;
 use waljet_pipeline::gap::slot_moved;
 use waljet_pipeline::{
-    Checkpoint, Checkpoints, Confirmed, Frame, Horizon, Identity, Replace, Resume, Source, SourceChange, Visible,
+    ChangeSource, Checkpoint, Checkpoints, Confirmed, Frame, Identity, Replace, Resume, SnapshotAtLsn, SourceChange,
+    Visible,
 };
 
-use crate::polling::World;
+use crate::polling::PollingWorld;
 use crate::polling::client::{layout, tuple};
-use crate::polling::server::{COMMIT_RECORD, Row, Server, Shared};
+use crate::polling::server::{COMMIT_RECORD, OutboxRow, PostgresModel, SharedServer};
 
 pub(super) const PUBLICATION: &str = "outbox";
 
 /// How long a request takes, so that a kill or a backup can come between any two.
-pub(super) const STEP: Duration = Duration::from_millis(15);
+pub(super) const REQUEST_LATENCY: Duration = Duration::from_millis(15);
 
-pub(super) fn identity(server: &Server) -> Identity {
+pub(super) fn identity(server: &PostgresModel) -> Identity {
     Identity {
         switch_points: server.switch_points.clone(),
         slot_confirmed: Lsn(server.slot.unwrap_or(0)),
@@ -31,12 +32,12 @@ pub(super) fn identity(server: &Server) -> Identity {
     }
 }
 
-pub(super) fn visible(server: &Server) -> Visible {
+pub(super) fn visible(server: &PostgresModel) -> Visible {
     Visible { snapshot: server.snapshot().to_string(), after: Lsn(server.wal) }
 }
 
 /// Returns the frames of one transaction.
-pub(super) fn transaction(rows: &[Row], commit_lsn: Lsn, end_lsn: Lsn) -> impl Iterator<Item = Frame> {
+pub(super) fn transaction(rows: &[OutboxRow], commit_lsn: Lsn, end_lsn: Lsn) -> impl Iterator<Item = Frame> {
     let (table, begin) = (layout().table, SourceChange::Begin { commit_lsn, commit_time: Timestamp(0), xid: Xid(1) });
     let inserts = rows.iter().map(move |row| SourceChange::Insert { table, row: tuple(row) });
     let changes = [begin, SourceChange::Layout(Box::new(layout()))].into_iter().chain(inserts);
@@ -45,7 +46,7 @@ pub(super) fn transaction(rows: &[Row], commit_lsn: Lsn, end_lsn: Lsn) -> impl I
 }
 
 /// Returns the frames of the transactions between two positions.
-pub(super) fn wal(server: &Server, after: u64, up_to: u64) -> VecDeque<Frame> {
+pub(super) fn wal(server: &PostgresModel, after: u64, up_to: u64) -> VecDeque<Frame> {
     let [first, last] = [after, up_to].map(|lsn| server.committed.partition_point(|row| row.commit_end <= lsn));
     let transactions = server.committed[first..last].chunk_by(|one, other| one.commit_end == other.commit_end);
     transactions
@@ -54,25 +55,25 @@ pub(super) fn wal(server: &Server, after: u64, up_to: u64) -> VecDeque<Frame> {
 }
 
 pub(super) struct Slot {
-    server: Shared,
+    server: SharedServer,
     read_to: u64,
     frames: VecDeque<Frame>,
 }
 
 impl Slot {
-    pub(super) fn new(server: Shared) -> Self {
+    pub(super) fn new(server: SharedServer) -> Self {
         Self { server, read_to: 0, frames: VecDeque::new() }
     }
 
     /// Finds a lost slot, as the checks before a start do.
-    pub(super) fn check(server: &Server) -> Result<u64, Fault> {
+    pub(super) fn check(server: &PostgresModel) -> Result<u64, Fault> {
         server.slot.ok_or_else(|| Fault::acting(SLOT_MISSING, Action::Gap, "the slot is gone"))
     }
 }
 
-impl Source for Slot {
+impl ChangeSource for Slot {
     async fn connect(&mut self, resume: Option<Resume>) -> Result<Identity, Fault> {
-        sleep(STEP).await;
+        sleep(REQUEST_LATENCY).await;
         let (server, resume) = (self.server.lock().unwrap(), resume.unwrap());
         let slot = Self::check(&server)?;
         if Lsn(slot).bytes_since(resume.confirmed.lsn) > resume.own_wal {
@@ -87,14 +88,15 @@ impl Source for Slot {
             if let Some(frame) = self.frames.pop_front() {
                 return Ok(frame);
             }
-            sleep(3 * STEP).await;
+            sleep(3 * REQUEST_LATENCY).await;
             let server = self.server.lock().unwrap();
             if server.wal > self.read_to {
                 self.frames = wal(&server, std::mem::replace(&mut self.read_to, server.wal), server.wal);
                 self.frames.push_back(Frame::Keepalive { wal_end: Lsn(server.wal) });
                 // The snapshot of a checkpoint is usually older than its position.
                 if server.wal.is_multiple_of(3) {
-                    self.frames.push_back(Frame::Horizon(Horizon { lsn: Lsn(server.wal), visible: visible(&server) }));
+                    self.frames
+                        .push_back(Frame::Horizon(SnapshotAtLsn { lsn: Lsn(server.wal), visible: visible(&server) }));
                 }
             }
         }
@@ -110,7 +112,7 @@ impl Source for Slot {
 }
 
 /// The catch-up of a polling relay stores its checkpoints here, too.
-impl Checkpoints for World {
+impl Checkpoints for PollingWorld {
     fn name(&self) -> &'static str {
         "postgres"
     }
@@ -129,7 +131,7 @@ impl Checkpoints for World {
     }
 
     async fn save(&self, checkpoint: &Checkpoint, replace: Replace) -> Result<(), Fault> {
-        sleep(STEP).await;
+        sleep(REQUEST_LATENCY).await;
         let (mut server, mut own) = (self.server.lock().unwrap(), self.own.lock().unwrap());
         if replace.permits(&own.checkpoint, checkpoint)? {
             (own.checkpoint, own.rounds) = (Checkpoint { at: server.now(), ..checkpoint.clone() }, Vec::new());

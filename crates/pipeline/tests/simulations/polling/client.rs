@@ -1,4 +1,4 @@
-//! The statements of a relay, on the model. Requests and answers are delayed and lost.
+//! Implements a polling relay's SQL statements on the database model. Requests and responses are delayed and lost.
 //!
 //! As behind a pooler, a relay does not notice a crash of the server between two of its requests.
 
@@ -11,12 +11,13 @@ use waljet_event::{History, Lsn, Timestamp};
 use waljet_fault::{Code, Fault};
 use waljet_pgoutput::{Oid, Tuple, Value};
 use waljet_pipeline::poll::{
-    Claim, LEASE, Lease, POLLED, Page, Range, Record, Round, Section, StreamState, Tables, Wanted,
+    LEASE, LeaseClaim, LeaseStore, POLLED, Range, Round, RoundRecording, RowPage, Section, StreamStateReader, Tables,
+    Wanted,
 };
 use waljet_pipeline::testing::Broker;
 use waljet_pipeline::{Checkpoint, ColumnLayout, Confirmed, Moves, StreamMark, TableLayout, Visible};
 
-use super::server::{Row, Server, Shared, Snapshot};
+use super::server::{OutboxRow, PgSnapshot, PostgresModel, SharedServer};
 
 const OUTBOX: Oid = Oid(1);
 
@@ -28,14 +29,14 @@ pub(crate) struct Own {
     /// The owner, and when it renewed its lease.
     pub(crate) owner: Option<(u64, Instant)>,
     pub(crate) epoch: u64,
-    /// The chance that a request or an answer is lost.
+    /// The chance that a request or a response is lost.
     pub(crate) failing: f64,
     random: Rng,
 }
 
 impl Own {
     /// As after `waljet init`.
-    pub(crate) fn new(server: &mut Server, failing: f64, random: Rng) -> Self {
+    pub(crate) fn new(server: &mut PostgresModel, failing: f64, random: Rng) -> Self {
         server.write();
         let lsn = Lsn(server.wal);
         let checkpoint = Checkpoint {
@@ -54,7 +55,7 @@ impl Own {
 /// The connections of one process.
 #[derive(Debug)]
 pub(crate) struct Client {
-    pub(crate) server: Shared,
+    pub(crate) server: SharedServer,
     pub(crate) own: Arc<Mutex<Own>>,
     pub(crate) token: u64,
 }
@@ -74,10 +75,10 @@ impl Client {
         if chance < failing { Err(failed("the connection was lost")) } else { Ok(()) }
     }
 
-    async fn request<T>(&self, run: impl FnOnce(&mut Server, &mut Own) -> Result<T, Fault>) -> Result<T, Fault> {
+    async fn request<T>(&self, run: impl FnOnce(&mut PostgresModel, &mut Own) -> Result<T, Fault>) -> Result<T, Fault> {
         self.travel().await?;
-        let answer = run(&mut self.server.lock().unwrap(), &mut self.own.lock().unwrap());
-        self.travel().await.and(answer)
+        let response = run(&mut self.server.lock().unwrap(), &mut self.own.lock().unwrap());
+        self.travel().await.and(response)
     }
 
     /// Changes the relay's tables. `None` if it is not their owner.
@@ -90,12 +91,12 @@ impl Client {
     }
 }
 
-impl Lease for Client {
+impl LeaseStore for Client {
     async fn load(&self) -> Result<Option<Checkpoint>, Fault> {
         self.request(|_, own| Ok(Some(own.checkpoint.clone()))).await
     }
 
-    async fn claim(&self) -> Result<Claim, Fault> {
+    async fn claim(&self) -> Result<LeaseClaim, Fault> {
         self.request(|server, own| {
             if !self.owns(own) && own.owner.is_some_and(|(_, renewed)| renewed.elapsed() < LEASE) {
                 return Err(failed("another relay has the lease"));
@@ -105,7 +106,15 @@ impl Lease for Client {
             let (wal_end, snapshot) = (Lsn(server.wal), server.snapshot().to_string());
             server.write();
             let (epoch, checkpoint, rounds) = (own.epoch, own.checkpoint.clone(), own.rounds.clone());
-            Ok(Claim { history: server.history(), wal_end, snapshot, epoch, checkpoint, rounds, shares_stream: false })
+            Ok(LeaseClaim {
+                history: server.history(),
+                wal_end,
+                snapshot,
+                epoch,
+                checkpoint,
+                rounds,
+                shares_stream: false,
+            })
         })
         .await
     }
@@ -146,8 +155,8 @@ impl Lease for Client {
     }
 }
 
-fn rows<'a>(server: &'a Server, range: Range<'_>) -> Vec<&'a Row> {
-    let mut rows = server.between(&Snapshot::parse(range.after), &Snapshot::parse(range.up_to));
+fn rows<'a>(server: &'a PostgresModel, range: Range<'_>) -> Vec<&'a OutboxRow> {
+    let mut rows = server.between(&PgSnapshot::parse(range.after), &PgSnapshot::parse(range.up_to));
     // A row from a dump may have an id that this cluster only reaches later.
     rows.retain(|row| !row.deleted && row.xid <= row.xmin);
     rows
@@ -164,7 +173,7 @@ pub(crate) fn layout() -> TableLayout {
     }
 }
 
-pub(crate) fn tuple(row: &Row) -> Tuple {
+pub(crate) fn tuple(row: &OutboxRow) -> Tuple {
     let key = row.key.to_string();
     Tuple::from_iter([&row.id, "order", &key, "created", "{}"].map(|text| Value::Text(text.as_bytes())))
 }
@@ -178,14 +187,14 @@ impl Tables for Client {
         self.request(|server, _| Ok(server.snapshot().to_string())).await
     }
 
-    async fn record(&self, _: History, after: &Round, when: Record) -> Result<Option<Round>, Fault> {
+    async fn record(&self, _: History, after: &Round, when: RoundRecording) -> Result<Option<Round>, Fault> {
         self.request(|server, own| {
             if !self.owns(own) || after.end != own.rounds.last().map_or(own.checkpoint.confirmed.lsn, |last| last.end) {
                 return Err(failed("the round is not the next one"));
             }
             let snapshot = server.snapshot().to_string();
             let found = rows(server, Range { table: OUTBOX, after: &after.snapshot, up_to: &snapshot }).len() as u64;
-            if found == 0 && when == Record::WithRows {
+            if found == 0 && when == RoundRecording::WithRows {
                 return Ok(None);
             }
             let counts = Vec::from_iter((found > 0).then_some((OUTBOX, found)));
@@ -202,19 +211,20 @@ impl Tables for Client {
     }
 
     async fn sections(&self, range: Range<'_>, width: u64) -> Result<Vec<Section>, Fault> {
-        let section = |rows: &[&Row]| {
+        let section = |rows: &[&OutboxRow]| {
             let xids = || rows.iter().map(|row| row.xid);
             let sequences = rows[0].seq..=rows[rows.len() - 1].seq;
             Section { sequences, xids: xids().min().unwrap()..=xids().max().unwrap(), rows: rows.len() as u64 }
         };
-        let together = |one: &&Row, other: &&Row| one.seq as u64 / width == other.seq as u64 / width;
+        let together = |one: &&OutboxRow, other: &&OutboxRow| one.seq as u64 / width == other.seq as u64 / width;
         self.request(|server, _| Ok(rows(server, range).chunk_by(together).map(section).collect())).await
     }
 
-    async fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> Result<Page, Fault> {
+    async fn page(&self, range: Range<'_>, wanted: Wanted<'_>) -> Result<RowPage, Fault> {
         self.request(|server, _| {
-            let (mut page, mut bytes) = (Page { layout: Some(layout()), rows: Vec::new() }, 0);
-            let is_wanted = |row: &&Row| wanted.section.is_none_or(|section| section.sequences.contains(&row.seq));
+            let (mut page, mut bytes) = (RowPage { layout: Some(layout()), rows: Vec::new() }, 0);
+            let is_wanted =
+                |row: &&OutboxRow| wanted.section.is_none_or(|section| section.sequences.contains(&row.seq));
             for row in rows(server, range).into_iter().filter(is_wanted).skip(wanted.offset as usize).take(wanted.rows)
             {
                 if bytes < wanted.bytes {
@@ -230,9 +240,9 @@ impl Tables for Client {
 }
 
 /// The stream of the simulated broker.
-pub(crate) struct Stream(pub(crate) Broker);
+pub(crate) struct SimulatedStream(pub(crate) Broker);
 
-impl StreamState for Stream {
+impl StreamStateReader for SimulatedStream {
     async fn mark(&self) -> Result<StreamMark, Fault> {
         Ok(self.0.mark())
     }

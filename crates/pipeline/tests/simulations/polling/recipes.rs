@@ -1,6 +1,6 @@
-//! The usual ways to poll. They run beside the relay, with a perfect broker and without crashes of their own.
+//! Three common polling strategies, for comparison. They run next to the relay, with a perfect broker and no crashes.
 
-use super::server::{Server, Snapshot};
+use super::server::{PgSnapshot, PostgresModel};
 
 /// Each field has the position of a poller, and the ids that it has published.
 #[derive(Debug, Default)]
@@ -8,13 +8,13 @@ pub(crate) struct Recipes {
     /// `WHERE seq > last ORDER BY seq`.
     pub(crate) after_last: (i64, Vec<String>),
     /// `WHERE xid >= last AND xid < pg_snapshot_xmin(…) ORDER BY xid, seq`.
-    pub(crate) horizon: (u64, Vec<String>),
+    pub(crate) below_xmin: (u64, Vec<String>),
     /// The difference of two snapshots, without making them durable.
-    pub(crate) not_durable: (Snapshot, Vec<String>),
+    pub(crate) not_durable: (PgSnapshot, Vec<String>),
 }
 
 impl Recipes {
-    pub(crate) fn poll(&mut self, server: &Server) {
+    pub(crate) fn poll(&mut self, server: &PostgresModel) {
         let now = server.snapshot();
 
         let (last, ids) = &mut self.after_last;
@@ -23,7 +23,7 @@ impl Recipes {
         *last = rows.last().map_or(*last, |row| row.seq);
         ids.extend(rows.iter().map(|row| row.id.clone()));
 
-        let (last, ids) = &mut self.horizon;
+        let (last, ids) = &mut self.below_xmin;
         let ended = *last..now.xmin();
         let mut rows: Vec<_> = server.committed.iter().filter(|row| ended.contains(&row.xid)).collect();
         rows.sort_by_key(|row| (row.xid, row.seq));

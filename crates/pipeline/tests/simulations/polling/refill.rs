@@ -2,17 +2,17 @@
 
 use waljet_event::{Position, Timestamp};
 use waljet_fault::{Action, Fault};
-use waljet_pipeline::journal::{Consent, Entry, Originals, Refill};
+use waljet_pipeline::journal::{JournalEntry, Originals, Refill, RefillPolicy};
 use waljet_pipeline::recovery::CatchUps;
 use waljet_pipeline::testing::options;
 use waljet_pipeline::{
     BrokerView, DeadLetters, MessageOptions, OutboundMessage, PipelineOptions, Restorer, StreamMark,
 };
 
-use super::World;
+use super::PollingWorld;
 use super::client::{layout, tuple};
 
-impl World {
+impl PollingWorld {
     /// Closes the gap that has ended a relay. After a fault of a server, the next relay finds the gap again.
     pub(super) async fn refill(&self, gap: Fault) {
         let faults = [gap];
@@ -20,7 +20,7 @@ impl World {
         let (journal, checkpoint) = (self.journal.as_ref().unwrap(), self.own.lock().unwrap().checkpoint.clone());
         let mut refill =
             Refill { journal, stream: &self.broker, sink: self.broker.sink(), originals: self.clone(), cache: None };
-        match refill.repair((self, &checkpoint), (Consent::None, Timestamp(0)), &mut |_| {}).await {
+        match refill.repair((self, &checkpoint), (RefillPolicy::None, Timestamp(0)), &mut |_| {}).await {
             Ok(missing) => {
                 assert_eq!(missing, Ok(0));
                 self.own.lock().unwrap().checkpoint.gap = None;
@@ -30,12 +30,12 @@ impl World {
     }
 }
 
-impl Originals for World {
-    async fn look_up(&mut self, _: &[Entry]) -> Result<(), Fault> {
+impl Originals for PollingWorld {
+    async fn look_up(&mut self, _: &[JournalEntry]) -> Result<(), Fault> {
         Ok(())
     }
 
-    async fn message(&mut self, _: usize, entry: &Entry) -> Result<Option<OutboundMessage>, Fault> {
+    async fn message(&mut self, _: usize, entry: &JournalEntry) -> Result<Option<OutboundMessage>, Fault> {
         let PipelineOptions { outbox, route, headers, .. } = options();
         let mut restorer = Restorer::new(MessageOptions { outbox, route, headers }, &[layout()])?;
         // Deleted rows count, too: a real cleanup keeps those of open dead letters.
@@ -44,7 +44,7 @@ impl Originals for World {
     }
 }
 
-impl BrokerView for World {
+impl BrokerView for PollingWorld {
     async fn stream(&self) -> Result<StreamMark, Fault> {
         Ok(self.broker.mark())
     }

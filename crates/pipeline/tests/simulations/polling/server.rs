@@ -9,16 +9,16 @@ use waljet_event::{History, Lsn, Timestamp};
 /// The WAL that the end of a transaction writes.
 pub(crate) const COMMIT_RECORD: u64 = 40;
 
-pub(crate) type Shared = Arc<Mutex<Server>>;
+pub(crate) type SharedServer = Arc<Mutex<PostgresModel>>;
 
 /// As `pg_snapshot`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Snapshot {
+pub(crate) struct PgSnapshot {
     xmax: u64,
     running: Vec<u64>,
 }
 
-impl Snapshot {
+impl PgSnapshot {
     pub(crate) fn parse(text: &str) -> Self {
         let mut numbers = text.split([':', ',']).skip(1).filter_map(|number| number.parse().ok());
         Self { xmax: numbers.next().unwrap(), running: numbers.collect() }
@@ -33,7 +33,7 @@ impl Snapshot {
     }
 }
 
-impl fmt::Display for Snapshot {
+impl fmt::Display for PgSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let running: Vec<String> = self.running.iter().map(u64::to_string).collect();
         write!(f, "{}:{}:{}", self.xmin(), self.xmax, running.join(","))
@@ -42,7 +42,7 @@ impl fmt::Display for Snapshot {
 
 /// A row of the outbox.
 #[derive(Clone, Debug)]
-pub(crate) struct Row {
+pub(crate) struct OutboxRow {
     pub(crate) id: String,
     pub(crate) key: u8,
     pub(crate) xid: u64,
@@ -65,19 +65,19 @@ struct Flushed {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Server {
+pub(crate) struct PostgresModel {
     system_id: u64,
     /// Where its earlier timelines ended.
     pub(crate) switch_points: Vec<(u32, Lsn)>,
     /// The position of the slot, if there is one.
     pub(crate) slot: Option<u64>,
-    /// It ticks with each insert, and does not go back with the database.
+    /// A logical clock that ticks with each insert. Restoring the database does not rewind it.
     pub(crate) clock: i64,
     /// How often it has crashed.
     pub(crate) life: u64,
     pub(crate) wal: u64,
     /// The committed rows, in the order of their commits. This is the right order for each key.
-    pub(crate) committed: Vec<Row>,
+    pub(crate) committed: Vec<OutboxRow>,
     next_xid: u64,
     xmax: u64,
     sequence: i64,
@@ -88,7 +88,7 @@ pub(crate) struct Server {
     flushed: Flushed,
 }
 
-impl Server {
+impl PostgresModel {
     pub(crate) fn history(&self) -> History {
         History { system_id: self.system_id, timeline: self.switch_points.len() as u32 + 1 }
     }
@@ -97,13 +97,13 @@ impl Server {
         Timestamp::from_unix_micros(self.clock)
     }
 
-    pub(crate) fn snapshot(&self) -> Snapshot {
-        Snapshot { xmax: self.xmax, running: self.running.range(..self.xmax).copied().collect() }
+    pub(crate) fn snapshot(&self) -> PgSnapshot {
+        PgSnapshot { xmax: self.xmax, running: self.running.range(..self.xmax).copied().collect() }
     }
 
     /// Returns the rows that are visible in the second snapshot and not in the first, by their sequence.
-    pub(crate) fn between(&self, after: &Snapshot, up_to: &Snapshot) -> Vec<&Row> {
-        let mut rows: Vec<&Row> =
+    pub(crate) fn between(&self, after: &PgSnapshot, up_to: &PgSnapshot) -> Vec<&OutboxRow> {
+        let mut rows: Vec<&OutboxRow> =
             self.committed.iter().filter(|row| !after.shows(row.xid) && up_to.shows(row.xid)).collect();
         rows.sort_by_key(|row| row.seq);
         rows
@@ -125,12 +125,12 @@ impl Server {
         *self.locks.entry(key).or_insert(xid) == xid
     }
 
-    pub(crate) fn insert(&mut self, key: u8, xid: u64) -> Row {
+    pub(crate) fn insert(&mut self, key: u8, xid: u64) -> OutboxRow {
         self.sequence += 1;
         self.wal += 64;
         self.clock += 1;
         let id = format!("event-{}", self.clock);
-        Row { id, key, xid, xmin: xid, seq: self.sequence, created_at: self.clock, commit_end: 0, deleted: false }
+        OutboxRow { id, key, xid, xmin: xid, seq: self.sequence, created_at: self.clock, commit_end: 0, deleted: false }
     }
 
     /// Makes a transaction durable before it is visible: PREPARE TRANSACTION, or a commit that waits for a standby.
@@ -140,10 +140,10 @@ impl Server {
     }
 
     /// Ends a transaction or a savepoint, and makes these rows visible. Nothing is flushed.
-    pub(crate) fn end(&mut self, xid: u64, rows: Vec<Row>) {
+    pub(crate) fn end(&mut self, xid: u64, rows: Vec<OutboxRow>) {
         self.wal += COMMIT_RECORD;
         self.xmax = self.xmax.max(xid + 1);
-        self.committed.extend(rows.into_iter().map(|row| Row { commit_end: self.wal, ..row }));
+        self.committed.extend(rows.into_iter().map(|row| OutboxRow { commit_end: self.wal, ..row }));
         self.running.remove(&xid);
         self.prepared.remove(&xid);
         self.locks.retain(|_, holder| *holder != xid);

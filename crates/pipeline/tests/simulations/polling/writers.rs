@@ -7,17 +7,17 @@ use std::time::Duration;
 use fastrand::Rng;
 use tokio::time::{Instant, sleep};
 
-use super::server::{Server, Shared};
+use super::server::{PostgresModel, SharedServer};
 
 const KEYS: u8 = 5;
 
 /// Sleeps for a short time, and now and then for a long one.
 pub(crate) async fn nap(random: &mut Rng, millis: u64) {
-    let most = if random.u8(..) < 8 { millis * 20 } else { millis };
-    sleep(Duration::from_millis(random.u64(0..=most))).await;
+    let max_millis = if random.u8(..) < 8 { millis * 20 } else { millis };
+    sleep(Duration::from_millis(random.u64(0..=max_millis))).await;
 }
 
-pub(crate) async fn write(server: Shared, until: Instant, mut random: Rng) {
+pub(crate) async fn write(server: SharedServer, until: Instant, mut random: Rng) {
     while Instant::now() < until {
         nap(&mut random, 1_500).await;
         transaction(&server, &mut random).await;
@@ -25,10 +25,11 @@ pub(crate) async fn write(server: Shared, until: Instant, mut random: Rng) {
 }
 
 /// Returns `None` if a crash ends it.
-async fn transaction(shared: &Shared, random: &mut Rng) -> Option<()> {
+async fn transaction(shared: &SharedServer, random: &mut Rng) -> Option<()> {
     let life = shared.lock().unwrap().life;
-    let server =
-        || -> Option<MutexGuard<'_, Server>> { Some(shared.lock().unwrap()).filter(|server| server.life == life) };
+    let server = || -> Option<MutexGuard<'_, PostgresModel>> {
+        Some(shared.lock().unwrap()).filter(|server| server.life == life)
+    };
     // It writes something else first, so its id says nothing about its place at the lock.
     let xid = server()?.begin();
     nap(random, 400).await;
@@ -64,7 +65,7 @@ async fn transaction(shared: &Shared, random: &mut Rng) -> Option<()> {
     Some(())
 }
 
-pub(crate) async fn crash(server: Shared, until: Instant, mut random: Rng) {
+pub(crate) async fn crash(server: SharedServer, until: Instant, mut random: Rng) {
     while Instant::now() < until {
         sleep(Duration::from_millis(random.u64(0..8_000))).await;
         // A rollback is not flushed, so its id is free again after the crash.

@@ -6,13 +6,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 use waljet_pipeline::testing::{Fence, key};
 
-use super::{ENOUGH, World};
+use super::{RefillWorld, SETTLE_PERIOD};
 use crate::seeds::{seeds, with_paused_clock};
 
 async fn simulate(seed: u64) -> Result<(), String> {
     let mut random = fastrand::Rng::with_seed(seed);
     let fence = [Fence::OnePerKey, Fence::OneInFlight][seed as usize % 2];
-    let world = World { republishes: true, ..World::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed) };
+    let world =
+        RefillWorld { republishes: true, ..RefillWorld::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed) };
     let broker = &world.servers.broker;
     let mut ended = world.run_for(Duration::from_secs(3)).await;
     for _ in 0..30 {
@@ -30,7 +31,7 @@ async fn simulate(seed: u64) -> Result<(), String> {
         }
     }
     world.heal();
-    world.run_for(ENOUGH).await.map_or(Ok(()), |end| Err(format!("the last relay has ended: {end:?}")))?;
+    world.run_for(SETTLE_PERIOD).await.map_or(Ok(()), |end| Err(format!("the last relay has ended: {end:?}")))?;
     let [mut committed, mut stored] = [world.servers.database.ledger(), broker.stored()];
     let recorded: HashSet<String> = world.journal.entries().iter().map(|entry| entry.id.to_string()).collect();
     if let Some(id) = committed.iter().find(|id| !recorded.contains(*id)) {

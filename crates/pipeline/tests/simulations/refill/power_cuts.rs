@@ -7,17 +7,17 @@ use waljet_event::Timestamp;
 use waljet_pipeline::journal::find_holes;
 use waljet_pipeline::testing::Fence;
 
-use super::{EVENTS, World, finish};
+use super::{EVENTS, RefillWorld, finish};
 use crate::seeds::{seeds, with_paused_clock};
 
-async fn has_holes(world: &World) -> bool {
+async fn has_holes(world: &RefillWorld) -> bool {
     find_holes(&world.journal, &world.servers.broker, Timestamp(0)).await.is_ok_and(|holes| holes.is_some())
 }
 
 async fn simulate(seed: u64) -> Result<(), String> {
     let mut random = fastrand::Rng::with_seed(seed);
     let fence = [Fence::ExpectedSequence, Fence::OneInFlight, Fence::Atomic][seed as usize % 3];
-    let world = World::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
+    let world = RefillWorld::new(fence, if random.bool() { 0.0 } else { 0.03 }, seed);
     let (broker, mut seen) = (&world.servers.broker, Vec::new());
     broker.too_large((0..seed % 2 * 3).map(|_| format!("event-{}", random.u64(1..=EVENTS))));
     let mut ended = world.run_for(Duration::from_secs(3)).await;
@@ -51,7 +51,7 @@ async fn simulate(seed: u64) -> Result<(), String> {
 }
 
 /// Takes the stream's end, other messages and its settings, each by chance. The newest messages are most at risk.
-fn cut_power(world: &World, random: &mut fastrand::Rng) {
+fn cut_power(world: &RefillWorld, random: &mut fastrand::Rng) {
     let broker = &world.servers.broker;
     broker.go_back(if random.u8(..4) == 0 { random.usize(1..8) } else { 0 }, 0);
     let last = broker.mark().last_sequence;

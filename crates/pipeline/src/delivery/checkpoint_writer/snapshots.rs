@@ -1,0 +1,89 @@
+//! Chooses the snapshot for the checkpoint: the latest one whose rows are all stored.
+
+use waljet_event::Lsn;
+
+use crate::{Checkpoint, SnapshotAtLsn};
+
+/// The snapshots of the current connection.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotTracker {
+    /// The last snapshot whose position the sink task is known to have reached.
+    reached: Option<SnapshotAtLsn>,
+    /// The snapshot to reach next. Later ones do not replace it, or a sink task that always lags would never reach any.
+    next: Option<SnapshotAtLsn>,
+    /// Events up to this position are stored, but may not be visible in the saved snapshot.
+    not_shown: Option<Lsn>,
+}
+
+impl SnapshotTracker {
+    /// Adds a snapshot, unless the sink task has yet to reach an earlier one.
+    pub(super) fn add(&mut self, snapshot: SnapshotAtLsn, confirmed: Option<Lsn>) {
+        if let Some(next) = self.next.take_if(|next| Some(next.lsn) <= confirmed) {
+            self.reached = Some(next);
+        }
+        self.next.get_or_insert(snapshot);
+    }
+
+    pub(super) fn forget(&mut self) {
+        (self.reached, self.next) = (None, None);
+    }
+
+    /// Returns the latest snapshot whose rows are all stored, given that everything up to `confirmed` is stored.
+    pub(super) fn reached(&self, confirmed: Lsn) -> Option<&SnapshotAtLsn> {
+        [&self.next, &self.reached].into_iter().flatten().find(|snapshot| snapshot.lsn <= confirmed)
+    }
+
+    pub(super) fn has_events_up_to(&mut self, lsn: Lsn) {
+        self.not_shown = Some(lsn);
+    }
+
+    /// Returns whether a snapshot justifies a save by itself. That is true once after the last events, because catch-up
+    /// and cleanup must learn that the rows of those events are stored.
+    pub(super) fn is_worth_saving(&self, confirmed: Lsn) -> bool {
+        self.reached(confirmed).zip(self.not_shown).is_some_and(|(snapshot, events)| snapshot.lsn >= events)
+    }
+
+    /// Notes that a checkpoint was saved. A later snapshot may have come meanwhile.
+    pub(super) fn saved(&mut self, saved: &Checkpoint) {
+        let is_saved = |snapshot: &&SnapshotAtLsn| {
+            saved.visible.as_ref().is_some_and(|visible| visible.snapshot == snapshot.visible.snapshot)
+        };
+        let shown = [&self.next, &self.reached].into_iter().flatten().find(is_saved).map(|snapshot| snapshot.lsn);
+        self.not_shown.take_if(|events| shown >= Some(*events));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::{History, Timestamp};
+
+    use super::*;
+    use crate::{Confirmed, Visible};
+
+    fn snapshot_at(lsn: u64) -> SnapshotAtLsn {
+        SnapshotAtLsn { lsn: Lsn(lsn), visible: Visible { snapshot: format!("{lsn}:{lsn}:"), after: Lsn::ZERO } }
+    }
+
+    #[test]
+    fn a_lane_that_is_always_behind_reaches_a_snapshot() {
+        let mut snapshots = SnapshotTracker::default();
+        for (lsn, confirmed) in [(10, 0), (20, 5), (30, 15)] {
+            snapshots.add(snapshot_at(lsn), Some(Lsn(confirmed)));
+        }
+        let reached = [9, 29, 30].map(|confirmed| snapshots.reached(Lsn(confirmed)).map(|snapshot| snapshot.lsn.0));
+        assert_eq!(reached, [None, Some(10), Some(30)]);
+    }
+
+    #[test]
+    fn the_first_snapshot_after_the_last_events_is_saved_once() {
+        let mut snapshots = SnapshotTracker::default();
+        snapshots.has_events_up_to(Lsn(15));
+        let confirmed = Confirmed { history: History { system_id: 1, timeline: 1 }, lsn: Lsn(40) };
+        for (lsn, is_worth_saving) in [(10, false), (20, true), (30, false)] {
+            snapshots.add(snapshot_at(lsn), Some(confirmed.lsn));
+            assert_eq!(snapshots.is_worth_saving(confirmed.lsn), is_worth_saving, "{lsn}");
+            let visible = Some(snapshot_at(lsn).visible);
+            snapshots.saved(&Checkpoint { visible, ..Checkpoint::new(confirmed, Timestamp(0)) });
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Handles the result of each message: acknowledged, already in the stream, or rejected. Finished entries leave the
+//! window, which advances the confirmed position (the low watermark).
+
+mod same_id;
+
+use std::time::Duration;
+
+use prometheus::local::LocalHistogram;
+use tokio::time::Instant;
+use tracing::field::display;
+use tracing::{debug, error, info, trace, warn};
+use waljet_event::{Position, Timestamp};
+use waljet_fault::{Action, Fault};
+
+pub(super) use self::same_id::same_id;
+use super::SinkState;
+use super::slow_start::SlowStart;
+use crate::delivery::window::{KnownId, WindowEntry};
+use crate::metrics::ByLabel;
+use crate::observer::report;
+use crate::status::StatusTracker;
+use crate::{Ack, Confirmed, PublisherMode, Rejection, StoredEvent, StreamMark, error};
+
+/// How often the metrics of durations are updated.
+const METRICS_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The hint for an event that can never be published if no dead letters are kept.
+const WITHOUT_DEAD_LETTERS: &str = "fix the service that writes the row; to continue without this event, set \
+    dead_letter.order = \"park\" and restart the relay, which then keeps the event as a dead letter";
+
+impl SinkState {
+    /// Keeps an event that cannot be published at the front, and reports that it blocks publishing.
+    pub(crate) fn report_blocked(&mut self, number: u64) {
+        self.put_back(number);
+        let stores_dead_letters = self.dead_letters.stores_dead_letters();
+        let Some(entry) = self.window.get_mut(number) else { return };
+        let Some(refusal) = &mut entry.refusal else { return };
+        // Hints for invalid rows mention dead-letter commands, so replace them. Hints from NATS name a limit, and stay.
+        let is_of_row = error::CODES.iter().any(|(code, _)| *code == refusal.fault.code);
+        let is_refused = refusal.fault.action == Action::DeadLetter && !stores_dead_letters;
+        if is_refused && (is_of_row || refusal.fault.advice.is_none()) {
+            refusal.fault.set_advice(Some(WITHOUT_DEAD_LETTERS.into()));
+        }
+        let (position, fault) = (entry.position, &refusal.fault);
+        self.status_tracker.sink_blocked(fault);
+        if self.logged.should_log(fault.code) {
+            let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
+            error!(%position, %code, error, hint, "event cannot be published; later events are waiting");
+        }
+    }
+
+    /// Marks the acknowledged messages as stored, removes them from the window, and advances the confirmed position.
+    pub(crate) fn handle_ack(&mut self, ack: Ack) {
+        self.status_tracker.mark_alive();
+        let now = (Instant::now(), (self.clock)());
+        let first = if self.generation.mode == PublisherMode::Lanes {
+            ack.token
+        } else {
+            self.generation.in_flight.first_token()
+        };
+        if self.is_only_progress(&ack) {
+            return;
+        }
+        if ack.duplicate {
+            self.generation.handle_duplicate(ack.token);
+            if !self.generation.has_independent_messages() {
+                self.slow_start = SlowStart::ONE;
+            }
+            if first == ack.token && self.count_as_stored_if_removed(ack)
+                || self.end_generation_to_verify(first..=ack.token)
+            {
+                return;
+            }
+        }
+        self.generation.has_stored |= !ack.duplicate;
+        self.note_in_journal(first..=ack.token, ack, now.1);
+        let in_flight = self.generation.in_flight.len();
+        let acknowledged = self.generation.in_flight.entry_number(ack.token);
+        let settled = (first..=ack.token).filter_map(|token| self.mark_stored(token, ack, now)).last();
+        if !ack.duplicate || self.generation.has_independent_messages() {
+            self.slow_start.raise(in_flight - self.generation.in_flight.len());
+        }
+        if let Some(number) = settled {
+            if let Some(entry) = self.window.get(number) {
+                let event = StoredEvent { sequence: ack.sequence, position: entry.position };
+                // The position of a returned dead letter is not its position in the window.
+                let placed = acknowledged == settled && entry.dead_letter.is_none();
+                let is_new = |stream: &&mut StreamMark| placed && stream.last_sequence < ack.sequence;
+                if let Some(stream) = self.stream.as_mut().filter(is_new) {
+                    stream.event = Some(event);
+                }
+                self.status_tracker.acknowledged(ack.sequence, entry.position);
+                trace!(position = %entry.position, sequence = ack.sequence, "acknowledged");
+            }
+            self.remove_from_window(number);
+        }
+        self.times.flush(now.0, self.window.is_empty());
+        self.generation.resume_pipelining_if_idle();
+        if let Some(stream) = &mut self.stream {
+            stream.last_sequence = stream.last_sequence.max(ack.sequence);
+        }
+        self.publish_progress();
+    }
+
+    /// Notes that the message with this token is stored, according to its acknowledgement or a later one. Returns the
+    /// number of its entry, which must leave the window.
+    fn mark_stored(&mut self, token: u64, ack: Ack, now: (Instant, Timestamp)) -> Option<u64> {
+        let number = self.generation.in_flight.mark_stored(token)?;
+        let duplicate = ack.duplicate && token == ack.token;
+        self.free_key(number);
+        if let Some(entry) = self.window.get_mut(number) {
+            entry.done = true;
+            self.times.observe(&self.status_tracker, entry, duplicate, now);
+            if let Some(observer) = &self.observer {
+                report(&**observer, entry, now);
+            }
+            // The response to a batch does not say which of its events had a known id.
+            let batch = self.generation.mode == PublisherMode::Fast;
+            let news = if batch { !self.generation.sent_again } else { entry.attempts == 1 };
+            if duplicate && news && self.same_id_logged.should_log(error::SAME_ID) {
+                let Position { commit_lsn, ordinal, .. } = entry.position;
+                let sequence = ack.sequence;
+                let at_or_before = if batch { " at or shortly before this position" } else { "" };
+                warn!(%commit_lsn, ordinal, sequence, code = %error::SAME_ID, "NATS reported an event{at_or_before} as \
+                    a duplicate; the ids of two events may be the same");
+            }
+        }
+        if let Some(WindowEntry { dead_letter: Some(admission), message, .. }) = self.window.get(number) {
+            // Otherwise the sequence may be that of another message.
+            let is_own = token == ack.token && !ack.duplicate;
+            let position = message.as_ref().map(|message| message.position).filter(|_| is_own);
+            self.retry_stored(admission.dead_letter, ack.sequence, position);
+        }
+        Some(number)
+    }
+
+    /// Notes that an entry was already in the stream.
+    pub(crate) fn skip_stored_entry(&mut self, number: u64) {
+        self.generation.has_skipped = true;
+        if let Some(entry) = self.window.get(number) {
+            self.generation.stored.remove(entry);
+        }
+        match self.window.get(number).and_then(|entry| Some((entry, entry.known_id?))) {
+            Some((entry, known)) => {
+                let now = (Instant::now(), (self.clock)());
+                self.times.observe(&self.status_tracker, entry, known == KnownId::Its, now);
+            }
+            None => {
+                self.status_tracker.metrics.skipped.inc();
+                self.skipped.skipped();
+            }
+        }
+        self.status_tracker.progress();
+        self.notify_observer(number);
+        self.finish_entry(number);
+        self.publish_progress();
+    }
+
+    /// Tells the observer, if there is one, that the delivery of an event has ended.
+    pub(super) fn notify_observer(&self, number: u64) {
+        if let (Some(observer), Some(entry)) = (&self.observer, self.window.get(number)) {
+            report(&**observer, entry, (Instant::now(), (self.clock)()));
+        }
+    }
+
+    /// Removes an entry from the window, and allows the next one of its key to be sent.
+    pub(crate) fn finish_entry(&mut self, number: u64) {
+        self.free_key(number);
+        self.remove_from_window(number);
+    }
+
+    /// Allows the next event of an entry's key to be sent.
+    pub(super) fn free_key(&mut self, number: u64) {
+        self.generation.free_key(number, &self.window);
+    }
+
+    /// Removes an entry from the window. Its key must be free already.
+    pub(super) fn remove_from_window(&mut self, number: u64) {
+        self.note_in_record(number);
+        let (events, bytes) = self.window.mark_done(number);
+        self.budget.release(events, bytes);
+    }
+
+    /// Handles a rejection by NATS: restarts slow start, and returns the fault that ends the generation.
+    pub(crate) fn handle_rejection(&mut self, rejection: Rejection) -> Fault {
+        let Rejection { token, fault } = rejection;
+        if token.is_some() {
+            self.slow_start = SlowStart::ONE;
+        }
+        match (fault.action, token.and_then(|token| self.generation.in_flight.entry_number(token))) {
+            (Action::DeadLetter, Some(number)) => {
+                let mut again = Fault::acting(fault.code, Action::Retry, fault.message.clone());
+                again.retry_within = fault.retry_within;
+                self.reject_entry(number, fault);
+                again
+            }
+            _ => fault,
+        }
+    }
+
+    /// Reports a failed generation in the status, the metrics and the log.
+    pub(crate) fn report_failure(&mut self, fault: &Fault) {
+        self.status_tracker.sink_fault(fault);
+        self.status_tracker.metrics.publish_retries.with_label_values(&[fault.code.name()]).inc();
+        let (code, error, hint) = (fault.code, fault.summary(), fault.printed_hint().map(display));
+        let waiting = self.window.len();
+        if matches!(fault.action, Action::Halt | Action::Gap) {
+            // The caller logs it when it ends the process.
+            debug!(%code, error, waiting, "publishing failed permanently");
+        } else if code == error::MODE_CHANGE {
+            info!(%code, "{error}");
+        } else if self.logged.should_log(fault.code) {
+            warn!(%code, error, hint, waiting, "publishing failed; resuming from the first event that is not confirmed as stored");
+        } else {
+            debug!(%code, error, waiting, "publishing failed again");
+        }
+        self.publish_status();
+    }
+
+    /// Passes the window's confirmed position to the checkpoint writer, if it has advanced.
+    pub(super) fn publish_progress(&self) {
+        let Some(lsn) = self.window.confirmed() else { return };
+        let Some(history) = self.identity.as_ref().map(|identity| identity.history) else { return };
+        let raised = self.progress.send_if_modified(|progress| {
+            let raise = progress.confirmed.is_none_or(|old| old.lsn < lsn);
+            if raise {
+                progress.confirmed = Some(Confirmed { history, lsn });
+                progress.last_commit = self.window.last_commit().or(progress.last_commit);
+                if let (Some(shown), Some(stream)) = (&mut progress.stream, &self.stream) {
+                    (shown.last_sequence, shown.event) = (stream.last_sequence, stream.event);
+                }
+            }
+            raise
+        });
+        if raised {
+            debug!(%lsn, "everything up to here is stored");
+            self.status_tracker.confirmed(lsn);
+        }
+    }
+}
+
+/// Buffers latency samples locally. Adding each one to the shared histograms would cost more than all other metrics
+/// together.
+#[derive(Debug)]
+pub(super) struct LatencyBuffer {
+    publish_to_ack: LocalHistogram,
+    commit_to_ack: LocalHistogram,
+    by_label: Option<ByLabel>,
+    flushed_at: Instant,
+}
+
+impl LatencyBuffer {
+    pub(super) fn new(status_tracker: &StatusTracker) -> Self {
+        let metrics = &status_tracker.metrics;
+        let (publish_to_ack, commit_to_ack) = (metrics.publish_to_ack.local(), metrics.commit_to_ack.local());
+        Self { publish_to_ack, commit_to_ack, by_label: metrics.by_label.clone(), flushed_at: Instant::now() }
+    }
+
+    fn observe(
+        &mut self,
+        status_tracker: &StatusTracker,
+        entry: &WindowEntry,
+        duplicate: bool,
+        (at, time): (Instant, Timestamp),
+    ) {
+        let counter = if duplicate { &status_tracker.metrics.duplicate } else { &status_tracker.metrics.stored };
+        counter.inc();
+        if let Some(sent_at) = entry.sent_at {
+            self.publish_to_ack.observe(at.duration_since(sent_at).as_secs_f64());
+        }
+        if let Some(message) = &entry.message {
+            if let Some(by_label) = self.by_label.as_mut().filter(|_| !duplicate) {
+                by_label.count(&message.row);
+            }
+            let micros = time.0.saturating_sub(entry.commit_time.0);
+            self.commit_to_ack.observe(micros.max(0) as f64 / 1e6);
+        }
+    }
+
+    /// Flushes the samples to the shared histograms if `at_once` is set or the flush interval has passed.
+    fn flush(&mut self, now: Instant, at_once: bool) {
+        if at_once || now.duration_since(self.flushed_at) >= METRICS_FLUSH_INTERVAL {
+            self.flushed_at = now;
+            self.publish_to_ack.flush();
+            self.commit_to_ack.flush();
+        }
+    }
+}

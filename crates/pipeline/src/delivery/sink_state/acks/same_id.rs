@@ -1,0 +1,175 @@
+//! Handles acknowledgements that report a duplicate: is the event itself in the stream, or another one with the same
+//! id?
+//!
+//! Within its duplicate window, NATS does not store a second message with the same id, and says so in its response.
+//! Usually the first message was the same event, sent by an earlier generation or process. But if two rows have the
+//! same id, only one of the two events is stored. The stream shows which one: it is read back when a generation begins,
+//! and each event is identified there by its id and its transaction. So a duplicate ends the generation, and an event
+//! that is not in the stream then becomes a dead letter. Without duplicates, this costs nothing.
+//!
+//! A stream that removes messages, such as a work queue, may have neither of the two events. The event then counts as
+//! stored. After a restart, this can apply to every unconfirmed event, so the generation continues if its own read-back
+//! has already shown the removal. But other publishers may use the same numeric ids. On a stream with other publishers,
+//! a duplicate that no relay can have sent before therefore becomes a dead letter, unless its id is a UUID.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{debug, warn};
+use waljet_event::Position;
+use waljet_fault::{Action, Fault};
+
+use crate::delivery::sink_state::SinkState;
+use crate::delivery::sink_state::slow_start::SlowStart;
+use crate::delivery::window::{KnownId, WindowEntry};
+use crate::{Ack, PublisherMode, error};
+
+/// How long a batch may go without a progress report before it counts as ended. This is a little less than the time
+/// after which a stalled relay reports that it is not ready.
+const BATCH_PROGRESS_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The fault of an event whose id another event already has.
+pub(in crate::delivery::sink_state) fn same_id() -> Fault {
+    let what = "the stream has another event of the same id, so NATS rejects this one as a duplicate";
+    Fault::acting(error::SAME_ID, Action::DeadLetter, what).hint(error::same_id_hint("NUMBER"))
+}
+
+impl SinkState {
+    /// Returns whether an acknowledgement only reports the progress of a batch, which the stream's sequence shows. The
+    /// broker counts duplicates in it, too; only the end of the batch shows whether there were any.
+    pub(super) fn is_only_progress(&mut self, ack: &Ack) -> bool {
+        let known = self.stream.as_ref().is_some_and(|stream| ack.sequence <= stream.last_sequence);
+        let progress =
+            self.generation.mode == PublisherMode::Fast && known && !ack.duplicate && self.identifies_by_position();
+        self.generation.batch_at = progress.then(Instant::now);
+        if progress {
+            self.status_tracker.progress();
+        }
+        progress
+    }
+
+    /// Forces a new read-back if a batch has ended but its end was never acknowledged. On a stream with other
+    /// publishers, this happens when a batch contains only duplicates.
+    pub(crate) fn check_silent_batch(&mut self) {
+        self.generation.is_invalidated |=
+            self.generation.batch_at.is_some_and(|at| at.elapsed() >= BATCH_PROGRESS_TIMEOUT);
+    }
+
+    /// Returns whether events are identified by more than their ids. This is not so in a replay, nor if they are read
+    /// from the table.
+    fn identifies_by_position(&self) -> bool {
+        !self.omits_refused && !self.dead_letters.options.by_id
+    }
+
+    /// Counts a duplicate as stored if another read-back could only show that its message was removed. Returns whether
+    /// it was counted.
+    pub(super) fn count_as_stored_if_removed(&mut self, ack: Ack) -> bool {
+        let Some(number) = self.generation.in_flight.entry_number(ack.token) else { return false };
+        let Some(entry) = self.window.get(number).filter(|entry| entry.dead_letter.is_none()) else { return false };
+        let may_be_repeated = entry.attempts > 1 || entry.position.commit_lsn < self.takeover.wal_end;
+        let position = entry.position;
+        let was_read_back = ack.sequence <= self.generation.opened_at;
+        let is_removed = self.identifies_by_position()
+            && !self.is_id_of_another_publisher(entry)
+            && (was_read_back && self.generation.still_may_be_removed(&position)
+                || may_be_repeated && self.generation.was_removed_out_of_order(ack.sequence));
+        if is_removed {
+            self.generation.in_flight.mark_stored(ack.token);
+            self.generation.resume_pipelining_if_idle();
+            if self.generation.has_independent_messages() {
+                self.slow_start.raise(1);
+            }
+            self.count_as_stored(number, position);
+        }
+        is_removed
+    }
+
+    /// After a duplicate, ends the generation so that the next read-back shows which messages are stored. Returns
+    /// `false`, and does nothing, if events are identified by their ids alone.
+    pub(super) fn end_generation_to_verify(&mut self, tokens: RangeInclusive<u64>) -> bool {
+        if !self.identifies_by_position() {
+            return false;
+        }
+        debug!("NATS reported a duplicate: checking whether the stream has the event");
+        let known = if tokens.start() == tokens.end() { KnownId::Its } else { KnownId::OneOfBatch };
+        let first = self.generation.in_flight.entry_number(*tokens.start()).and_then(|number| self.window.get(number));
+        let is_taken = first.is_some_and(|entry| self.is_id_of_another_publisher(entry));
+        self.generation.is_draining |= is_taken && self.generation.mode == PublisherMode::Lanes;
+        // The next read-back looks only for the message of the last duplicate. An event that may be its own duplicate
+        // is therefore sent again, and gets a read-back of its own.
+        let is_sent_again = self.generation.is_draining && !is_taken;
+        for token in tokens {
+            let Some(entry) =
+                self.generation.in_flight.entry_number(token).and_then(|number| self.window.get_mut(number))
+            else {
+                continue;
+            };
+            match entry.dead_letter {
+                // It leaves the window. Before it returns, the relay checks whether it is stored.
+                Some(admission) => drop(self.dead_letters.in_transit.known_ids.insert(admission.dead_letter)),
+                None => entry.known_id = Some(known).filter(|_| !is_sent_again),
+            }
+            if self.generation.is_draining {
+                self.generation.in_flight.mark_stored(token);
+            }
+        }
+        self.generation.is_invalidated = true;
+        self.slow_start = SlowStart::ONE;
+        true
+    }
+
+    /// Returns whether a generation must receive more acknowledgements before it ends. A duplicate at a second attempt
+    /// may be the event itself, so only the first response shows that another publisher has taken an id.
+    pub(crate) fn awaits_first_responses(&self) -> bool {
+        self.generation.is_draining && !self.generation.in_flight.is_empty()
+    }
+
+    /// Returns whether an entry has to wait until nothing is in flight. The sink would send it alone anyway, and a
+    /// duplicate before it must not use up its first attempt.
+    pub(crate) fn waits_for_first_attempt(&self, number: u64) -> bool {
+        let generation = &self.generation;
+        generation.mode == PublisherMode::Fast
+            && generation.removes_at_once
+            && !generation.in_flight.is_empty()
+            && self.window.get(number).is_some_and(|entry| self.may_collide(entry))
+    }
+
+    /// Handles an event that NATS reported as a duplicate but that is not in the stream. Returns whether the event is
+    /// still in the window.
+    pub(crate) fn handle_shared_id(&mut self, number: u64) -> bool {
+        let Some(entry) = self.window.get_mut(number) else { return false };
+        entry.known_id = None;
+        let position = entry.position;
+        let is_taken = self.window.get(number).is_some_and(|entry| self.is_id_of_another_publisher(entry));
+        if is_taken || !self.generation.may_be_removed(&position) {
+            return !self.reject_entry(number, same_id());
+        }
+        self.count_as_stored(number, position);
+        false
+    }
+
+    /// Returns whether a duplicate must be another publisher's message, even if the stream no longer has that message.
+    fn is_id_of_another_publisher(&self, entry: &WindowEntry) -> bool {
+        self.may_collide(entry) && entry.attempts == 1 && entry.position.commit_lsn >= self.takeover.wal_end
+    }
+
+    /// Returns whether another publisher may use the same id.
+    fn may_collide(&self, entry: &WindowEntry) -> bool {
+        self.generation.has_other_publishers && entry.message.as_ref().is_some_and(|message| !message.has_uuid())
+    }
+
+    /// Counts a duplicate as stored, although the stream may have removed the message with its id.
+    fn count_as_stored(&mut self, number: u64, position: Position) {
+        if self.same_id_logged.should_log(error::SAME_ID) {
+            let Position { commit_lsn, ordinal, .. } = position;
+            warn!(%commit_lsn, ordinal, code = %error::SAME_ID, "NATS reported an event as a duplicate, but the stream \
+                no longer has the message with its id; the ids of two events may be the same");
+        }
+        self.status_tracker.metrics.duplicate.inc();
+        self.status_tracker.progress();
+        self.notify_observer(number);
+        self.finish_entry(number);
+        self.publish_progress();
+    }
+}

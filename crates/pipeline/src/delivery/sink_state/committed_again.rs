@@ -1,0 +1,80 @@
+//! Recognizes an event that was published, lost in a failover or a restore, and committed again.
+//!
+//! This happens with timers: the new primary still has the timer, and fires it again with the same id. The stream
+//! already has the event, but at a position that the database has lost. Only a UUID shows that both are one event. A
+//! numeric id may be reused for a different event after the loss, so such an event becomes a dead letter.
+
+use waljet_event::{Lsn, Position};
+use waljet_fault::Fault;
+
+use super::SinkState;
+use crate::journal::page::uuid;
+use crate::{IdDigest, Identity, Sink};
+
+impl SinkState {
+    /// Marks recommitted events as stored. The candidates are the events that NATS reported as duplicates. Returns
+    /// `None` if the task is finished first.
+    pub(crate) async fn find_committed_again(
+        &mut self,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Result<(), Fault>>, Fault> {
+        let doubtful = self.unexplained_uuids();
+        if doubtful.is_empty() {
+            return Ok(Some(Ok(())));
+        }
+        let ids = doubtful.iter().map(|(id, _)| *id).collect();
+        let Some(found) = self.run_while_receiving(sink.find_recent(&ids)).await? else { return Ok(None) };
+        Ok(Some(found.map(|positions| {
+            for (id, commit_lsn) in doubtful {
+                if let Some((server, stored)) = self.identity.as_ref().zip(positions.get(&id)) && has_lost(server, stored) {
+tracing::info!(%stored, %commit_lsn, "an event that the database had lost was committed again, and is already in the \
+    stream");
+                    self.generation.stored.ids.insert(id.at(commit_lsn));
+                }
+            }
+        })))
+    }
+
+    /// Returns the UUIDs that NATS reported as duplicates, although the read-back did not find their events.
+    fn unexplained_uuids(&self) -> Vec<(IdDigest, Lsn)> {
+        (self.window.front()..self.window.end())
+            .filter_map(|number| self.window.get(number))
+            .filter(|entry| entry.known_id.is_some() && !entry.done && !self.generation.stored.contains(entry))
+            .filter_map(|entry| entry.message.as_ref())
+            .filter(|message| uuid(&message.id).is_some() && !self.generation.may_be_removed(&message.position))
+            .map(|message| (IdDigest::of(&message.id), message.position.commit_lsn))
+            .collect()
+    }
+}
+
+/// Returns whether a position is of a former cluster, or on an abandoned branch of a timeline. A relay that polls
+/// cannot read where a timeline has ended, so for it, any earlier timeline may count.
+fn has_lost(server: &Identity, position: &Position) -> bool {
+    server.history != position.history && !server.covers(position)
+}
+
+#[cfg(test)]
+mod tests {
+    use waljet_event::History;
+
+    use super::*;
+
+    #[test]
+    fn only_commits_after_a_promotion_and_those_of_a_former_cluster_are_lost() {
+        let server = Identity {
+            history: History { system_id: 7, timeline: 2 },
+            wal_end: Lsn(1000),
+            switch_points: vec![(1, Lsn(500))],
+            slot_confirmed: Lsn(600),
+            handed_over: false,
+            publication: None,
+            skipped: false,
+        };
+        let is_lost = |system_id, timeline, lsn| {
+            has_lost(&server, &Position { history: History { system_id, timeline }, commit_lsn: Lsn(lsn), ordinal: 0 })
+        };
+        assert!(is_lost(7, 1, 500) && is_lost(6, 2, 100));
+        // The second one was committed after the relay had connected.
+        assert!(!is_lost(7, 1, 499) && !is_lost(7, 2, 2000));
+    }
+}

@@ -1,0 +1,213 @@
+//! Feeds the journal with the stream sequences of stored events, and writes ahead the sequences of some future ones.
+//!
+//! If the stream loses the events after the checkpoint, the source resends them in the same order. That order is not
+//! repeatable for retried dead letters, for the rows of a catch-up, or while the dead-letter store lacks a change.
+//! Before it sends such events, the sink task waits until nothing is in flight, and writes a *plan*: a write-ahead
+//! record of the sequences that the events will get.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use waljet_event::{Timestamp, headers};
+use waljet_fault::Fault;
+
+use super::SinkState;
+use super::dead_letters::Handling;
+use crate::dead_letter::StoreRequest;
+use crate::delivery::window::WindowEntry;
+use crate::journal::{self, JournalStatus, Mismatch, Opening, PageSource, PageWriter, Recorder};
+use crate::{Ack, DeadLetter, Opened, OutboundMessage, PublisherMode};
+
+impl SinkState {
+    /// Attaches the journal to a newly opened stream, and checks both for lost messages. Returns `None` if the task is
+    /// finished first.
+    pub(crate) async fn attach_journal(&mut self, opened: &Opened) -> Result<Option<Result<(), Fault>>, Fault> {
+        let Some(recorder) = self.recorder.clone() else { return Ok(Some(Ok(()))) };
+        let has_lanes = opened.mode == PublisherMode::Lanes;
+        let is_known = self.stream.as_ref().is_some_and(|known| known.created == opened.created);
+        let is_attached = recorder.suits(has_lanes) && is_known && self.takeover.tail_checked;
+        let is_accepted = self.accept_gap || self.dead_letters.options.by_id;
+        let stored_to = self.stream.as_ref().map_or(opened.last_sequence, |known| known.last_sequence);
+        let (resume, now) = ((!is_accepted).then(|| (stored_to, self.publish_from())), (self.clock)());
+        let has_own_notes = self.takeover.tail_checked;
+        let known = self.stream.clone().filter(|known| known.stream == opened.stream);
+        let last_event = known.as_ref().and_then(|known| known.event);
+        let is_takeover = last_event.is_none() && opened.tail.is_none();
+        let lacks_last_event =
+            last_event.is_some_and(|last| opened.tail.is_none_or(|tail| tail.sequence < last.sequence));
+        let confirmed = self.publish_from().commit_lsn;
+        let mismatch = if is_accepted { Mismatch::IsAccepted } else { Mismatch::IsGap };
+        let attach = async {
+            if !is_attached {
+                // A stream that has lost its settings may have lost these events, too. If this fails, they are read
+                // back.
+                if has_own_notes {
+                    recorder.write_notes().await.ok();
+                }
+                // A record-only journal can continue only from a journal that has all earlier events.
+                if has_own_notes && recorder.status() == JournalStatus::RecordOnly {
+                    recorder.write_up_to(stored_to).await?;
+                } else if has_own_notes && has_lanes {
+                    recorder.write_up_to(stored_to).await.ok();
+                }
+                if !is_accepted {
+                    recorder.check_before_change(has_lanes, (last_event, opened.tail), now).await?;
+                }
+                let opening = Opening { has_lanes: Some(has_lanes), known: known.as_ref(), confirmed, is_takeover };
+                recorder.attach_to(opening, mismatch).await?;
+            }
+            recorder.check_holes(resume, lacks_last_event, now).await?;
+            recorder.check_end((last_event, opened.tail), mismatch, now).await
+        };
+        self.run_while_receiving(Box::pin(attach)).await
+    }
+
+    /// Notes the messages with these tokens, if their acknowledgement shows the sequence of each.
+    pub(super) fn note_in_journal(&self, tokens: RangeInclusive<u64>, ack: Ack, now: Timestamp) {
+        let (Some(recorder), Some(stream)) = (&self.recorder, &self.stream) else { return };
+        if ack.duplicate || ack.sequence + tokens.start() != stream.last_sequence + tokens.end() + 1 {
+            return;
+        }
+        recorder.note(tokens.zip(stream.last_sequence + 1..).map_while(|(token, sequence)| {
+            let entry = self.window.get(self.generation.in_flight.entry_number(token)?)?;
+            let message = entry.message.as_ref()?;
+            Some((journal::JournalEntry::of(message, entry.dead_letter.is_some(), sequence, now), row_time(message)))
+        }));
+    }
+
+    /// Records the stored events that leave the window with this entry, if the journal is record-only.
+    pub(super) fn note_in_record(&self, number: u64) {
+        let recorder = self.recorder.as_ref().filter(|recorder| recorder.status() == JournalStatus::RecordOnly);
+        let (Some(recorder), Some(stream)) = (recorder, &self.stream) else { return };
+        let now = (self.clock)();
+        let leaving =
+            (self.window.front()..).map_while(|at| self.window.get(at).filter(|entry| entry.done || at == number));
+        let stored = leaving.filter(|entry| !entry.to_dead_letters && !entry.is_omitted).filter_map(|entry| {
+            let message = entry.message.as_ref()?;
+            Some((journal::JournalEntry::of(message, entry.dead_letter.is_some(), 0, now), row_time(message)))
+        });
+        recorder.record(stored, stream);
+    }
+
+    /// Records a dead letter that an earlier attempt has stored, and that does not pass through the window again.
+    pub(super) fn record_dead_letter(&mut self, dead_letter: &DeadLetter) {
+        let recorder = self.recorder.clone().filter(|recorder| recorder.status() == JournalStatus::RecordOnly);
+        if let Some(recorder) = recorder
+            && let Ok(message) = self.message_of(dead_letter)
+            && let Some(stream) = &self.stream
+        {
+            recorder.record([(journal::JournalEntry::of(&message, true, 0, (self.clock)()), None)].into_iter(), stream);
+        }
+    }
+
+    /// Removes an entry from the window without storing it in the stream.
+    pub(crate) fn omit_entry(&mut self, number: u64) {
+        if let Some(entry) = self.window.get_mut(number) {
+            entry.is_omitted = true;
+        }
+        self.finish_entry(number);
+    }
+
+    /// Returns the write of the journal that must come before a request to the dead-letter store.
+    ///
+    /// If the stream lost events that came before a new dead letter, and the journal lacked them, the source would send
+    /// them again. They would then be parked behind that dead letter, although they are older.
+    ///
+    /// With the built-in store, commands treat the end of the journal as the end of the stream, so a published dead
+    /// letter must be in the journal before it is closed. A record-only journal needs the same, since the source never
+    /// resends a dead letter.
+    pub(crate) fn write_journal_before(&self, job: &StoreRequest) -> impl Future<Output = Result<(), Fault>> + use<> {
+        let comes_first = |recorder: &Arc<Recorder>| match job {
+            StoreRequest::Settle(..) => recorder.cache().is_some() || recorder.status() == JournalStatus::RecordOnly,
+            job => matches!(job, StoreRequest::Put(..)),
+        };
+        let recorder = self.recorder.clone().filter(comes_first);
+        let last = self.last_sequence();
+        async move {
+            match recorder {
+                Some(recorder) => recorder.write_up_to(last).await,
+                None => Ok(()),
+            }
+        }
+    }
+
+    /// Returns whether an entry must wait until a new plan, or the backlog of a record-only journal, has been written.
+    pub(crate) fn needs_plan(&self, number: u64) -> bool {
+        let Some(recorder) = self.recorder.as_ref().filter(|_| !self.generation.is_in_group) else { return false };
+        if recorder.status() == JournalStatus::RecordOnly {
+            return recorder.is_backlogged();
+        }
+        if let Some(planned) = self.generation.planned.front() {
+            return *planned != number;
+        }
+        let is_unrepeatable = self.window.get(number).is_some_and(|entry| self.is_unrepeatable(entry));
+        if !is_unrepeatable && self.generation.is_past_plan {
+            return false;
+        }
+        // An old plan has to be removed before other events get its sequences.
+        let next = self.last_sequence() + self.generation.in_flight.len() as u64 + 1;
+        recorder.status() == JournalStatus::On && (is_unrepeatable || next <= recorder.planned_to())
+    }
+
+    /// Plans the sequences of the entries from this one on, as far as they need a plan and are certain to be sent.
+    /// Nothing may be in flight. Returns `None` if the task is finished first.
+    pub(crate) async fn write_plan(&mut self, first: u64) -> Result<Option<Result<(), Fault>>, Fault> {
+        let Some(recorder) = self.recorder.as_ref().map(Arc::<Recorder>::clone) else { return Ok(Some(Ok(()))) };
+        let (last, now, time) = (self.last_sequence(), Instant::now(), (self.clock)());
+        if recorder.status() == JournalStatus::RecordOnly {
+            return self.run_while_receiving(recorder.write_up_to(last)).await;
+        }
+        let (mut plan, mut numbers) = (PageWriter::new(last + 1, PageSource::Sent), Vec::new());
+        for (number, entry) in (first..self.window.end()).filter_map(|number| Some((number, self.window.get(number)?)))
+        {
+            let handling = self.dead_letters.handling(number, entry, now);
+            if handling == Handling::Done || self.generation.stored.contains(entry) || self.dead_letters.contains(entry)
+            {
+                continue;
+            }
+            let is_planned = handling == Handling::Send && self.is_unrepeatable(entry);
+            let Some(message) = entry.message.as_ref().filter(|_| is_planned) else { break };
+            numbers.push(number);
+            let sequence = last + numbers.len() as u64;
+            plan.push(&journal::JournalEntry::of(message, entry.dead_letter.is_some(), sequence, time), None);
+        }
+        let plan = (!numbers.is_empty()).then(|| plan.finish(last));
+        let written = self.run_while_receiving(recorder.plan(last, plan)).await?;
+        if matches!(written, Some(Ok(()))) {
+            self.generation.planned = numbers.into();
+            self.generation.is_past_plan = false;
+        }
+        Ok(written)
+    }
+
+    /// Notes that an entry was sent, according to the plan or after its end.
+    pub(super) fn follow_plan(&mut self, number: u64) {
+        if self.generation.planned.front() == Some(&number) {
+            self.generation.planned.pop_front();
+        } else {
+            self.generation.is_past_plan = self.generation.planned.is_empty();
+        }
+    }
+
+    fn is_unrepeatable(&self, entry: &WindowEntry) -> bool {
+        entry.dead_letter.is_some()
+            || self.dead_letters.options.by_id
+            || self.dead_letters.in_transit.is_ahead_of_store()
+    }
+
+    pub(super) fn has_journal(&self) -> bool {
+        self.recorder
+            .as_ref()
+            .is_some_and(|recorder| matches!(recorder.status(), JournalStatus::On | JournalStatus::RecordOnly))
+    }
+
+    fn last_sequence(&self) -> u64 {
+        self.stream.as_ref().map_or(0, |stream| stream.last_sequence)
+    }
+}
+
+/// Returns when the row of an event was written, if a catch-up publishes it.
+fn row_time(message: &OutboundMessage) -> Option<Timestamp> {
+    headers::parse_commit_time(&message.row.age.as_ref()?.time)
+}

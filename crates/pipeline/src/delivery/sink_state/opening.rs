@@ -1,0 +1,227 @@
+//! Handles a new source connection or a newly opened stream: checks that the stream's events belong to the database's
+//! history, and decides where publishing resumes.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+use waljet_event::{History, Lsn, Position};
+use waljet_fault::Remedy::CatchUp;
+use waljet_fault::{Fault, hint};
+
+use super::SinkState;
+use super::generation::Generation;
+use crate::gap::other_cluster;
+use crate::{
+    Checkpoint, Confirmed, Identity, Opened, PublisherMode, StoredEvent, StreamMark, database_went_back, error,
+};
+
+/// How long to wait for the server's WAL to reach the stream's last event. The source polls the WAL's end every second.
+const TAIL_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a wait for the source rechecks its condition.
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What is known since this relay took over the slot. After another relay had the slot, a new value replaces this one.
+#[derive(Debug, Default)]
+pub(super) struct Takeover {
+    /// The end of the WAL at the takeover. Other relays may have sent events that were committed before it, and these
+    /// messages may still arrive.
+    pub(super) wal_end: Lsn,
+    /// The last event that was received.
+    pub(super) last_admitted: Option<Position>,
+    /// Whether the stream's last event was compared with the database's history.
+    pub(super) tail_checked: bool,
+}
+
+impl SinkState {
+    /// Compares a new connection with the events that were received before.
+    pub(super) fn handle_connection(
+        &mut self,
+        identity: Identity,
+        stored: Option<Box<Checkpoint>>,
+    ) -> Result<(), Fault> {
+        let before = self.identity.as_ref().map(|identity| identity.history.system_id);
+        let now = identity.history.system_id;
+        if let Some(before) = before.filter(|before| *before != now) {
+            return Err(other_cluster(before, now));
+        }
+        let handed_over = identity.handed_over;
+        if self.identity.is_none() || handed_over {
+            self.takeover = Takeover { wal_end: identity.wal_end, ..Takeover::default() };
+        }
+        if let Some(last) = self.takeover.last_admitted.filter(|last| !identity.covers(last)) {
+            let Identity { history, wal_end, .. } = identity;
+            let message =
+                format!("the event at {last} is not part of the database's history {history} up to {wal_end}");
+            return Err(database_went_back(&message));
+        }
+        if handed_over {
+            info!(slot_confirmed = %identity.slot_confirmed, "another reader had the slot meanwhile: resuming at its current position");
+            let (events, bytes) = self.window.clear();
+            self.budget.release(events, bytes);
+            self.forget_dead_letters();
+            self.generation.is_invalidated = true;
+        }
+        // A checkpoint of a timeline that ended earlier says nothing about this server's events.
+        let known = stored.as_ref().filter(|known| identity.includes(known.confirmed)).map(|known| {
+            // After the last known transaction there was nothing to store.
+            let end = known.last_commit.map_or(Lsn(u64::MAX), |last| Lsn(last.lsn.0 + 1));
+            known.confirmed.lsn.min(end)
+        });
+        self.checkpoint = self.checkpoint.max(known);
+        self.window.forget_marks(identity.slot_confirmed);
+        self.identity = Some(identity);
+        let confirmed = self.window.confirmed();
+        self.progress.send_modify(|progress| {
+            progress.confirmed =
+                progress.confirmed.and_then(|was| Some(Confirmed { lsn: confirmed?.min(was.lsn), ..was }));
+            progress.connections += 1;
+        });
+        let stream = stored.and_then(|stored| stored.stream);
+        // What this process saw itself is newer, unless another relay had the slot since then.
+        self.stream = if handed_over { stream.or(self.stream.take()) } else { self.stream.take().or(stream) };
+        Ok(())
+    }
+
+    /// Returns the position of the first event that is not confirmed as stored.
+    pub(crate) fn resume_from(&self) -> Position {
+        let identity = self.identity.as_ref();
+        let confirmed = self.window.confirmed().max(identity.map(|identity| identity.slot_confirmed));
+        let start = Position {
+            history: identity.map_or(History { system_id: 0, timeline: 0 }, |identity| identity.history),
+            commit_lsn: confirmed.unwrap_or(Lsn::ZERO),
+            ordinal: 0,
+        };
+        self.window.oldest().map_or(start, |entry| entry.position)
+    }
+
+    /// Returns the first position whose event is published if the stream lacks it.
+    ///
+    /// A crash of PostgreSQL can rewind the slot, so the window can begin before the checkpoint. Each generation skips
+    /// those events without asking the stream. Only a retried dead letter is published from before the checkpoint.
+    pub(super) fn publish_from(&self) -> Position {
+        let from = self.resume_from();
+        let is_dead_letter = self.window.oldest().is_some_and(|entry| entry.dead_letter.is_some());
+        match self.checkpoint {
+            Some(commit_lsn) if from.commit_lsn < commit_lsn && !is_dead_letter => {
+                Position { commit_lsn, ordinal: 0, ..from }
+            }
+            _ => from,
+        }
+    }
+
+    /// Returns the position to read the stream back from.
+    pub(crate) fn read_from(&self) -> Position {
+        self.begin_from.unwrap_or_else(|| self.resume_from())
+    }
+
+    /// Waits briefly until the server's WAL includes the stream's last event. A relay with another slot may have
+    /// published that event after this connection was made.
+    pub(crate) async fn wait_for_tail(&mut self, opened: &Opened) -> Result<(), Fault> {
+        let deadline = Instant::now() + TAIL_VISIBILITY_TIMEOUT;
+        while !self.takeover.tail_checked && self.may_soon_cover(opened.tail) && Instant::now() < deadline {
+            if self.run_while_receiving(sleep(RECHECK_INTERVAL)).await?.is_none() {
+                break;
+            }
+            let end = self.wal_ends.as_ref().map(|ends| *ends.borrow());
+            if let (Some(identity), Some(end)) = (&mut self.identity, end) {
+                identity.wal_end = identity.wal_end.max(end);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether an event is past the last known end of the server's WAL, so that waiting may resolve it.
+    fn may_soon_cover(&self, tail: Option<StoredEvent>) -> bool {
+        let (Some(tail), Some(identity), Some(_)) = (tail, &self.identity, &self.wal_ends) else { return false };
+        !self.source_checks_stream && tail.position.history == identity.history && !identity.covers(&tail.position)
+    }
+
+    /// Starts a generation from what the sink found when it opened the stream.
+    pub(crate) fn begin_generation(&mut self, opened: Opened) -> Result<(), Fault> {
+        let first = !std::mem::replace(&mut self.takeover.tail_checked, true);
+        if first {
+            self.check_tail(&opened)?;
+        }
+        let stored = opened.stored.ids.len();
+        let Opened { stream, mode, last_sequence, .. } = &opened;
+        let mut read_back = opened.read_back.clone();
+        let expired_tail = self.expired_tail(&opened);
+        // In `lanes` mode, a later event may have overtaken the last one.
+        let lacks_only_confirmed = *mode != PublisherMode::Lanes
+            && expired_tail.is_some_and(|last| !self.publish_from().at_or_before(&last.position));
+        // A catch-up has asked the journal about the messages that the stream has removed.
+        let by_id = self.dead_letters.options.by_id;
+        read_back.missing.take_if(|_| if by_id { self.has_journal() } else { lacks_only_confirmed });
+        self.skipped.open(stream, &read_back);
+        let tail = opened.tail.map(|tail| tail.position.to_string()).unwrap_or_default();
+        if self.logged.is_over() || first {
+            info!(%stream, %mode, last_sequence, tail, stored, "stream open");
+        } else {
+            debug!(%stream, %mode, last_sequence, tail, stored, "stream open");
+        }
+        self.status_tracker.sink_opened(&opened);
+        let mark = StreamMark {
+            stream: stream.clone(),
+            created: opened.created.clone(),
+            last_sequence: *last_sequence,
+            event: opened.tail.or(expired_tail),
+        };
+        // The operator accepted only the gaps detected so far.
+        if std::mem::take(&mut self.accept_gap) && self.dead_letters.in_transit.published.is_some() {
+            self.dead_letters.in_transit.published = Some(mark.clone());
+            self.dead_letters.in_transit.mark_to_store = Some(mark.clone());
+        }
+        match &mut self.stream {
+            Some(known) => known.learn(&mark),
+            None => self.stream = Some(mark),
+        }
+        self.progress.send_modify(|progress| progress.stream.clone_from(&self.stream));
+        self.begin_from = None;
+        self.dead_letters.open.recall();
+        self.generation = Generation::new(opened, self.checkpoint, &self.window);
+        // A message of a dead letter may still be on its way, from this process or an earlier one.
+        if self.dead_letters.open.len() > 0 {
+            self.generation.send_next_alone();
+        }
+        if self.deadline.is_some() {
+            self.withdraw_unfinished();
+        }
+        Ok(())
+    }
+
+    /// Returns the last event of a stream that has removed all its messages, if it is known. As in
+    /// [`StreamMark::check`], the creation time does not count then: the built-in store has a new one at each start.
+    fn expired_tail(&self, opened: &Opened) -> Option<StoredEvent> {
+        let last = self.stream.as_ref().filter(|known| known.stream == opened.stream)?.event?;
+        (last.sequence == opened.last_sequence && last.sequence < opened.read_back.first_sequence).then_some(last)
+    }
+
+    fn check_tail(&self, opened: &Opened) -> Result<(), Fault> {
+        let (Some(tail), Some(identity)) = (&opened.tail, &self.identity) else { return Ok(()) };
+        // The stream's content at the time of the checkpoint was compared then.
+        let known = |seen: &StreamMark| seen.includes(&opened.created, *tail);
+        let checked = self.source_checks_stream && tail.position.history.system_id == identity.history.system_id;
+        if checked || identity.covers(&tail.position) || self.stream.as_ref().is_some_and(known) {
+            return Ok(());
+        }
+        let tail = tail.position;
+        let Identity { history, wal_end, .. } = identity;
+        let stream = &opened.stream;
+        let message = format!(
+            "the last event in stream {stream:?} is at {tail}, which is not part of the database's history {history} \
+             up to {wal_end}"
+        );
+        if self.accept_gap {
+            warn!(code = %error::STREAM_AHEAD, error = message, "gap accepted by the operator");
+            return Ok(());
+        }
+        let hint = if tail.history.system_id == history.system_id {
+            hint!("run {} to publish the events that are in this database but not in the stream", CatchUp)
+        } else {
+            error::other_databases_stream()
+        };
+        Err(Fault::new(error::STREAM_AHEAD, message).hint(hint))
+    }
+}

@@ -1,0 +1,409 @@
+//! Puts retried dead letters back into the window, and handles the responses of the dead-letter store.
+//!
+//! The store provides fencing: loading it makes this relay its only writer, and it rejects the previous relay's
+//! requests. A relay that is fenced off drops its window and reconnects.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use tokio::time::{Instant, sleep};
+use tracing::field::display;
+use tracing::{debug, info, warn};
+use waljet_event::{Position, headers};
+use waljet_fault::hint::command;
+use waljet_fault::{Action, Fault};
+
+use super::SinkState;
+use super::acks::same_id;
+use super::dead_letters::{DeadLetterTracker, InTransit};
+use super::opening::RECHECK_INTERVAL;
+use crate::dead_letter::{EventIdentity, LetterSearch, StoreRequest, StoreResponse};
+use crate::error::{DEAD_LETTERS_MISSING, DEAD_LETTERS_TAKEN, SAME_ID};
+use crate::{
+    DeadLetter, DeadLetterOutcome, DeadLetterState, DeadLetters, IdDigest, OpenDeadLetter, OutboundMessage,
+    PublisherMode, Sink, StoredEvent, StreamMark, log_fault,
+};
+
+impl SinkState {
+    /// Drops everything that was received, because this relay was fenced off: another relay has taken over the dead
+    /// letters, and may have dead-lettered some of these events. The source reconnects.
+    fn handle_takeover(&mut self) {
+        let (events, bytes) = self.window.clear();
+        self.budget.release(events, bytes);
+        self.generation.is_invalidated = true;
+        // A long-running relay becomes a standby, and has nothing left to store. A finite run must report these events.
+        self.dead_letters.in_transit.left_events |= events > 0 && (self.deadline.is_some() || !self.endless);
+        self.status_tracker.dead_letters_taken();
+        self.publish_status();
+        if !std::mem::replace(&mut self.dead_letters.in_transit.taken_over, true) {
+            self.pause.taken_over();
+        }
+    }
+
+    /// Waits for the connection that the source makes after a takeover. Returns `false` if the task is finished first.
+    pub(crate) async fn wait_for_reconnect(&mut self) -> Result<bool, Fault> {
+        while self.dead_letters.in_transit.taken_over {
+            if self.run_while_receiving(sleep(RECHECK_INTERVAL)).await?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads the dead-letter store before anything is published: which events it contains, and which keys they
+    /// block. Returns `false` if the task is finished first.
+    pub(crate) async fn load_dead_letters<D: DeadLetters>(&mut self, store: &D) -> Result<bool, Fault> {
+        if self.dead_letters.in_transit.loaded {
+            return Ok(true);
+        }
+        // Events that come meanwhile do not change where to start reading the stream.
+        let from = self.resume_from();
+        self.begin_from = Some(from);
+        while !self.dead_letters.in_transit.loaded {
+            let handovers = self.dead_letters.handovers;
+            let (accepts_gap, by_id) = (self.accept_gap, self.dead_letters.options.by_id);
+            let load = async {
+                if accepts_gap {
+                    store.accept_loss().await?;
+                }
+                // A catch-up has compared the mark itself, and replaces it only at its end.
+                let published = if by_id { None } else { store.published().await? };
+                Ok::<_, Fault>((published, store.load(&from, by_id).await?))
+            };
+            let Some(known) = self.run_while_receiving(load).await? else { return Ok(false) };
+            match known {
+                // Another relay had the slot meanwhile, and may have moved events to the dead letters.
+                _ if handovers != self.dead_letters.handovers => {}
+                Ok((published, mut known)) => {
+                    let open = std::mem::take(&mut known.open);
+                    if !open.is_empty() {
+                        let parked = open.iter().filter(|letter| letter.state == DeadLetterState::Parked).count();
+                        info!(
+                            dead_letters = open.len() - parked,
+                            parked,
+                            "there are dead letters: {}",
+                            command("dead-letters list").printed()
+                        );
+                    }
+                    self.adopt_open_dead_letters(open, &std::mem::take(&mut known.events));
+                    self.dead_letters.known = known;
+                    self.dead_letters.in_transit.published = published;
+                    self.dead_letters.in_transit.loaded = true;
+                    self.dead_letters.backoff.reset();
+                    self.status_tracker.dead_letters_work();
+                }
+                Err(fault) if fault.action == Action::Gap => return Err(fault),
+                Err(fault) if fault.code == DEAD_LETTERS_MISSING => {
+                    log_fault!(warn, fault, "an event that can never be published will stop the relay");
+                    self.dead_letters.in_transit.loaded = true;
+                }
+                Err(fault) => {
+                    self.store_failed(&fault);
+                    let pause = self.dead_letters.backoff.next_pause(Instant::now(), fault.retry_within);
+                    if self.run_while_receiving(sleep(pause)).await?.is_none() {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        self.publish_dead_letter_status();
+        Ok(true)
+    }
+
+    /// Adopts the open dead letters that were loaded from the store, with their events.
+    fn adopt_open_dead_letters(&mut self, letters: Vec<OpenDeadLetter>, events: &[(EventIdentity, Option<IdDigest>)]) {
+        let DeadLetterTracker { open, in_transit, rows_to_come, keys_ahead, .. } = &mut self.dead_letters;
+        keys_ahead.clear();
+        for (letter, (at, id)) in letters.iter().zip(events) {
+            // If a dead letter shares its id with another event, a row or message with that id counts as the other
+            // event, so the id cannot locate the dead letter.
+            let id = id.filter(|_| letter.state == DeadLetterState::Parked || letter.reason != SAME_ID.name());
+            in_transit.to_compare.add(letter.number, *at, id);
+            keys_ahead.extend(id.filter(|id| rows_to_come.dead_letters.contains(id)).zip(letter.key));
+        }
+        open.load(letters);
+        keys_ahead.values().for_each(|key| open.lie_ahead(*key));
+    }
+
+    /// Closes the open dead letters that are already in the stream: their store may have been restored to a time before
+    /// they were published. They would hold back later events, and a retry would store them twice. Also closes those
+    /// that an operator has discarded.
+    pub(crate) async fn compare_dead_letters<K: Sink>(&mut self, sink: &mut K) -> Result<Result<(), Fault>, Fault> {
+        let (wanted, handovers) = (self.dead_letters.in_transit.to_compare.clone(), self.dead_letters.handovers);
+        if wanted.is_empty() {
+            return Ok(Ok(()));
+        }
+        let found = match self.run_while_receiving(sink.find_dead_letters(&wanted)).await? {
+            Some(Ok(found)) if handovers == self.dead_letters.handovers => found,
+            Some(Err(fault)) => return Ok(Err(fault)),
+            _ => return Ok(Ok(())),
+        };
+        if !found.is_empty() {
+            info!(dead_letters = found.len(), "open dead letters are in the stream already, and are closed");
+        }
+        self.dead_letters.in_transit.to_compare = LetterSearch::default();
+        for (number, sequence) in found {
+            self.retry_stored(number, sequence, None);
+        }
+        // The relay before this one may still close them in the store. Then they would not be among the decisions, and
+        // the events behind them would stay parked.
+        let DeadLetterTracker { open, in_transit, .. } = &mut self.dead_letters;
+        in_transit.settled.extend(open.discarded().map(|number| (number, DeadLetterOutcome::Discarded)));
+        Ok(Ok(()))
+    }
+
+    /// Returns whether the open dead letters were compared with the stream. Nothing may be sent before that.
+    pub(crate) fn has_compared_dead_letters(&self) -> bool {
+        self.dead_letters.in_transit.to_compare.is_empty()
+    }
+
+    /// Returns whether the dead-letter store was read since the slot was last taken over.
+    pub(crate) fn knows_dead_letters(&self) -> bool {
+        self.dead_letters.in_transit.loaded
+    }
+
+    /// Returns whether results of dead letters are not stored yet.
+    pub(crate) fn has_unstored_results(&self) -> bool {
+        let InTransit { settled, mark_to_store, failed, .. } = &self.dead_letters.in_transit;
+        !settled.is_empty() || mark_to_store.is_some() || failed.is_some()
+    }
+
+    /// Forgets everything about dead letters, because another relay had the slot. That relay also stores those that
+    /// this one was about to store.
+    pub(super) fn forget_dead_letters(&mut self) {
+        self.dead_letters.handovers += 1;
+        self.dead_letters.in_transit = InTransit::default();
+    }
+
+    /// Returns the next request to the dead-letter store.
+    pub(crate) fn next_job(&mut self) -> Option<StoreRequest> {
+        let sequence = self.stream.as_ref().map_or(0, |stream| stream.last_sequence);
+        let may_come = self.deadline.is_none() && self.has_caught_up();
+        let job = self.dead_letters.next_job(Instant::now(), may_come.then_some(sequence));
+        self.dead_letters.in_transit.is_writing = matches!(job, Some(StoreRequest::Put(..) | StoreRequest::Settle(..)));
+        job
+    }
+
+    /// Returns whether everything was received that an earlier process may have sent. Until then, such a message could
+    /// still arrive. In the modes that name the expected sequence, it could take the sequence that a dead letter
+    /// expects. And if the stream has lost that message, a reader may have seen it at that sequence.
+    fn has_caught_up(&self) -> bool {
+        let received = self.last_position().commit_lsn.max(self.window.last_mark());
+        !matches!(self.generation.mode, PublisherMode::Chain | PublisherMode::Atomic) && !self.has_journal()
+            || received >= self.takeover.wal_end
+    }
+
+    /// Returns the position after everything in the window.
+    fn last_position(&self) -> Position {
+        self.window.newest().map_or_else(|| self.resume_from(), |entry| entry.position)
+    }
+
+    /// Handles a response of the dead-letter store. Fails if the store has lost dead letters.
+    pub(crate) fn handle_store_response(
+        &mut self,
+        (job, response): (StoreRequest, Result<StoreResponse, Fault>),
+    ) -> Result<(), Fault> {
+        self.dead_letters.in_transit.is_writing = false;
+        if matches!(job, StoreRequest::Decisions) {
+            self.dead_letters.decisions_read(Instant::now());
+        }
+        let response = match response {
+            Ok(response) => response,
+            Err(fault) if fault.action == Action::Gap => return Err(fault),
+            Err(fault) if fault.code == DEAD_LETTERS_TAKEN => {
+                warn!(code = %fault.code, "{fault}");
+                self.handle_takeover();
+                return Ok(());
+            }
+            Err(fault) => {
+                let now = Instant::now();
+                self.dead_letters.not_before = now + self.dead_letters.backoff.next_pause(now, fault.retry_within);
+                // These two are requested again anyway.
+                self.dead_letters.in_transit.failed =
+                    (!matches!(job, StoreRequest::Decisions | StoreRequest::Forget(..))).then_some(job);
+                self.store_failed(&fault);
+                return Ok(());
+            }
+        };
+        self.dead_letters.backoff.reset();
+        self.status_tracker.dead_letters_work();
+        match (job, response) {
+            (StoreRequest::Put(entries, dead_letters), StoreResponse::Open(stored)) => {
+                for ((entry, dead_letter), open) in entries.into_iter().zip(dead_letters).zip(stored) {
+                    self.status_tracker.metrics.dead_lettered.inc();
+                    // An operator may have decided before the response came.
+                    if open.state == DeadLetterState::Discarded {
+                        self.dead_letters.in_transit.settled.push((open.number, DeadLetterOutcome::Discarded));
+                    }
+                    self.dead_letters.open.was_stored(dead_letter.event.key(), open);
+                    self.remove_from_window(entry);
+                    // NATS has responded, and no later event may come whose acknowledgement would end the fault.
+                    if dead_letter.reason == SAME_ID.name() {
+                        self.status_tracker.progress();
+                    }
+                }
+            }
+            (StoreRequest::Settle(outcomes, _), _) => {
+                for (number, outcome) in outcomes {
+                    if !matches!(outcome, DeadLetterOutcome::Refused { .. }) {
+                        debug!(dead_letter = number, ?outcome, "dead letter settled");
+                        self.dead_letters.open.settled(number);
+                    }
+                }
+            }
+            (StoreRequest::Take(numbers, _), StoreResponse::Taken(dead_letters)) => {
+                let mut dead_letters: HashMap<u64, DeadLetter> = dead_letters.into_iter().collect();
+                for number in numbers {
+                    match dead_letters.remove(&number) {
+                        // An operator has changed the decision.
+                        Some(dead_letter) if dead_letter.state == DeadLetterState::Discarded => {
+                            self.dead_letters.in_transit.settled.push((number, DeadLetterOutcome::Discarded));
+                        }
+                        Some(dead_letter) => self.dead_letters.in_transit.returning.push((number, dead_letter)),
+                        // Somebody has removed it from the store by hand.
+                        None => self.dead_letters.open.settled(number),
+                    }
+                }
+            }
+            (StoreRequest::Decisions, StoreResponse::Open(asked)) => {
+                // If it was found in the stream meanwhile, that result is stored next.
+                let known: HashSet<u64> =
+                    self.dead_letters.in_transit.settled.iter().map(|(number, _)| *number).collect();
+                for dead_letter in asked {
+                    let number = dead_letter.number;
+                    if !known.contains(&number) && self.dead_letters.open.decide(dead_letter) {
+                        self.dead_letters.in_transit.settled.push((number, DeadLetterOutcome::Discarded));
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.publish_progress();
+        self.publish_dead_letter_status();
+        Ok(())
+    }
+
+    /// Returns whether dead letters can enter the window now. If transactions are stored as a whole, this is possible
+    /// only between two of them.
+    pub(crate) fn can_return(&self) -> bool {
+        !self.dead_letters.in_transit.returning.is_empty()
+            && (!self.generation.is_atomic() || self.window.is_between_transactions())
+    }
+
+    /// Returns the dead letters that may already be in the stream, and the sequence after which to look for them before
+    /// they enter the window.
+    pub(crate) fn possibly_stored_dead_letters(&self) -> Option<(HashSet<IdDigest>, u64)> {
+        let sent = || {
+            self.dead_letters.in_transit.returning.iter().filter(|(_, dead_letter)| dead_letter.sent_after.is_some())
+        };
+        let behind = sent().filter_map(|(_, dead_letter)| dead_letter.sent_after).min()?;
+        Some((sent().filter_map(|(_, dead_letter)| dead_letter.event.id_digest()).collect(), behind))
+    }
+
+    /// Closes the retried dead letters that were found in the stream. `sequences` maps their ids to stream sequences.
+    pub(crate) fn close_stored_dead_letters(&mut self, sequences: &HashMap<IdDigest, u64>) {
+        for (number, mut dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.returning) {
+            let id = dead_letter.sent_after.take().and_then(|_| dead_letter.event.id_digest());
+            if let Some(sequence) = id.and_then(|id| sequences.get(&id)) {
+                self.dead_letters.in_transit.known_ids.remove(&number);
+                self.record_dead_letter(&dead_letter);
+                self.retry_stored(number, *sequence, None);
+            } else {
+                self.dead_letters.in_transit.returning.push((number, dead_letter));
+            }
+        }
+    }
+
+    /// Moves dead letters into the window, if that is still possible.
+    pub(crate) fn return_dead_letters(&mut self) {
+        if self.can_return() {
+            for (number, dead_letter) in std::mem::take(&mut self.dead_letters.in_transit.returning) {
+                self.return_one(number, &dead_letter);
+            }
+        }
+    }
+
+    /// Puts a dead letter into the window, after everything that is there.
+    fn return_one(&mut self, number: u64, dead_letter: &DeadLetter) {
+        if self.dead_letters.in_transit.known_ids.remove(&number) {
+            return self.retry_shares_id(number);
+        }
+        let message = match self.message_of(dead_letter) {
+            Ok(message) => message,
+            Err(fault) => return self.retry_failed(number, &fault),
+        };
+        let Some(admission) = self.dead_letters.open.enter(number, self.window.end()) else { return };
+        // After a failure, publishing resumes from this position, not from the event's original one.
+        let at = self.last_position();
+        self.budget.force_reserve(message.size());
+        self.window.admit_dead_letter(Arc::new(message), at, admission, Instant::now());
+    }
+
+    pub(super) fn message_of(&mut self, dead_letter: &DeadLetter) -> Result<OutboundMessage, Fault> {
+        let DeadLetter { position, commit_time, event, subject, .. } = dead_letter;
+        let made = self.dead_letters.composer.compose_dead_letter(event, *position, *commit_time, subject.as_deref());
+        let mut message = made.map_err(|error| {
+            let (code, hint) = (error.code(), error.hint());
+            Fault::new(code, format!("the event at {position} cannot be published")).hint(hint).cause(error)
+        })?;
+        // This header tells a read-back that the message's position does not show its place in the stream.
+        message.headers = message.headers.with(headers::DEAD_LETTER, dead_letter.state.name());
+        Ok(message)
+    }
+
+    /// Notes that the retry of a dead letter failed.
+    pub(super) fn retry_refused(&mut self, number: u64, dead_letter: u64, fault: &Fault) {
+        self.retry_failed(dead_letter, fault);
+        self.omit_entry(number);
+        self.publish_progress();
+    }
+
+    /// Decides about a dead letter that was sent and is not in the stream, although NATS knows its id.
+    fn retry_shares_id(&mut self, dead_letter: u64) {
+        if self.generation.missing.is_none() {
+            return self.retry_failed(dead_letter, &same_id());
+        }
+        // The message may have been removed since then.
+        self.dead_letters.open.stored(dead_letter);
+        self.dead_letters.in_transit.settled.push((dead_letter, DeadLetterOutcome::Stored(None)));
+    }
+
+    fn retry_failed(&mut self, dead_letter: u64, fault: &Fault) {
+        let hint = fault.printed_hint().map(display);
+        warn!(dead_letter, code = %fault.code, error = fault.summary(), hint, "the retry of a dead letter failed");
+        self.dead_letters.open.refused(dead_letter, fault.code.name());
+        self.dead_letters
+            .in_transit
+            .settled
+            .push((dead_letter, DeadLetterOutcome::Refused { code: fault.code, error: fault.summary() }));
+    }
+
+    /// Notes that a dead letter is in the stream. `position` is that of the message at the sequence, if it is known.
+    pub(super) fn retry_stored(&mut self, dead_letter: u64, sequence: u64, position: Option<Position>) {
+        self.dead_letters.open.stored(dead_letter);
+        let InTransit { settled, published, mark_to_store, .. } = &mut self.dead_letters.in_transit;
+        settled.push((dead_letter, DeadLetterOutcome::Stored(Some(sequence))));
+        if let Some(stream) = &self.stream {
+            let event = position.map(|position| StoredEvent { sequence, position }).or(stream.event);
+            let mark = StreamMark { last_sequence: sequence, event, ..stream.clone() };
+            published.get_or_insert_with(|| mark.clone()).learn(&mark);
+            mark_to_store.clone_from(published);
+        }
+        // A dead-letter store in NATS loses data together with the stream, so only the checkpoint can reveal the loss.
+        self.progress.send_if_modified(|progress| {
+            let stream = progress.stream.as_mut().filter(|stream| stream.last_sequence < sequence);
+            stream.map(|stream| stream.last_sequence = sequence).is_some()
+        });
+    }
+
+    fn store_failed(&mut self, fault: &Fault) {
+        self.status_tracker.dead_letters_fault(fault, self.dead_letters.blocks_events());
+        if self.dead_letters.logged.should_log(fault.code) {
+            log_fault!(warn, fault, "the store of dead letters is unavailable; retrying");
+        }
+    }
+
+    fn publish_dead_letter_status(&self) {
+        self.status_tracker.dead_letters(self.dead_letters.open.reasons());
+    }
+}

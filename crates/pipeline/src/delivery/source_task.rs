@@ -1,0 +1,334 @@
+//! The source task, the PostgreSQL half of the pipeline: it connects to the source, reads changes, passes events to
+//! the sink task, and reports confirmed positions to the server.
+//!
+//! Backpressure starts here. Each event reserves space in the window first, so a full window stops the reading.
+
+mod connection;
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior};
+use tracing::field::display;
+use tracing::{debug, warn};
+use waljet_event::{Lsn, Timestamp};
+use waljet_fault::{Action, Fault};
+
+use crate::delivery::checkpoint_writer::CheckpointWriter;
+use crate::delivery::replay::Republisher;
+use crate::delivery::replay_window::ReplayWindowTracker;
+use crate::delivery::sink_state::SourceItem;
+use crate::delivery::transaction::{Assembler, AssemblerStep};
+use crate::delivery::window::WindowBudget;
+use crate::error::{DEAD_LETTERS_TAKEN, PUBLICATION_CHANGED, SLOT_ACTIVE};
+use crate::metrics::DROPPED;
+use crate::pause::Requests;
+use crate::retry::Backoff;
+use crate::status::{ConnectionState, StatusTracker};
+use crate::{ChangeSource, Checkpoints, Confirmed, FailureLog, Frame};
+
+/// Reads changes from a source, and passes their events to the sink task.
+#[derive(Debug)]
+pub(crate) struct SourceTask<S, C> {
+    pub(crate) source: S,
+    pub(crate) assembler: Assembler,
+    pub(crate) backoff: Backoff,
+    /// Rate-limits the logging of repeated failures.
+    pub(crate) logged: FailureLog,
+    pub(crate) budget: Arc<WindowBudget>,
+    pub(crate) status_tracker: Arc<StatusTracker>,
+    pub(crate) confirmed: watch::Receiver<Option<Lsn>>,
+    pub(crate) checkpoint_writer: Arc<CheckpointWriter<C>>,
+    /// Requests from outside the source, such as a pause.
+    pub(crate) requests: watch::Receiver<Requests>,
+    /// How many takeovers of the dead letters by another relay have already led to a new connection.
+    pub(crate) handled_takeovers: u64,
+    /// Whether the first connection is made despite a detected gap between slot and checkpoint.
+    pub(crate) accept_gap: bool,
+    /// Selects events and turns them into copies. Only set for a replay.
+    pub(crate) republisher: Option<Republisher>,
+    /// Decides which confirmed position is reported to the server.
+    pub(crate) replay_window: ReplayWindowTracker,
+    pub(crate) clock: fn() -> Timestamp,
+    /// Whether a fault that needs an operator is retried once the source has connected before. A finite source returns
+    /// the fault instead.
+    pub(crate) waits_for_fix: bool,
+    /// The gap that ended the task, if it ended without being asked to stop.
+    pub(crate) gap: Option<Fault>,
+    /// Where the last connection resumed, with its history; `None` before the first.
+    pub(crate) resume: Option<Confirmed>,
+}
+
+/// Waits for a takeover or a change of the pause state that the connection has not handled yet.
+async fn wait_for_request(requests: &mut watch::Receiver<Requests>, takeovers: u64, paused: bool) {
+    // The sink task owns the sender, and ends together with this task.
+    drop(requests.wait_for(|now| now.takeovers > takeovers || now.paused.is_some() != paused).await);
+}
+
+/// The items of frames that were received together. They go to the sink task as one channel message, which costs no
+/// more than sending a single item.
+struct ItemBatch<'a> {
+    items: Vec<SourceItem>,
+    sink_task: &'a mpsc::Sender<Vec<SourceItem>>,
+}
+
+impl ItemBatch<'_> {
+    /// Sends the items to the sink task. Call this before any wait, because the sink task may need them to make
+    /// progress.
+    async fn flush(&mut self) {
+        if !self.items.is_empty() {
+            // The sink task ends before the source task only if it failed, and then this task is dropped, too.
+            let _ = self.sink_task.send(std::mem::take(&mut self.items)).await;
+        }
+    }
+
+    /// Reserves space in the window for an event of this size. Waits while the window is full (backpressure).
+    async fn reserve_capacity(&mut self, budget: &WindowBudget, size: usize) {
+        if !budget.try_reserve(size) {
+            self.flush().await;
+            budget.reserve(size).await;
+        }
+    }
+}
+
+impl<S: ChangeSource, C: Checkpoints> SourceTask<S, C> {
+    /// Reads until it is asked to stop, and reconnects without limit. Dropping `items` at the end tells the sink task
+    /// that no more items will come.
+    ///
+    /// # Errors
+    ///
+    /// A fault that only an operator can fix.
+    pub(crate) async fn run(
+        &mut self,
+        items: mpsc::Sender<Vec<SourceItem>>,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<(), Fault> {
+        loop {
+            let ended = tokio::select! {
+                biased;
+                _ = stop.wait_for(|stop| *stop) => Ok(()),
+                ended = self.run_connection(&items) => ended,
+            };
+            let Err(fault) = ended else { return Ok(()) };
+            self.checkpoint_writer.set_history_verified(false);
+            let fault = self.handle_connection_loss(fault);
+            if fault.action == Action::Gap {
+                if fault.code != PUBLICATION_CHANGED {
+                    self.checkpoint_writer.record_gap(&fault).await;
+                }
+                // Events that were received before the gap are still stored: the missing ones must follow them, and no
+                // other relay may send these again.
+                self.gap = Some(fault);
+                return Ok(());
+            }
+            if fault.action == Action::Halt {
+                return Err(fault);
+            }
+            if self.source.skips() {
+                self.checkpoint_writer.mark_skipped().await;
+            }
+            let pause = self.backoff.next_pause(Instant::now(), fault.retry_within);
+            self.status_tracker.source_waits(pause);
+            tokio::select! {
+                biased;
+                _ = stop.wait_for(|stop| *stop) => return Ok(()),
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Runs one connection, until it is lost or the sink task has ended. A stop can cancel it at any point: events that
+    /// were read but not passed to the sink task were not confirmed either.
+    async fn run_connection(&mut self, items: &mpsc::Sender<Vec<SourceItem>>) -> Result<(), Fault> {
+        // A new process rereads everything that the slot retains, and reports no position until that has been checked.
+        let knows_position = self.resume.is_some();
+        let connected = self.open_connection().await?;
+        if items.send(vec![connected]).await.is_err() {
+            return Ok(());
+        }
+        let mut releases = tokio::time::interval(self.replay_window.poll_interval());
+        releases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut verified, mut paused) = (self.checkpoint_writer.is_history_verified(), false);
+        loop {
+            tokio::select! {
+                biased;
+                // 1. Report a confirmed position before reading more: the slot must not wait for a busy stream.
+                Ok(()) = self.confirmed.changed(), if verified => {
+                    let confirmed = *self.confirmed.borrow_and_update();
+                    if let Some(lsn) = confirmed {
+                        let now = Instant::now();
+                        self.replay_window.confirm(lsn, now);
+                        self.source.report(self.replay_window.reportable_position(now));
+                    }
+                }
+                // 2. Another relay has taken over, which invalidates this connection, or the pause state has changed.
+                () = wait_for_request(&mut self.requests, self.handled_takeovers, paused) => {
+                    let requests = self.requests.borrow();
+                    if requests.takeovers > self.handled_takeovers {
+                        let what = "another relay has taken over the dead letters: reconnecting";
+                        return Err(Fault::new(DEAD_LETTERS_TAKEN, what));
+                    }
+                    paused = requests.paused.is_some();
+                }
+                // 3. With a replay window, the position to report also moves with time.
+                _ = releases.tick(), if self.replay_window.is_on() && verified => self.report_position(),
+                // 4. The stream itself; during a pause, only to the end of the transaction.
+                frame = self.source.next(), if !paused || self.assembler.in_transaction() => {
+                    self.handle_frames(frame?, items).await?;
+                    if !verified && self.assembler.known.is_verified() {
+                        verified = true;
+                        self.checkpoint_writer.set_history_verified(true);
+                        if knows_position {
+                            self.report_position();
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reports to the server the latest position that the replay window allows.
+    fn report_position(&mut self) {
+        self.source.report(self.replay_window.reportable_position(Instant::now()));
+    }
+
+    /// Handles a frame and all others that were received with it, and sends the resulting items as one batch.
+    async fn handle_frames(&mut self, first: Frame, items: &mpsc::Sender<Vec<SourceItem>>) -> Result<(), Fault> {
+        let (mut next, mut received) = (Some(Ok(first)), Lsn::ZERO);
+        let mut batch = ItemBatch { items: Vec::new(), sink_task: items };
+        while let Some(frame) = next {
+            // This comes before any wait: values that are kept across an await are copied once more.
+            let step = match frame {
+                Ok(Frame::Change { wal_end, size, change }) => {
+                    received = received.max(wal_end);
+                    self.assembler.handle_change(change, size)
+                }
+                Ok(Frame::Keepalive { wal_end }) => {
+                    received = received.max(wal_end);
+                    self.assembler.known.check_keepalive(wal_end).map(|()| {
+                        // Inside a transaction, the position says nothing about its events.
+                        let counts = !self.assembler.in_transaction() && self.assembler.known.is_verified();
+                        if counts { AssemblerStep::Commit(wal_end) } else { AssemblerStep::Nothing }
+                    })
+                }
+                Ok(Frame::Horizon(snapshot)) => {
+                    self.checkpoint_writer.add_snapshot(snapshot);
+                    Ok(AssemblerStep::Nothing)
+                }
+                Ok(Frame::Event(message)) => Ok(AssemblerStep::Event(message)),
+                Err(fault) => Err(fault),
+            };
+            match step {
+                Ok(AssemblerStep::Nothing) => {}
+                Ok(step) => self.handle_step(step, &mut batch).await,
+                Err(fault) => {
+                    // The assembler does not return these items again.
+                    batch.flush().await;
+                    return Err(fault);
+                }
+            }
+            next = self.source.ready();
+        }
+        batch.flush().await;
+        self.status_tracker.received(received);
+        Ok(())
+    }
+
+    /// Adds the item for one assembler step to the batch, after reserving window space for it.
+    async fn handle_step(&mut self, step: AssemblerStep, batch: &mut ItemBatch<'_>) {
+        let item = match step {
+            AssemblerStep::Nothing => None,
+            AssemblerStep::Ignored(operation) => {
+                self.status_tracker.metrics.ignored.with_label_values(&[operation.label()]).inc();
+                None
+            }
+            AssemblerStep::Dropped(_) => {
+                self.status_tracker.metrics.ignored.with_label_values(&[DROPPED]).inc();
+                None
+            }
+            AssemblerStep::Seen => {
+                // In a replay of a range, the event may be outside the range.
+                if self.republisher.is_none() {
+                    self.status_tracker.metrics.skipped.inc();
+                }
+                None
+            }
+            AssemblerStep::Commit(end_lsn) => Some(SourceItem::Mark(end_lsn)),
+            AssemblerStep::Refused(event) => match &self.republisher {
+                Some(republisher) => {
+                    republisher.report_omitted(&event);
+                    None
+                }
+                None => {
+                    batch.reserve_capacity(&self.budget, event.raw.size()).await;
+                    Some(SourceItem::Refused(event))
+                }
+            },
+            AssemblerStep::Event(message) => {
+                let message = match &mut self.republisher {
+                    Some(republisher) => {
+                        if republisher.may_wait() {
+                            batch.flush().await;
+                        }
+                        republisher.copy_if_selected(message).await
+                    }
+                    None => Some(message),
+                };
+                let Some(message) = message else { return };
+                // Backpressure: if the window is full, reading stops here, and the server stops sending.
+                batch.reserve_capacity(&self.budget, message.size()).await;
+                Some(SourceItem::Message(message))
+            }
+        };
+        batch.items.extend(item);
+    }
+
+    /// Returns a confirmed position with its history. It is at least the position where the last connection resumed,
+    /// since a slot may lose a reported position.
+    pub(crate) fn with_history(&self, lsn: Option<Lsn>) -> Option<Confirmed> {
+        let Confirmed { history, lsn: resumed } = self.resume?;
+        Some(Confirmed { history, lsn: lsn.map_or(resumed, |lsn| lsn.max(resumed)) })
+    }
+
+    /// Returns the last position to report to the server, in the form of [`with_history`](Self::with_history). There is
+    /// none after a lost connection: the database may have gone back since.
+    pub(crate) fn final_position(&mut self, lsn: Option<Lsn>) -> Option<Confirmed> {
+        let last = self.with_history(lsn).filter(|_| self.checkpoint_writer.is_history_verified())?;
+        let now = Instant::now();
+        self.replay_window.confirm(last.lsn, now);
+        Some(Confirmed { lsn: self.replay_window.reportable_position(now), ..last }).filter(|last| last.lsn > Lsn::ZERO)
+    }
+
+    /// Records and logs a lost or failed connection, and returns the fault with the action to take.
+    fn handle_connection_loss(&mut self, fault: Fault) -> Fault {
+        // Once the source has run, an operator can fix the cause without a restart.
+        let waits_for_fix = self.waits_for_fix && fault.action == Action::Halt && self.resume.is_some();
+        let fault = if waits_for_fix { Fault { action: Action::Retry, ..fault } } else { fault };
+        let was_open = self.status_tracker.source_fault(&fault) == ConnectionState::Open;
+        if was_open {
+            self.status_tracker.metrics.reconnects.with_label_values(&["postgres"]).inc();
+        }
+        let (error, code, hint) = (fault.summary(), fault.code, fault.printed_hint().map(display));
+        match (fault.action, self.backoff.attempts()) {
+            // The relay recovers from some gaps by itself. For the others, the caller prints the hint.
+            (Action::Gap, _) => warn!(%code, error, "source stopped at a gap: events may be missing from the stream"),
+            // The caller logs it when it ends the process.
+            (Action::Halt, _) => debug!(%code, error, "source failed permanently"),
+            (_, attempts) if self.logged.should_log(code) => {
+                if was_open {
+                    warn!(%code, error, hint, attempts, "source lost; reconnecting");
+                } else if code == SLOT_ACTIVE {
+                    // This is normal for a second relay. It stays a warning, since the reader may be another program.
+                    warn!(%code, error, hint, attempts, "the source has another reader; waiting to take over");
+                } else {
+                    warn!(%code, error, hint, attempts, "could not connect to the source; retrying");
+                }
+            }
+            (_, attempts) => debug!(%code, error, attempts, "source still lost"),
+        }
+        fault
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,81 @@
+//! What the operator and the settings allow a recovery to do.
+
+use waljet_event::{History, Lsn};
+
+use super::Policy;
+use crate::error::DATABASE_CHANGED;
+use crate::poll::POLLED;
+use crate::{Checkpoint, Confirmed, Identity, gap_text};
+
+/// The options of one recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecoveryOptions {
+    /// Which gaps the recovery closes.
+    pub policy: Policy,
+    /// Which rows the recovery compares.
+    pub compare: Compare,
+    /// What to do with rows that may or may not have been published.
+    pub in_doubt: InDoubt,
+    /// Whether the database may have moved to another cluster, together with its checkpoint.
+    pub accepts_move: bool,
+    /// Whether the stream was filled from this database, and so has no event that the database has lost.
+    pub has_own_broker: bool,
+    /// Whether an operator started the recovery, and can be warned if the order of some events is uncertain.
+    pub is_attended: bool,
+}
+
+/// Which rows a recovery compares with what was published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compare {
+    /// The rows that are not certainly stored.
+    Unconfirmed,
+    /// All rows, including those in the checkpoint's snapshot, because that snapshot was taken for other tables.
+    Uncovered,
+    /// All rows, including those from before the installation, for a backfill.
+    All,
+    /// All rows that the condition of a backfill has chosen. The stream has each event that the relay has published.
+    Chosen,
+    /// The chosen rows that are not certainly stored. This applies once the stream has removed events of the relay.
+    ChosenAfterExpiry,
+}
+
+/// The value of `postgres.in_doubt`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InDoubt {
+    /// The catch-up counts the rows, and publishes nothing.
+    Halt,
+    /// The catch-up publishes the rows.
+    Publish,
+    /// The catch-up skips the rows.
+    Skip,
+}
+
+impl From<Policy> for RecoveryOptions {
+    fn from(policy: Policy) -> Self {
+        let (compare, in_doubt) = (Compare::Unconfirmed, InDoubt::Halt);
+        Self { policy, compare, in_doubt, accepts_move: false, has_own_broker: false, is_attended: false }
+    }
+}
+
+impl RecoveryOptions {
+    /// Returns whether a checkpoint has come from another cluster, and the recovery continues it.
+    pub(super) fn is_move(self, stored: &Checkpoint, history: History) -> bool {
+        self.accepts_move && stored.confirmed.history.system_id != history.system_id
+    }
+
+    /// Returns the part of a checkpoint that is valid on a server.
+    pub(super) fn start(self, stored: Checkpoint, server: &Identity) -> Checkpoint {
+        let history = server.history;
+        if self.is_move(&stored, history) {
+            let gap = Some(gap_text::of("the database was restored into another cluster", DATABASE_CHANGED));
+            return Checkpoint { confirmed: Confirmed { history, lsn: Lsn::ZERO }, visible: None, gap, ..stored };
+        }
+        let counts = match self.compare {
+            Compare::Unconfirmed | Compare::ChosenAfterExpiry => true,
+            Compare::Chosen => false,
+            // A backfill for a slot continues an interrupted catch-up, with its snapshot.
+            Compare::Uncovered | Compare::All => server.publication.as_deref() != Some(POLLED),
+        };
+        Checkpoint { visible: stored.visible.filter(|_| counts), ..stored }
+    }
+}
