@@ -1,13 +1,14 @@
-//! What the crate keeps in the consumer's database. Each function runs in a transaction that its caller opens and
-//! commits.
+//! The SQL statements that the engine runs in the consumer's database. Each function runs in a transaction that its
+//! caller opens and commits.
 //!
 //! `waljet consumers` and `waljet dead-letters --consumer` use the same tables and the same lock.
 
 mod backfills;
 mod clean_up;
+mod disposition;
 mod due;
 mod facts;
-mod failed_tries;
+mod failed_attempts;
 mod handover;
 mod layout;
 mod long_jobs;
@@ -19,40 +20,41 @@ mod skip;
 mod subscription;
 mod tickets;
 mod type_range;
-mod verdict;
 mod waiting;
 pub(crate) mod watchdog;
 mod workers;
 
 pub use self::backfills::CoverageChange;
-pub(crate) use self::clean_up::hold_clean_up;
+pub(crate) use self::clean_up::block_cleanup;
+pub use self::disposition::EventDisposition;
 pub use self::due::{DueCursor, DuePage, InventoryPage};
-pub use self::facts::{CommitTime, EventFacts, Place};
-pub use self::failed_tries::StoredTry;
+pub use self::facts::{CommitTime, EventFacts, RelativePosition};
+pub use self::failed_attempts::StoredTry;
 pub use self::handover::HandoverChange;
 pub use self::layout::Layout;
 pub use self::long_jobs::{JobChanges, JobReport, JobTable, NewJob, StoredJob, TicketId};
 pub(crate) use self::marks::{journal_end, store_floor};
-pub use self::ownership::{Abandoned, Claim, Listing, Owned, Takeover, begin, begin_statement};
-pub(crate) use self::ownership::{STAND_BY, add, look, prepare, renew, take_over};
-pub use self::report::{Failures, HandlerReport, HandlerResults, Hindrance, Report};
+pub use self::ownership::{Abandoned, ClaimResult, ConsumerListing, OwnerToken, Takeover, begin, begin_statement};
+pub(crate) use self::ownership::{STANDBY_POLL_INTERVAL, add_consumer, find_consumer, prepare, renew, take_over};
+pub use self::report::{Failures, HandlerReport, HandlerResults, OwnerReport, WaitReason};
 pub use self::shelf::{BackfilledRows, SHELVED};
 pub use self::skip::Skip;
 pub use self::subscription::{SkippedEvents, Subscription, TypeState};
 pub use self::tickets::{FormerSeries, Issuer};
 pub use self::type_range::{Backfill, TypeRange};
-pub use self::verdict::Verdict;
 pub use self::workers::{Declaration, OperatorPauses, OwnerStatus};
+#[doc(hidden)]
+pub use crate::compat::database::*;
 
-/// Holds for all transactions of an owner. While another session has an old snapshot, the tables can have a million
-/// dead rows and only a few live ones. The planner would then read a whole table to find one row.
+/// Planner settings for all transactions of an owner. While another session has an old snapshot, the tables can have a
+/// million dead rows and only a few live ones. The planner would then scan a whole table to find one row.
 const NO_FULL_SCAN: &str = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
-/// Comes before a query that reads a small part of `waljet.consumer_event`. That table can grow to a million rows in a
-/// minute, and with its old statistics the planner would read all of them each time.
+/// Planner settings for a query that reads a small part of `waljet.consumer_event`. The table can grow to a million
+/// rows in a minute, and with stale statistics the planner would read all of them each time.
 const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off";
 
-/// What the crate creates in the database, as SQL.
+/// The SQL script that creates the consumer's tables and functions.
 ///
-/// It does so by itself at the first start. If its role may not create a schema, run this with another role, and then
-/// the grants that stand in its comments.
+/// A consumer runs the script itself at its first start. If the consumer's role may not create a schema, run the script
+/// with another role, and then run the grants that are listed in the script's comments.
 pub const SCHEMA: &str = waljet_schema::CONSUMERS_SCRIPT;

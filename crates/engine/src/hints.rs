@@ -1,11 +1,11 @@
-//! The situations in which the engine needs advice for a person.
+//! The situations in which the engine needs a hint for its error or log message.
 //!
 //! The engine does not know how it is operated: a Rust service changes its code, and the operator of a dispatcher runs
 //! a command. So the engine says only what has happened, and its caller supplies the hint.
 
 use waljet_fault::Hint;
 
-/// Returns what a person can do about a situation of the consumer with this name.
+/// A function that returns what a person can do about a situation of the named consumer.
 pub type Hints = fn(consumer: &str, Situation<'_>) -> Hint;
 
 /// What has happened.
@@ -13,12 +13,13 @@ pub type Hints = fn(consumer: &str, Situation<'_>) -> Hint;
 pub enum Situation<'a> {
     /// Events may be missing, so the consumer has stopped.
     Gap {
-        /// Accepts this gap. A gap that is found while reading gets its id only at the next start.
+        /// The id with which an operator can accept this gap. A gap that is found while reading gets its id only at the
+        /// next start.
         id: Option<&'a str>,
     },
     /// The stream does not exist any more.
     StreamIsMissing,
-    /// The database has the consumer's position in another stream.
+    /// The consumer's stored position belongs to another stream than the configured one.
     StreamIsAnother,
     /// Somebody has removed the consumer from the database.
     Removed,

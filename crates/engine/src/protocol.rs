@@ -10,40 +10,42 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use waljet_event::Rate;
 
+#[doc(hidden)]
+pub use crate::compat::protocol::*;
 use crate::rules::OnDead;
 
-/// The most tasks that a worker runs at once, and the most events of a task.
-pub const MOST: usize = 1000;
-/// The longest time limit of a handler.
-pub(crate) const LONGEST_TIMEOUT_MS: u64 = 86_400_000;
-/// How long a worker may send no request, unless it asks for more.
-pub const DEFAULT_SILENCE: Duration = Duration::from_secs(6);
+/// The upper limit for a worker's concurrency, for its number of types, and for the events in one task.
+pub const MAX_COUNT: usize = 1000;
+/// The maximum timeout of a handler.
+pub(crate) const MAX_TIMEOUT_MS: u64 = 86_400_000;
+/// How long a worker may go without sending a request (its *silence*, a heartbeat timeout), unless it asks for more.
+pub const DEFAULT_SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The longest silence that a worker can ask for.
-pub const LONGEST_SILENCE: Duration = Duration::from_secs(3600);
+pub const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The highest `max_running`.
-pub const MOST_RUNNING: usize = 1_000_000;
+pub const MAX_RUNNING_LIMIT: usize = 1_000_000;
 /// The longest `retry_for`.
-pub const LONGEST_RETRY_FOR: Duration = Duration::from_secs(365 * 86_400);
-/// The longest time after which a handler can want its event again, and the longest `backoff`.
-pub const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(30 * 86_400);
-/// The revision of the protocol that has added `max_silence_ms`.
+pub const MAX_RETRY_PERIOD: Duration = Duration::from_secs(365 * 86_400);
+/// The maximum delay that a handler can request with `retry_later`, and the maximum `backoff`.
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30 * 86_400);
+/// The protocol revision that added `max_silence_ms`.
 pub const REVISION_WITH_SILENCE: u32 = 2;
-/// The one that has added limits, `retry_for_ms`, `retry_later` and `recall`.
+/// The protocol revision that added limits, `retry_for_ms`, `retry_later` and `recall`.
 pub const REVISION_WITH_LIMITS: u32 = 3;
-/// The one that has added `group`, and `event` in an answer.
+/// The protocol revision that added `group`, and the `event` field of a worker's reply.
 pub const REVISION_WITH_GROUPS: u32 = 4;
-/// The one that has added `limit`, `burst`, rates for a day, the retries of a handler, and `is_last_attempt`.
+/// The protocol revision that added `limit`, `burst`, daily rates, per-handler retries, and `is_last_attempt`.
 pub const REVISION_WITH_HANDLER_RULES: u32 = 5;
-/// The one that has added `backoff_ms`, `on_dead` and `revoked`.
+/// The protocol revision that added `backoff_ms`, `on_dead` and `revoked`.
 pub const REVISION_WITH_JOBS: u32 = 6;
 /// The highest `burst`.
 pub const LARGEST_BURST: u32 = 1_000_000;
 /// The longest name of a `limit`, in bytes.
-pub const LONGEST_LIMIT_NAME: usize = 200;
+pub const MAX_LIMIT_NAME_BYTES: usize = 200;
 
-/// What a worker sends.
+/// A worker's request: it lists the worker's handlers, reports finished tasks, and asks for new ones.
 #[derive(Debug, Deserialize, Serialize)]
-pub struct Request<'a> {
+pub struct WorkerRequest<'a> {
     #[serde(default, borrow)]
     pub worker: Cow<'a, str>,
     pub concurrency: usize,
@@ -55,15 +57,16 @@ pub struct Request<'a> {
     pub attempts: Option<u32>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fair: bool,
-    pub handlers: Vec<Handler>,
+    pub handlers: Vec<HandlerSpec>,
     #[serde(default)]
     pub working: Vec<String>,
     #[serde(default)]
-    pub answers: Vec<Answer>,
+    pub answers: Vec<WorkerReply>,
 }
 
+/// One of a worker's handlers, with its options.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct Handler {
+pub struct HandlerSpec {
     pub types: Vec<String>,
     pub timeout_ms: Option<u64>,
     pub batch: Option<usize>,
@@ -91,17 +94,18 @@ pub struct Handler {
     pub on_dead: Option<OnDead>,
 }
 
-/// For whom the limits of a handler count separately.
+/// The unit to which a handler's limits apply separately.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Per {
     Tenant,
 }
 
+/// A worker's reply to one task.
 #[derive(Debug, Deserialize, Serialize)]
-pub struct Answer {
+pub struct WorkerReply {
     pub task: String,
-    pub outcome: Outcome,
+    pub outcome: ReportedOutcome,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,32 +121,34 @@ pub struct Answer {
     pub event: Option<usize>,
 }
 
-impl Answer {
-    pub fn new(task: String, outcome: Outcome, reason: Option<String>) -> Self {
+impl WorkerReply {
+    pub fn new(task: String, outcome: ReportedOutcome, reason: Option<String>) -> Self {
         Self { task, outcome, reason, stack: None, sqlstate: None, retry_after_ms: None, pause: false, event: None }
     }
 }
 
+/// How a task has ended, according to its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub enum ReportedOutcome {
     Done,
     Rejected,
     TimedOut,
     Interrupted,
     Returned,
     RetryLater,
-    /// Also what a later version of the protocol adds.
+    /// The handler failed. Unknown outcomes from a later protocol revision also map to this.
     #[serde(other)]
     Failed,
 }
 
-/// The first line of what the dispatcher sends. The payloads follow it.
+/// The first line of the dispatcher's response. The event payloads follow that line.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(bound(deserialize = "T: Deserialize<'de>"))]
-pub struct Reply<T> {
+pub struct DispatcherResponse<T> {
     pub tasks: Vec<T>,
-    /// A dispatcher ignores the members of a request that it does not know. By this, a worker sees whether it has.
+    /// The dispatcher's protocol revision. A dispatcher ignores unknown fields of a request, so this tells a worker
+    /// which fields took effect.
     #[serde(default = "first_revision")]
     pub revision: u32,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -161,15 +167,16 @@ fn first_revision() -> u32 {
     1
 }
 
+/// A task for a worker: events for one handler, and the ticket (a fencing token) with which the worker claims them.
 #[derive(Debug, Deserialize, Serialize)]
-pub struct Task<'a> {
+pub struct AssignedTask<'a> {
     pub id: String,
     pub ticket: String,
     pub handler: usize,
     pub events: Vec<EventHead<'a>>,
 }
 
-/// All of an event but its payload.
+/// An event without its payload.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct EventHead<'a> {
     pub id: Cow<'a, str>,
@@ -188,39 +195,39 @@ pub struct EventHead<'a> {
     pub size: usize,
 }
 
-impl Request<'_> {
+impl WorkerRequest<'_> {
     pub fn max_silence(&self) -> Duration {
-        self.max_silence_ms.map_or(DEFAULT_SILENCE, Duration::from_millis)
+        self.max_silence_ms.map_or(DEFAULT_SILENCE_TIMEOUT, Duration::from_millis)
     }
 
-    /// Returns which limit it exceeds.
+    /// Validates the request. The error names the limit that is exceeded.
     pub fn check(&self) -> Result<(), String> {
-        if self.concurrency > MOST {
-            return Err(format!("concurrency is {}, expected at most {MOST}", self.concurrency));
+        if self.concurrency > MAX_COUNT {
+            return Err(format!("concurrency is {}, expected at most {MAX_COUNT}", self.concurrency));
         }
-        if !(DEFAULT_SILENCE..=LONGEST_SILENCE).contains(&self.max_silence()) {
-            let [found, least, most] =
-                [self.max_silence(), DEFAULT_SILENCE, LONGEST_SILENCE].map(|time| time.as_millis());
-            return Err(format!("max_silence_ms is {found}, expected {least} to {most}"));
+        if !(DEFAULT_SILENCE_TIMEOUT..=MAX_SILENCE_TIMEOUT).contains(&self.max_silence()) {
+            let [found, min, max] =
+                [self.max_silence(), DEFAULT_SILENCE_TIMEOUT, MAX_SILENCE_TIMEOUT].map(|time| time.as_millis());
+            return Err(format!("max_silence_ms is {found}, expected {min} to {max}"));
         }
         check_retries(self.retry_for_ms, self.attempts)?;
         let types: usize = self.handlers.iter().map(|handler| handler.types.len().max(1)).sum();
-        if types > MOST {
-            return Err(format!("the handlers have {types} types, expected at most {MOST}"));
+        if types > MAX_COUNT {
+            return Err(format!("the handlers have {types} types, expected at most {MAX_COUNT}"));
         }
-        for handler @ Handler { timeout_ms, batch, group, rate, max_running, .. } in &self.handlers {
+        for handler @ HandlerSpec { timeout_ms, batch, group, rate, max_running, .. } in &self.handlers {
             handler.check_rules()?;
-            if let Some(calls) = max_running.filter(|calls| !(1..=MOST_RUNNING).contains(calls)) {
-                return Err(format!("max_running is {calls}, expected 1 to {MOST_RUNNING}"));
+            if let Some(calls) = max_running.filter(|calls| !(1..=MAX_RUNNING_LIMIT).contains(calls)) {
+                return Err(format!("max_running is {calls}, expected 1 to {MAX_RUNNING_LIMIT}"));
             }
-            if let Some(timeout) = timeout_ms.filter(|timeout| !(1..=LONGEST_TIMEOUT_MS).contains(timeout)) {
-                return Err(format!("timeout_ms is {timeout}, expected 1 to {LONGEST_TIMEOUT_MS}"));
+            if let Some(timeout) = timeout_ms.filter(|timeout| !(1..=MAX_TIMEOUT_MS).contains(timeout)) {
+                return Err(format!("timeout_ms is {timeout}, expected 1 to {MAX_TIMEOUT_MS}"));
             }
-            if let Some(batch) = batch.filter(|batch| !(1..=MOST).contains(batch)) {
-                return Err(format!("batch is {batch}, expected 1 to {MOST}"));
+            if let Some(batch) = batch.filter(|batch| !(1..=MAX_COUNT).contains(batch)) {
+                return Err(format!("batch is {batch}, expected 1 to {MAX_COUNT}"));
             }
-            if let Some(group) = group.filter(|group| !(1..=MOST).contains(group)) {
-                return Err(format!("group is {group}, expected 1 to {MOST}"));
+            if let Some(group) = group.filter(|group| !(1..=MAX_COUNT).contains(group)) {
+                return Err(format!("group is {group}, expected 1 to {MAX_COUNT}"));
             }
             if group.is_some() && (*batch > Some(1) || rate.is_some() || max_running.is_some()) {
                 return Err("a handler has group, expected none of batch, rate and max_running beside it".to_owned());
@@ -229,23 +236,23 @@ impl Request<'_> {
         Ok(())
     }
 
-    /// Leaves only what a dispatcher before [`REVISION_WITH_LIMITS`] reads.
+    /// Removes everything that a dispatcher older than [`REVISION_WITH_LIMITS`] does not understand.
     pub fn remove_limits(&mut self) {
         self.retry_for_ms = None;
         self.attempts = None;
         self.fair = false;
         for handler in &mut self.handlers {
-            let Handler { types, timeout_ms, batch, name, .. } = std::mem::take(handler);
-            *handler = Handler { types, timeout_ms, batch, name, ..Handler::default() };
+            let HandlerSpec { types, timeout_ms, batch, name, .. } = std::mem::take(handler);
+            *handler = HandlerSpec { types, timeout_ms, batch, name, ..HandlerSpec::default() };
         }
-        for answer in self.answers.iter_mut().filter(|answer| answer.outcome == Outcome::RetryLater) {
-            answer.outcome = Outcome::Failed;
+        for reply in self.answers.iter_mut().filter(|reply| reply.outcome == ReportedOutcome::RetryLater) {
+            reply.outcome = ReportedOutcome::Failed;
         }
     }
 }
 
-impl Handler {
-    /// Returns which limit a member of [`REVISION_WITH_HANDLER_RULES`] or a later one exceeds.
+impl HandlerSpec {
+    /// Validates the fields that were added in [`REVISION_WITH_HANDLER_RULES`] or later.
     pub fn check_rules(&self) -> Result<(), String> {
         if let Some(burst) = self.burst.filter(|burst| !(1..=LARGEST_BURST).contains(burst)) {
             return Err(format!("burst is {burst}, expected 1 to {LARGEST_BURST}"));
@@ -253,21 +260,21 @@ impl Handler {
         if self.burst.is_some() && self.rate.is_none() {
             return Err("a handler has burst, expected rate beside it".to_owned());
         }
-        if let Some(name) = self.limit.as_ref().filter(|name| !(1..=LONGEST_LIMIT_NAME).contains(&name.len())) {
-            return Err(format!("limit has {} bytes, expected a name of 1 to {LONGEST_LIMIT_NAME}", name.len()));
+        if let Some(name) = self.limit.as_ref().filter(|name| !(1..=MAX_LIMIT_NAME_BYTES).contains(&name.len())) {
+            return Err(format!("limit has {} bytes, expected a name of 1 to {MAX_LIMIT_NAME_BYTES}", name.len()));
         }
-        let longest = LONGEST_RETRY_AFTER.as_millis() as u64;
-        if let Some(time) = self.backoff_ms.filter(|time| !(1..=longest).contains(time)) {
-            return Err(format!("backoff_ms is {time}, expected 1 to {longest}"));
+        let max = MAX_RETRY_DELAY.as_millis() as u64;
+        if let Some(time) = self.backoff_ms.filter(|time| !(1..=max).contains(time)) {
+            return Err(format!("backoff_ms is {time}, expected 1 to {max}"));
         }
         check_retries(self.retry_for_ms, self.attempts)
     }
 }
 
 fn check_retries(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Result<(), String> {
-    let longest = LONGEST_RETRY_FOR.as_millis() as u64;
-    if let Some(time) = retry_for_ms.filter(|time| !(1..=longest).contains(time)) {
-        return Err(format!("retry_for_ms is {time}, expected 1 to {longest}"));
+    let max = MAX_RETRY_PERIOD.as_millis() as u64;
+    if let Some(time) = retry_for_ms.filter(|time| !(1..=max).contains(time)) {
+        return Err(format!("retry_for_ms is {time}, expected 1 to {max}"));
     }
     if attempts == Some(0) {
         return Err("attempts is 0, expected at least 1".to_owned());
@@ -275,14 +282,14 @@ fn check_retries(retry_for_ms: Option<u64>, attempts: Option<u32>) -> Result<(),
     Ok(())
 }
 
-impl<T: Serialize> Reply<T> {
+impl<T: Serialize> DispatcherResponse<T> {
     pub fn new(tasks: Vec<T>, revision: u32) -> Self {
         Self { tasks, revision, declare: false, recall: false, revoked: Vec::new(), error: None }
     }
 
     /// Returns the body of the message.
     pub fn encode<'a>(&self, payloads: impl Iterator<Item = &'a [u8]>) -> Bytes {
-        // Texts and numbers have no values that JSON cannot hold.
+        // Serializing strings and numbers cannot fail.
         let mut body = serde_json::to_vec(self).unwrap_or_default();
         body.push(b'\n');
         payloads.for_each(|payload| body.extend_from_slice(payload));
@@ -290,13 +297,13 @@ impl<T: Serialize> Reply<T> {
     }
 }
 
-impl Reply<Task<'static>> {
+impl DispatcherResponse<AssignedTask<'static>> {
     /// Reads the body of a message. Returns the payloads, too.
     pub fn decode(body: &Bytes) -> Option<(Self, Bytes)> {
         let end = body.iter().position(|byte| *byte == b'\n')?;
         let reply: Self = serde_json::from_slice(&body[..end]).ok()?;
         let payloads = body.slice(end + 1..);
-        // A ticket becomes part of a statement.
+        // A ticket is interpolated into SQL, so only digits, commas and minus signs are accepted.
         let is_ticket = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b',' | b'-'));
         if reply.tasks.iter().any(|task| task.events.is_empty() || !is_ticket(&task.ticket)) {
             return None;
@@ -311,7 +318,7 @@ mod tests {
     use super::*;
 
     fn check(request: &str) -> Result<(), String> {
-        serde_json::from_str::<Request<'_>>(request).map_err(|error| error.to_string())?.check()
+        serde_json::from_str::<WorkerRequest<'_>>(request).map_err(|error| error.to_string())?.check()
     }
 
     #[test]
@@ -354,18 +361,19 @@ mod tests {
 
     #[test]
     fn a_reply_without_a_revision_has_the_first_one() {
-        let revision = |body: Bytes| Reply::decode(&body).unwrap().0.revision;
+        let revision = |body: Bytes| DispatcherResponse::decode(&body).unwrap().0.revision;
         assert_eq!(revision("{\"tasks\":[]}\n".into()), 1);
-        assert_eq!(revision(Reply::<()>::new(Vec::new(), 2).encode(std::iter::empty())), 2);
+        assert_eq!(revision(DispatcherResponse::<()>::new(Vec::new(), 2).encode(std::iter::empty())), 2);
     }
 
     #[test]
     fn a_reply_whose_payloads_have_another_size_is_not_read() {
         let line = r#"{"tasks":[{"id":"1","ticket":"1","handler":0,"events":[
             {"id":"e","type":"a","attempt":1,"subject":"s","headers":{},"size":3}]}]}"#;
-        let decode = |payloads: &str| Reply::decode(&format!("{}\n{payloads}", line.replace('\n', "")).into());
+        let decode =
+            |payloads: &str| DispatcherResponse::decode(&format!("{}\n{payloads}", line.replace('\n', "")).into());
         assert_eq!(decode("a\nb").unwrap().1, "a\nb");
-        assert!(decode("ab").is_none() && Reply::decode(&Bytes::new()).is_none());
+        assert!(decode("ab").is_none() && DispatcherResponse::decode(&Bytes::new()).is_none());
     }
 
     #[test]
@@ -373,7 +381,7 @@ mod tests {
         let event = r#"{"id":"e","type":"a","attempt":1,"subject":"s","headers":{},"size":0}"#;
         let is_read = |ticket: &str, events: &str| {
             let line = format!(r#"{{"tasks":[{{"id":"1","ticket":"{ticket}","handler":0,"events":[{events}]}}]}}"#);
-            Reply::decode(&(line + "\n").into()).is_some()
+            DispatcherResponse::decode(&(line + "\n").into()).is_some()
         };
         assert!(is_read("1,-20", event));
         assert!(!is_read("1'", event) && !is_read("1", ""));

@@ -1,10 +1,10 @@
 //! Renews the leases of many idle owners with one statement.
 //!
-//! A heartbeat wakes up a process of the server for a whole transaction. With a thousand consumers, that would keep the
-//! database busy although no event comes. An owner whose lease is renewed here leaves out most of its heartbeats.
+//! Each heartbeat wakes a PostgreSQL backend for a whole transaction. With a thousand consumers, heartbeats alone would
+//! keep the database busy. An owner whose lease is renewed here skips most of its heartbeats.
 //!
-//! Nothing depends on a renewal. If it fails or leaves an owner out, that owner sends its heartbeat at the usual time,
-//! and so learns of a takeover or of a lost connection.
+//! Correctness does not depend on a renewal. If a renewal fails or omits an owner, that owner sends its heartbeat at
+//! the usual time, and so detects a takeover or a lost connection.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -12,15 +12,16 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use crate::database::renew;
-use crate::keeper::TIMEOUT;
+use crate::db_writer::JOB_TIMEOUT;
 use crate::ownership::Ownership;
 use crate::sql::{Connection, Pool, SqlError};
 use crate::{LOG, ticks};
 
 /// The time between two renewals. It is shorter than the time after which an idle owner sends a heartbeat.
-const PERIOD: Duration = Duration::from_secs(2);
-/// The heartbeats of fewer owners cost too little to justify another connection.
-const FEWEST_OWNERS: usize = 10;
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum number of owners for batched renewals. The heartbeats of fewer owners cost too little to justify another
+/// connection.
+const MIN_OWNERS: usize = 10;
 
 /// The owners that one process has in one database.
 #[derive(Clone, Debug, Default)]
@@ -32,23 +33,23 @@ impl Owners {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(ownership));
     }
 
-    /// Keeps renewing the leases of those that are idle. Never ends.
+    /// Keeps renewing the leases of idle owners. Never returns.
     pub async fn renew_leases(self, database: impl Pool) {
         let mut connection = None;
-        let mut ticks = ticks(PERIOD);
+        let mut ticks = ticks(RENEWAL_INTERVAL);
         loop {
             ticks.tick().await;
             let mut owners = self.current();
-            if owners.len() < FEWEST_OWNERS {
+            if owners.len() < MIN_OWNERS {
                 connection = None;
                 continue;
             }
             // An owner with events sends a heartbeat each second.
-            owners.retain(|owner| owner.is_idle_for(PERIOD * 3 / 4));
+            owners.retain(|owner| owner.is_idle_for(RENEWAL_INTERVAL * 3 / 4));
             if owners.is_empty() {
                 continue;
             }
-            let renewal = timeout(TIMEOUT, renew_once(&database, connection.take(), &owners));
+            let renewal = timeout(JOB_TIMEOUT, renew_once(&database, connection.take(), &owners));
             match renewal.await.unwrap_or_else(|_| Err(SqlError::no_answer())) {
                 Ok(open) => connection = Some(open),
                 Err(error) => {

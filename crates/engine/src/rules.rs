@@ -1,28 +1,29 @@
-//! What happens to each event, without servers and without a clock.
+//! The scheduling and retry logic of a consumer, as state machines without I/O and without a clock (sans-I/O).
 //!
 //! ```text
-//! stream ── read ──► Flow ── start ──► handler ── succeeded, failed ──► Flow
-//!                     │ ▲
-//!            Command  ▼ │  stored, loaded
-//!                   database
+//! stream ── accept ──► KeyedScheduler ── start ──► handler ── success, failure ──► KeyedScheduler
+//!                           │ ▲
+//!           StorageCommand  ▼ │  stored, loaded
+//!                         database
 //! ```
 //!
-//! - [`Flow`]: which event may start, and which one is stored to be tried later.
-//! - [`Schedule`]: those methods of a flow that cannot finish or discard an event.
-//! - `Window`: up to where everything is finished.
-//! - `Marks`: what earlier owners have finished after that.
-//! - [`Recent`]: whether the stream has an event twice.
-//! - [`Tries`]: when a failed event is tried again.
-//! - `Lease`: whether this process still is the owner.
-//! - [`gap`]: whether the stream still has what was not read.
-//! - [`Origin`]: the same for the time before a consumer's first dispatcher.
+//! - [`KeyedScheduler`]: which event may start, and which one is stored to be retried later. It also applies
+//!   backpressure.
+//! - [`SchedulerView`]: the scheduler's methods that cannot finish or discard an event.
+//! - `Window`: the low watermark, up to which every message is finished.
+//! - `Marks`: the events after the watermark that earlier owners have finished.
+//! - [`Recent`]: deduplication of events that the stream contains twice.
+//! - [`RetryState`]: when a failed event is retried.
+//! - `LocalLease`: whether this process is still the owner.
+//! - [`gap`]: whether the stream still has all unread messages.
+//! - [`DeclarationOrigin`]: whether the stream lost messages before a consumer's first dispatcher ran.
 //!
 //! The dispatcher adds rules of its own for workers. The simulation in `waljet-dispatch` runs both with crashes at each
 //! step.
 
-mod flow;
+mod attempt_history;
+mod keyed_scheduler;
 mod lane;
-mod last_tries;
 mod lease;
 mod marks;
 mod origin;
@@ -33,17 +34,21 @@ mod window;
 
 use std::time::Duration;
 
-pub use flow::{Command, EarlyRetry, Flow, Limits, Opened, Read, Schedule, Work};
-pub use lane::{Arrived, EventLocation, Item, Loaded, StoredEvent, Waiting};
-pub use last_tries::{AttemptCounts, KEPT_TRIES, LONGEST_REASON, LONGEST_STACK, LastTries};
-pub(crate) use lease::{LEASE, Lease};
+#[doc(hidden)]
+pub use crate::compat::rules::*;
+pub use attempt_history::{AttemptCounts, AttemptHistory, KEPT_ATTEMPTS, MAX_REASON_CHARS, MAX_STACK_CHARS};
+pub use keyed_scheduler::{
+    EarlyRetry, KeyedScheduler, Opened, Read, SchedulerLimits, SchedulerView, StorageCommand, Work,
+};
+pub use lane::{Arrived, EventLocation, EventToStore, Item, Loaded, StoredEvent};
+pub(crate) use lease::{LEASE, LocalLease};
 pub(crate) use marks::{ASIDE, is_refill_of};
 pub use marks::{IdHash, MovedMark};
-pub use origin::Origin;
-pub use queues::{Queue, QueuePosition, Tenant};
+pub use origin::DeclarationOrigin;
+pub use queues::{QueueId, QueuePosition, Tenant};
 pub use recent::{REMEMBERED, Recent};
-pub(crate) use retry::LONGEST_PAUSE;
-pub use retry::{FailedTry, Failure, OnDead, Record, Retries, Tried, Tries};
+pub(crate) use retry::MAX_QUICK_BACKOFF;
+pub use retry::{FailedTry, FailureKind, OnDead, Retries, RetryRecord, RetryState, RetryUpdate};
 pub use waljet_stream::StreamPosition as Position;
 pub use waljet_stream::gap;
 

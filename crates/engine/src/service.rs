@@ -1,4 +1,4 @@
-//! What the caller of the engine says about a consumer.
+//! The configuration and the connections that the engine's caller supplies for one consumer.
 
 use std::future::pending;
 
@@ -6,48 +6,51 @@ use tokio::sync::watch;
 use waljet_fault::Hint;
 use waljet_stream::Broker;
 
+#[doc(hidden)]
+pub use crate::compat::service::*;
 use crate::database::Abandoned;
+use crate::db_writer::DbWriter;
 use crate::hints::{Hints, Situation};
-use crate::keeper::Keeper;
-use crate::rules::{Limits, Origin};
+use crate::rules::{DeclarationOrigin, SchedulerLimits};
 
-/// The settings, and the ways to stream and database.
+/// A consumer's settings, and its connections to the stream and the database.
 #[derive(Debug)]
-pub struct Service {
+pub struct ConsumerService {
     /// The consumer's name.
     pub name: String,
-    /// What limits its flow.
-    pub limits: Limits,
-    /// Where it begins, if the database does not know it.
-    pub start: Start,
-    /// Set if the consumer's events count from a time at which nobody read the stream for it.
-    pub origin: Option<Origin>,
+    /// The limits of the consumer's scheduler.
+    pub limits: SchedulerLimits,
+    /// Where the consumer starts, if the database has no position for it.
+    pub start: StartPosition,
+    /// Set if workers declared the consumer before any process read the stream for it. Its events then count from that
+    /// declaration.
+    pub origin: Option<DeclarationOrigin>,
     /// Which open transactions of the last owner a new one ends.
     pub abandoned: Abandoned,
     /// Runs of `waljet replay` whose copies are processed.
     pub replays: Vec<String>,
     /// The gaps that were accepted.
     pub accepted: Vec<String>,
-    /// The advice for a person who has to act.
+    /// The function that supplies the hints for errors.
     pub hints: Hints,
-    /// The way to the database.
-    pub keeper: Keeper,
-    /// The way to the stream.
+    /// The connection to the database.
+    pub keeper: DbWriter,
+    /// The connection to the NATS stream.
     pub broker: Broker,
     /// Becomes true when the process wants to stop.
     pub stop: watch::Receiver<bool>,
 }
 
-impl Service {
-    /// Returns the caller's advice.
+impl ConsumerService {
+    /// Returns the caller's hint for a situation.
     pub(crate) fn hint(&self, situation: Situation<'_>) -> Hint {
         (self.hints)(&self.name, situation)
     }
 }
 
-/// Where a consumer begins that the database does not know.
+/// Where a consumer starts if the database has no position for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartPosition {
     /// With the oldest message of the stream.
     First,
     /// With the messages that are stored from now on.

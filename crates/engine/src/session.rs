@@ -1,21 +1,24 @@
-//! One process as the owner: from the first message to the end of the ownership.
+//! The owner's event loop, from the first message to the end of the ownership.
 //!
-//! One loop connects four things: the reader of the stream, the [`Flow`], the [`Outlet`], and the database. The
-//! database does one [`Job`] at a time. The heartbeat comes first, and the jobs of flow and outlet take turns.
+//! The loop connects four things: the stream reader, the [`KeyedScheduler`], the [`Executor`], and the database. It
+//! applies backpressure: while the scheduler or the executor is full, it takes no message from the reader's bounded
+//! channel. The database runs one [`DbJob`] at a time. The heartbeat has priority, and the jobs of the scheduler and
+//! the executor alternate.
 //!
-//! A message reaches the flow only when nothing before it is missing: see [`holes`].
+//! A message reaches the scheduler only when no earlier message is missing: see [`holes`].
 //!
-//! The position moves on in four steps, so that it passes no message that the stream has lost, or that a restore moves:
+//! The position advances in four steps, so that it never passes a message that the stream has lost, or that a restore
+//! would move to another sequence:
 //!
-//! 1. The flow has finished everything up to a position.
+//! 1. The scheduler has finished everything up to a position.
 //! 2. An inspection of the stream shows that nothing is missing up to there.
-//! 3. The journal has reached it, if this database has one (`journaled`). No event waits for that.
+//! 3. The relay's journal, if this database has one, has reached the position (`journaled`). No event waits for this.
 //! 4. A heartbeat writes it to the database (`last_heartbeat`). The next owner begins there.
 
+mod due_scan;
 mod holes;
 mod last_position;
 mod quick_retries;
-mod search;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,51 +29,52 @@ use tokio::time::{Instant, timeout};
 use waljet_fault::{Fault, Repeats};
 use waljet_stream::{Event, Journaled, Message, Refused};
 
+use self::due_scan::DueScan;
 use self::holes::{HoleCheck, Holes};
 use self::quick_retries::QuickRetries;
-use self::search::Search;
 use crate::LOG;
 use crate::database::Takeover;
+use crate::db_writer::{DbJob, DbReply};
+use crate::executor::{Executor, OwnershipEnd};
 use crate::hints::Situation;
-use crate::keeper::{Job, Reply};
-use crate::outlet::{End, Outlet};
 use crate::ownership::Ownership;
 use crate::rules::gap::{Gap, Reading, Seen, same_stream};
-use crate::rules::{Arrived, Command, Flow, Position, REMEMBERED, Read, Time};
-use crate::service::{Service, stopped};
+use crate::rules::{Arrived, KeyedScheduler, Position, REMEMBERED, Read, StorageCommand, Time};
+use crate::service::{ConsumerService, stopped};
 use crate::ticks;
 
-/// How often the position moves on.
-const TICK: Duration = Duration::from_secs(1);
-/// A pause that is over at the next tick. It begins just after one, and an idle owner wakes up only for ticks.
-const UNTIL_TICK: Duration = Duration::from_millis(900);
-/// How often the database hears of the owner while nothing happens: at every third tick.
-const HEARTBEAT: Duration = Duration::from_secs(2).saturating_add(UNTIL_TICK);
-/// The same while a [renewal](crate::renewal) keeps the lease. A heartbeat also tests the owner's own connection, and
-/// deletes old records of discarded events.
-const HEARTBEAT_BESIDE_RENEWALS: Duration = Duration::from_secs(60);
-/// How often the stream is looked at while nothing happens.
-const IDLE: Duration = Duration::from_secs(5);
-/// Messages between the reader and the rules.
+/// How often the position advances.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// A delay that expires just before the next tick. It begins just after a tick, and an idle owner wakes up only for
+/// ticks.
+const NEXT_TICK_DELAY: Duration = Duration::from_millis(900);
+/// How often an idle owner sends a heartbeat: at every third tick.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2).saturating_add(NEXT_TICK_DELAY);
+/// The heartbeat interval while a [renewal](crate::renewal) keeps the lease alive. Heartbeats are still needed, because
+/// they test the owner's own connection and delete old records of discarded events.
+const RENEWED_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// How often an idle owner inspects the stream.
+const IDLE_INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
+/// The capacity of the channel between the reader and the scheduler, in messages.
 const READ_AHEAD: usize = 500;
 
-/// What the reader and the flow had reached at one moment.
+/// How far the reader and the scheduler had advanced at one moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Progress {
+struct ProgressSnapshot {
     /// The sequence of the last message that was read.
     read: u64,
     /// Everything up to here was finished.
     finished: Position,
 }
 
-/// A request for the state of the stream. Its answer can verify only the progress that was made before it.
+/// A request for the state of the stream. The response can verify only the progress that was made before the request.
 #[derive(Clone, Copy)]
 struct Inspection {
     began: Instant,
-    progress: Progress,
+    progress: ProgressSnapshot,
 }
 
-/// What the database has confirmed.
+/// The last heartbeat that the database has confirmed.
 #[derive(Clone, Copy)]
 struct Heartbeat {
     position: Position,
@@ -80,46 +84,46 @@ struct Heartbeat {
 /// The job that the database is doing.
 struct RunningJob {
     sent: Time,
-    reply: BoxFuture<'static, Result<Reply, Fault>>,
+    reply: BoxFuture<'static, Result<DbReply, Fault>>,
 }
 
 /// A command that found a row locked. The later commands wait for it.
 struct BlockedJob {
     retry_at: Instant,
-    job: Box<Job>,
+    job: Box<DbJob>,
 }
 
-pub(crate) struct Session<O> {
-    flow: Flow<Event>,
-    outlet: O,
-    reading: Reading,
+pub(crate) struct OwnerSession<O> {
+    scheduler: KeyedScheduler<Event>,
+    executor: O,
+    read_state: Reading,
     holes: Holes,
     ownership: Arc<Ownership>,
     messages: mpsc::Receiver<Result<(Position, Event), Gap>>,
-    /// When the stream was created, which tells it from a later one with the same name.
+    /// When the stream was created, which distinguishes it from a later stream with the same name.
     created: i64,
     /// The position for the next heartbeat.
     journaled: Journaled,
     /// Whether a tick or an inspection has come since the end of the journal was read.
     may_ask_journal: bool,
     last_heartbeat: Heartbeat,
-    search: Search,
+    due_scan: DueScan,
     quick_retries: QuickRetries,
-    /// Whether the search has had the last job about stored events.
-    has_searched_last: bool,
+    /// Whether the last storage job was a scan for due events.
+    has_scanned_last: bool,
     job: Option<RunningJob>,
     blocked: Option<BlockedJob>,
-    /// Whether the outlet has had the last job.
-    has_served_outlet: bool,
+    /// Whether the last job came from the executor.
+    has_served_executor: bool,
     last_inspection: Inspection,
-    /// The answer to the last inspection, until it has arrived.
+    /// The pending response to the last inspection.
     inspecting: Option<BoxFuture<'static, Result<Seen, Refused>>>,
     failed_inspections: Repeats,
     stopping: bool,
     has_logged_copies: bool,
 }
 
-/// Waits for what is under way, if anything is.
+/// Waits for a future if there is one, and otherwise forever. This is for optional branches of `select!`.
 pub async fn ready<T>(under_way: Option<&mut BoxFuture<'static, T>>) -> T {
     match under_way {
         Some(future) => future.await,
@@ -127,26 +131,26 @@ pub async fn ready<T>(under_way: Option<&mut BoxFuture<'static, T>>) -> T {
     }
 }
 
-impl<O: Outlet> Session<O> {
+impl<O: Executor> OwnerSession<O> {
     pub(crate) fn new(
-        service: &Service,
+        service: &ConsumerService,
         ownership: Arc<Ownership>,
         takeover: &Takeover,
-        (flow, outlet): (Flow<Event>, O),
+        (scheduler, executor): (KeyedScheduler<Event>, O),
     ) -> Self {
         let since = ownership.since;
         let (sender, messages) = mpsc::channel(READ_AHEAD);
-        // A few messages before the position, whose ids are remembered. It ends when nobody takes its messages any
-        // more.
+        // Start some messages before the position, to rebuild the deduplication window. The reader task ends when its
+        // channel is closed.
         let broker = service.broker.clone().with_only_ids_to(takeover.position.sequence);
         let after = takeover.position.sequence.saturating_sub(REMEMBERED);
         let stream = broker.stream.clone();
         let convert = move |message: Message| (message.position, Event::new(message, &stream).detached());
         tokio::spawn(broker.read(takeover.created, takeover.position, after, sender, convert));
         Self {
-            flow,
-            outlet,
-            reading: Reading::new(takeover.position),
+            scheduler,
+            executor,
+            read_state: Reading::new(takeover.position),
             holes: Holes::new(),
             ownership,
             messages,
@@ -154,13 +158,16 @@ impl<O: Outlet> Session<O> {
             journaled: Journaled::new(takeover.position),
             may_ask_journal: false,
             last_heartbeat: Heartbeat { position: takeover.position, confirmed_at: since },
-            search: Search::new(since),
+            due_scan: DueScan::new(since),
             quick_retries: QuickRetries::default(),
-            has_searched_last: false,
+            has_scanned_last: false,
             job: None,
             blocked: None,
-            has_served_outlet: false,
-            last_inspection: Inspection { began: since, progress: Progress { read: 0, finished: takeover.position } },
+            has_served_executor: false,
+            last_inspection: Inspection {
+                began: since,
+                progress: ProgressSnapshot { read: 0, finished: takeover.position },
+            },
             inspecting: None,
             failed_inspections: Repeats::default(),
             stopping: false,
@@ -173,50 +180,50 @@ impl<O: Outlet> Session<O> {
     }
 
     /// Runs until the service stops, another process takes over, or events may be missing.
-    pub(crate) async fn run(mut self, service: &mut Service) -> Result<End, Fault> {
-        let end = Box::pin(self.serve(service)).await?;
-        // A job that is dropped closes the owner's connection, which is still needed to record where it has stopped.
-        if let (End::Removed { .. } | End::UnsureType(_), Some(job)) = (&end, &mut self.job) {
-            let _ = timeout(TICK, &mut job.reply).await;
+    pub(crate) async fn run(mut self, service: &mut ConsumerService) -> Result<OwnershipEnd, Fault> {
+        let end = Box::pin(self.run_event_loop(service)).await?;
+        // Dropping a job closes the owner's connection, which is still needed to record where the consumer has stopped.
+        if let (OwnershipEnd::Removed { .. } | OwnershipEnd::UnsureType(_), Some(job)) = (&end, &mut self.job) {
+            let _ = timeout(TICK_INTERVAL, &mut job.reply).await;
         }
         Ok(end)
     }
 
-    async fn serve(&mut self, service: &mut Service) -> Result<End, Fault> {
-        let mut tick = ticks(TICK);
+    async fn run_event_loop(&mut self, service: &mut ConsumerService) -> Result<OwnershipEnd, Fault> {
+        let mut tick = ticks(TICK_INTERVAL);
         loop {
-            if self.stopping && self.outlet.is_drained(&self.flow) && self.job.is_none() && !self.has_writes() {
+            if self.stopping && self.executor.is_drained(&self.scheduler) && self.job.is_none() && !self.has_writes() {
                 return Ok(self.finish(service).await);
             }
             self.admit_messages(service);
-            self.holes.begin_check(&self.reading, &service.broker);
-            let may_start = !self.stopping && self.ownership.holds();
-            self.outlet.start(&mut self.flow, may_start);
+            self.holes.begin_check(&self.read_state, &service.broker);
+            let may_start = !self.stopping && self.ownership.is_lease_valid();
+            self.executor.start(&mut self.scheduler, may_start);
             let can_read = self.can_read();
-            if can_read && self.holes.can_pop(&self.reading) {
-                // The events that have just started have made room.
+            if can_read && self.holes.can_pop(&self.read_state) {
+                // The events that have just started have freed capacity.
                 continue;
             }
-            self.next_job(service);
+            self.start_next_job(service);
             tokio::select! {
-                waited = self.outlet.wait(&mut self.flow, may_start) => {
+                waited = self.executor.wait(&mut self.scheduler, may_start) => {
                     if let Err(end) = waited {
                         return Ok(end);
                     }
                 }
                 Some(message) = self.messages.recv(), if can_read && !self.holes.is_full() => {
-                    if let Err(gap) = self.read_all(message, service) {
-                        return Ok(End::Gap(gap));
+                    if let Err(gap) = self.receive_available(message, service) {
+                        return Ok(OwnershipEnd::Gap(gap));
                     }
                 }
-                check = self.holes.answer() => {
+                check = self.holes.response() => {
                     if let Err(end) = self.verify_holes(service, check) {
                         return Ok(end);
                     }
                 }
                 reply = ready(self.job.as_mut().map(|job| &mut job.reply)) => {
-                    if !self.answered(reply?) {
-                        return Ok(End::TakenOver);
+                    if !self.handle_db_reply(reply?) {
+                        return Ok(OwnershipEnd::TakenOver);
                     }
                 }
                 seen = ready(self.inspecting.as_mut()) => {
@@ -225,14 +232,14 @@ impl<O: Outlet> Session<O> {
                         return Ok(end);
                     }
                 }
-                Some(key) = self.quick_retries.next() => self.flow.due(&key),
+                Some(key) = self.quick_retries.next() => self.scheduler.mark_due(&key),
                 _ = tick.tick() => {
                     self.inspect_stream(service);
                     self.may_ask_journal |= self.inspecting.is_none();
                 }
                 () = stopped(&mut service.stop), if !self.stopping => {
                     self.stopping = true;
-                    self.outlet.stop();
+                    self.executor.stop();
                 }
             }
         }
@@ -240,44 +247,49 @@ impl<O: Outlet> Session<O> {
 
     /// Returns whether something is still to be written before a stop, such as the time that a handler has asked for.
     fn has_writes(&self) -> bool {
-        self.blocked.is_none() && self.flow.has_writes()
+        self.blocked.is_none() && self.scheduler.has_writes()
     }
 
+    /// Returns whether another message can be accepted. False applies backpressure to the reader.
     fn can_read(&mut self) -> bool {
-        !self.stopping && self.flow.make_room(self.now()) && self.outlet.wants_message(&self.flow)
+        !self.stopping && self.scheduler.try_free_capacity(self.now()) && self.executor.wants_message(&self.scheduler)
     }
 
-    /// Takes a message and those that have arrived with it, so that they can share a batch.
-    fn read_all(&mut self, first: Result<(Position, Event), Gap>, service: &Service) -> Result<(), Gap> {
+    /// Receives a message and all others that have already arrived, so that they can share a batch.
+    fn receive_available(
+        &mut self,
+        first: Result<(Position, Event), Gap>,
+        service: &ConsumerService,
+    ) -> Result<(), Gap> {
         let mut next = Some(first);
         while let Some((position, event)) = next.transpose()? {
-            if position.sequence > self.reading.read() {
-                self.reading.received(position.sequence);
+            if position.sequence > self.read_state.read() {
+                self.read_state.received(position.sequence);
             }
-            if self.holes.holds_messages() || position.sequence > self.reading.checked() {
+            if self.holes.has_buffered_messages() || position.sequence > self.read_state.checked() {
                 self.holes.push(position, event);
             } else {
-                self.read(position, event, service);
+                self.pass_to_executor(position, event, service);
             }
             next = (self.can_read() && !self.holes.is_full()).then(|| self.messages.try_recv().ok()).flatten();
         }
         Ok(())
     }
 
-    /// Takes the messages that have waited for the check of a hole, as far as there is room.
-    fn admit_messages(&mut self, service: &Service) {
-        while self.holes.can_pop(&self.reading)
+    /// Passes on the messages that were waiting for the check of a hole, while the scheduler has capacity.
+    fn admit_messages(&mut self, service: &ConsumerService) {
+        while self.holes.can_pop(&self.read_state)
             && self.can_read()
             && let Some((position, event)) = self.holes.pop()
         {
-            self.read(position, event, service);
+            self.pass_to_executor(position, event, service);
         }
     }
 
-    fn read(&mut self, position: Position, event: Event, service: &Service) {
+    fn pass_to_executor(&mut self, position: Position, event: Event, service: &ConsumerService) {
         let arrived = Arrived::of_event(position, event, &service.replays);
         let is_copy = arrived.ignored && arrived.message.replay().is_some();
-        let read = self.outlet.read(&mut self.flow, arrived);
+        let read = self.executor.read(&mut self.scheduler, arrived);
         if read == Read::Ignored && is_copy && !std::mem::replace(&mut self.has_logged_copies, true) {
             tracing::info!(
                 target: LOG,
@@ -289,8 +301,8 @@ impl<O: Outlet> Session<O> {
         }
     }
 
-    /// Gives the database something to do, if it does nothing.
-    fn next_job(&mut self, service: &Service) {
+    /// Starts the next database job, unless one is running.
+    fn start_next_job(&mut self, service: &ConsumerService) {
         if self.job.is_some() {
             return;
         }
@@ -298,11 +310,11 @@ impl<O: Outlet> Session<O> {
             Some(self.heartbeat())
         } else if std::mem::take(&mut self.may_ask_journal) && self.journaled.is_behind() {
             Some(self.journal_job(service))
-        } else if std::mem::take(&mut self.has_served_outlet) {
-            // By turns, so that neither waits for ever.
-            self.storage_job().or_else(|| self.outlet_job())
+        } else if std::mem::take(&mut self.has_served_executor) {
+            // Alternate, so that neither starves.
+            self.storage_job().or_else(|| self.executor_job())
         } else {
-            self.outlet_job().or_else(|| self.storage_job())
+            self.executor_job().or_else(|| self.storage_job())
         };
         self.ownership.set_has_job(job.is_some());
         self.job = job.map(|job| RunningJob { sent: self.now(), reply: Box::pin(service.keeper.clone().perform(job)) });
@@ -311,132 +323,137 @@ impl<O: Outlet> Session<O> {
     fn is_heartbeat_due(&self) -> bool {
         let Heartbeat { position, confirmed_at } = self.last_heartbeat;
         let pause = if self.journaled.position().sequence > position.sequence {
-            TICK / 2
-        } else if self.ownership.lease_age() < HEARTBEAT {
-            HEARTBEAT_BESIDE_RENEWALS
+            TICK_INTERVAL / 2
+        } else if self.ownership.lease_age() < HEARTBEAT_INTERVAL {
+            RENEWED_HEARTBEAT_INTERVAL
         } else {
-            HEARTBEAT
+            HEARTBEAT_INTERVAL
         };
-        confirmed_at.elapsed() >= pause || !self.ownership.holds()
+        confirmed_at.elapsed() >= pause || !self.ownership.is_lease_valid()
     }
 
-    fn heartbeat(&mut self) -> Job {
+    fn heartbeat(&mut self) -> DbJob {
         let from = self.last_heartbeat.position;
         let to = self.journaled.position();
-        let moved = self.flow.take_moved_marks(to);
-        Job::Heartbeat { owned: self.ownership.owned, from, to, keep: self.outlet.rows_to_keep(to), moved }
+        let moved = self.scheduler.take_moved_marks(to);
+        DbJob::Heartbeat { owned: self.ownership.owned, from, to, keep: self.executor.rows_to_keep(to), moved }
     }
 
-    fn journal_job(&self, service: &Service) -> Job {
-        Job::JournalEnd(Some(self.ownership.owned), service.broker.stream.clone())
+    fn journal_job(&self, service: &ConsumerService) -> DbJob {
+        DbJob::JournalEnd(Some(self.ownership.owned), service.broker.stream.clone())
     }
 
-    fn outlet_job(&mut self) -> Option<Job> {
-        self.outlet.job(&self.flow).inspect(|_| self.has_served_outlet = true)
+    fn executor_job(&mut self) -> Option<DbJob> {
+        self.executor.job(&self.scheduler).inspect(|_| self.has_served_executor = true)
     }
 
-    fn storage_job(&mut self) -> Option<Job> {
+    fn storage_job(&mut self) -> Option<DbJob> {
         if self.stopping && !self.has_writes() {
             None
         } else if self.blocked.is_some() {
             self.blocked.take_if(|blocked| blocked.retry_at <= Instant::now()).map(|blocked| *blocked.job)
-        } else if std::mem::take(&mut self.has_searched_last) {
-            // By turns, since a search can have hundreds of pages.
-            self.command_job().or_else(|| self.search_job())
+        } else if std::mem::take(&mut self.has_scanned_last) {
+            // Alternate, because a scan can have hundreds of pages.
+            self.command_job().or_else(|| self.due_scan_job())
         } else {
-            self.search_job().or_else(|| self.command_job())
+            self.due_scan_job().or_else(|| self.command_job())
         }
     }
 
-    fn search_job(&mut self) -> Option<Job> {
-        let job = self.flow.has_stored().then(|| self.search.job(self.ownership.owned)).flatten();
-        job.inspect(|_| self.has_searched_last = true)
+    fn due_scan_job(&mut self) -> Option<DbJob> {
+        let job = self.scheduler.has_stored().then(|| self.due_scan.job(self.ownership.owned)).flatten();
+        job.inspect(|_| self.has_scanned_last = true)
     }
 
-    fn command_job(&mut self) -> Option<Job> {
-        let mut command = self.flow.command()?;
+    fn command_job(&mut self) -> Option<DbJob> {
+        let mut command = self.scheduler.next_command()?;
         command.set_epoch(self.ownership.date_of(Time::ZERO));
         self.quick_retries.note(&command);
-        if matches!(command, Command::Wake | Command::RetryEarly(_)) {
-            self.search.hurry();
+        if matches!(command, StorageCommand::Wake | StorageCommand::RetryEarly(_)) {
+            self.due_scan.hurry();
         }
-        Some(Job::Command(self.ownership.owned, command))
+        Some(DbJob::Command(self.ownership.owned, command))
     }
 
-    /// Takes the database's answer. Returns false if there is another owner.
-    fn answered(&mut self, reply: Reply) -> bool {
+    /// Handles the database's reply. Returns false if another process is the owner.
+    fn handle_db_reply(&mut self, reply: DbReply) -> bool {
         let sent = self.job.take().map(|job| job.sent).unwrap_or_default();
         self.quick_retries.written();
         match reply {
-            Reply::Heartbeat(position) => {
+            DbReply::Heartbeat(position) => {
                 self.ownership.confirm(sent);
                 self.last_heartbeat = Heartbeat { position, confirmed_at: Instant::now() };
             }
-            Reply::JournalEnd(end) => self.journaled.advance(end, self.now()),
-            Reply::Stored => self.flow.stored(),
-            Reply::Loaded(answers) => self.flow.loaded(answers),
-            Reply::Due(page) => {
-                self.search.found(&page);
-                page.keys.iter().for_each(|key| self.flow.due(key));
+            DbReply::JournalEnd(end) => self.journaled.advance(end, self.now()),
+            DbReply::Stored => self.scheduler.on_stored(),
+            DbReply::Loaded(results) => self.scheduler.on_loaded(results),
+            DbReply::Due(page) => {
+                self.due_scan.on_due_page(&page);
+                page.keys.iter().for_each(|key| self.scheduler.mark_due(key));
             }
-            Reply::Inventory(page) => {
-                page.keys.iter().for_each(|key| self.flow.due(key));
-                if let Some(rows) = self.search.counted(page, self.now().saturating_sub(sent)) {
-                    self.flow.counted(rows);
+            DbReply::Inventory(page) => {
+                page.keys.iter().for_each(|key| self.scheduler.mark_due(key));
+                if let Some(rows) = self.due_scan.on_inventory_page(page, self.now().saturating_sub(sent)) {
+                    self.scheduler.set_stored_count(rows);
                 }
             }
-            Reply::Locked(job) => {
-                self.blocked = job.map(|job| BlockedJob { retry_at: Instant::now() + UNTIL_TICK, job });
+            DbReply::Locked(job) => {
+                self.blocked = job.map(|job| BlockedJob { retry_at: Instant::now() + NEXT_TICK_DELAY, job });
             }
-            Reply::NotOwner => return false,
-            reply => self.outlet.answered(&mut self.flow, reply),
+            DbReply::NotOwner => return false,
+            reply => self.executor.answered(&mut self.scheduler, reply),
         }
         true
     }
 
-    fn progress(&self) -> Progress {
-        Progress { read: self.reading.read(), finished: self.flow.done_to() }
+    fn progress(&self) -> ProgressSnapshot {
+        ProgressSnapshot { read: self.read_state.read(), finished: self.scheduler.done_to() }
     }
 
     /// Asks for the state of the stream, if there is progress to verify or the last inspection is old.
-    fn inspect_stream(&mut self, service: &Service) {
+    fn inspect_stream(&mut self, service: &ConsumerService) {
         let progress = self.progress();
         let last = self.last_inspection;
-        let is_needed = progress != last.progress || last.began.elapsed() >= IDLE;
+        let is_needed = progress != last.progress || last.began.elapsed() >= IDLE_INSPECTION_INTERVAL;
         if is_needed && self.inspecting.is_none() && !self.stopping {
             self.last_inspection = Inspection { began: Instant::now(), progress };
             let broker = service.broker.clone();
-            let checked = self.reading.checked();
-            let answer = async move { broker.inspect_ahead(progress.finished, checked, progress.read).await };
-            self.inspecting = Some(Box::pin(answer));
+            let checked = self.read_state.checked();
+            let response = async move { broker.inspect_ahead(progress.finished, checked, progress.read).await };
+            self.inspecting = Some(Box::pin(response));
         }
     }
 
-    /// Takes the answer to an inspection. If the stream has lost nothing, the position may follow the progress.
-    fn verify(&mut self, service: &Service, progress: Progress, seen: Result<Seen, Refused>) -> Result<(), End> {
-        let Some(seen) = self.answer_of(seen)? else { return Ok(()) };
-        same_stream(self.created, progress.finished, &seen).map_err(End::Gap)?;
-        let end = self.reading.check(progress.read, &seen).map_err(End::Gap)?;
+    /// Handles the response to an inspection. If the stream has lost nothing, the position may advance to `progress`.
+    fn verify(
+        &mut self,
+        service: &ConsumerService,
+        progress: ProgressSnapshot,
+        seen: Result<Seen, Refused>,
+    ) -> Result<(), OwnershipEnd> {
+        let Some(seen) = self.inspection_result(seen)? else { return Ok(()) };
+        same_stream(self.created, progress.finished, &seen).map_err(OwnershipEnd::Gap)?;
+        let end = self.read_state.check(progress.read, &seen).map_err(OwnershipEnd::Gap)?;
         self.check_removed(service, &seen)?;
-        if let Some(last) = end.filter(|_| !self.holes.holds_messages()) {
-            self.flow.skip_to(last);
+        if let Some(last) = end.filter(|_| !self.holes.has_buffered_messages()) {
+            self.scheduler.skip_to(last);
         }
         self.journaled.reached(progress.finished);
         self.may_ask_journal = true;
         Ok(())
     }
 
-    fn verify_holes(&mut self, service: &Service, check: HoleCheck) -> Result<(), End> {
-        let Some(seen) = self.answer_of(check.seen)? else { return Ok(()) };
-        self.reading.check_holes(check.read, &seen).map_err(End::Gap)?;
+    fn verify_holes(&mut self, service: &ConsumerService, check: HoleCheck) -> Result<(), OwnershipEnd> {
+        let Some(seen) = self.inspection_result(check.seen)? else { return Ok(()) };
+        self.read_state.check_holes(check.read, &seen).map_err(OwnershipEnd::Gap)?;
         self.check_removed(service, &seen)
     }
 
-    /// Returns what the stream has said. If it has not answered, that is logged, and it is asked again later.
-    fn answer_of(&mut self, seen: Result<Seen, Refused>) -> Result<Option<Seen>, End> {
+    /// Unwraps the response to an inspection. A failed request is logged and returns `None`; it is retried later.
+    fn inspection_result(&mut self, seen: Result<Seen, Refused>) -> Result<Option<Seen>, OwnershipEnd> {
         match seen {
             Ok(seen) => Ok(Some(seen)),
-            Err(Refused::NotFound) => Err(End::Gap(Gap::Recreated)),
+            Err(Refused::NotFound) => Err(OwnershipEnd::Gap(Gap::Recreated)),
             Err(refused) => {
                 let fault = refused.fault("look at the stream");
                 if self.failed_inspections.should_log(fault.code, Instant::now().into_std()) {
@@ -444,7 +461,7 @@ impl<O: Outlet> Session<O> {
                         target: LOG,
                         code = %fault.code,
                         error = fault.summary(),
-                        "the position does not move on"
+                        "the consumer's position cannot advance until NATS responds; retrying"
                     );
                 }
                 Ok(None)
@@ -453,11 +470,11 @@ impl<O: Outlet> Session<O> {
     }
 
     /// Fails if the last check has found removed messages, and nobody has accepted their loss.
-    fn check_removed(&mut self, service: &Service, seen: &Seen) -> Result<(), End> {
-        match self.reading.take_removed().filter(|(_, to)| !service.accepts_removed(self.created, *to)) {
-            // With those that are still ahead, so that an operator has to decide only once.
+    fn check_removed(&mut self, service: &ConsumerService, seen: &Seen) -> Result<(), OwnershipEnd> {
+        match self.read_state.take_removed().filter(|(_, to)| !service.accepts_removed(self.created, *to)) {
+            // Include the removed messages that are still ahead, so that an operator has to decide only once.
             Some((from, to)) => {
-                Err(End::Removed { from, to: seen.removed.iter().map(|(_, to)| *to).fold(to, u64::max) })
+                Err(OwnershipEnd::Removed { from, to: seen.removed.iter().map(|(_, to)| *to).fold(to, u64::max) })
             }
             None => Ok(()),
         }

@@ -1,7 +1,7 @@
-//! What a consumer needs from a database driver.
+//! The small interface through which a consumer uses a database driver (sqlx or tokio-postgres).
 //!
-//! Parameters and results are texts, and the statements convert them. So each statement exists once, for all drivers.
-//! No statement is prepared under a name, which a pooler may not support.
+//! Parameters and results are strings, and the statements cast them. So each statement is written once for all drivers.
+//! No named prepared statements are used, because a connection pooler may not support them.
 
 #[cfg(feature = "sqlx")]
 mod sqlx;
@@ -17,12 +17,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 
-/// SQLSTATEs that say nothing about the event, by their beginning: the connection, a server that only reads after a
-/// failover, a transaction that the server has ended, transactions that are in each other's way, the server's
+/// The prefixes of SQLSTATEs for transient errors, which say nothing about the event: connection failures, a read-only
+/// server after a failover, a transaction that the server terminated, conflicts between transactions, exhausted
 /// resources, and a shutdown.
 const TEMPORARY: &[&str] = &["08", "25006", "25P03", "40", "53", "55P03", "57P", "58"];
-/// An error of a handler may name itself as its cause, so only so many are read.
-const MOST_CAUSES: usize = 32;
+/// The maximum length of an error chain that is followed, because a handler's error may be its own cause.
+const MAX_CAUSES: usize = 32;
 
 /// The connections to your database: a `sqlx::PgPool`, or a `Database` for tokio-postgres.
 pub trait Pool: Send + Sync + 'static {
@@ -30,23 +30,24 @@ pub trait Pool: Send + Sync + 'static {
     #[doc(hidden)]
     fn dedicated(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, SqlError>>;
 
-    /// Returns the application name with which it connects, if it has one.
+    /// Returns the pool's `application_name`, if it has one.
     #[doc(hidden)]
     fn own_name(&self) -> Option<String> {
         None
     }
 
-    /// Returns how many connections it opens at most, if it has a limit.
+    /// Returns the pool's maximum number of connections, if it has one.
     #[doc(hidden)]
     fn capacity(&self) -> Option<usize> {
         None
     }
 
-    /// Follows a connection that hangs. The idle ones lead to the same server, and each would hang for as long.
+    /// Closes the idle connections after another connection has hung. They lead to the same server, so each would hang
+    /// too.
     #[doc(hidden)]
     fn close_idle(&self) {}
 
-    /// Returns whether all that it may open are in use.
+    /// Returns whether the pool is at its maximum size, and all connections are in use.
     #[doc(hidden)]
     fn is_exhausted(&self) -> bool {
         false
@@ -56,7 +57,8 @@ pub trait Pool: Send + Sync + 'static {
 /// An open transaction of sqlx or tokio-postgres.
 pub trait Transaction: Connection {}
 
-/// Runs statements. It is hidden, so that services do not implement [`Pool`] or [`Transaction`].
+/// Runs statements. `waljet-consumer` does not export this trait, so that services cannot implement [`Pool`] or
+/// [`Transaction`].
 pub trait Connection: Send {
     /// Runs one statement, or several if there are no parameters. With parameters, all columns must have the type
     /// `text`.
@@ -117,7 +119,7 @@ pub fn like_pattern(pattern: &str) -> String {
 /// Why a statement failed.
 #[derive(Debug)]
 pub struct SqlError {
-    /// The SQLSTATE, if the server has answered.
+    /// The SQLSTATE, if the server has responded.
     pub state: Option<String>,
     /// Whether the same statement may succeed later.
     pub is_temporary: bool,
@@ -130,17 +132,17 @@ impl SqlError {
         Self { state: None, is_temporary: false, cause: "the database returned an unexpected result".into() }
     }
 
-    /// Returns the error for a database that is silent.
+    /// Returns the error for a database that does not respond.
     pub fn no_answer() -> Self {
         Self { state: None, is_temporary: true, cause: "the database did not answer in time".into() }
     }
 
-    /// Takes the reason why there is no connection.
+    /// Wraps the error of a failed connection attempt.
     pub fn unreachable(cause: impl Error + Send + Sync + 'static) -> Self {
         Self { state: None, is_temporary: true, cause: cause.into() }
     }
 
-    /// Takes an error of a driver.
+    /// Wraps an error of a driver.
     pub fn of(cause: impl Error + Send + Sync + 'static) -> Self {
         Self { state: first_state(&cause), is_temporary: is_temporary(&cause), cause: cause.into() }
     }
@@ -184,7 +186,7 @@ pub fn first_state(error: &(dyn Error + 'static)) -> Option<String> {
 
 /// Returns an error and its causes.
 pub fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source()).take(MOST_CAUSES)
+    std::iter::successors(Some(error), |&error| error.source()).take(MAX_CAUSES)
 }
 
 /// Returns the error and its causes in one line.
@@ -195,7 +197,8 @@ pub fn error_text(error: &(dyn Error + 'static)) -> String {
     texts.join(": ")
 }
 
-/// Looks at the server's error, not at the driver's around it: `anyhow` hides the type of the outermost error.
+/// Returns the SQLSTATE of the server's error. The driver's wrapper is not used, because `anyhow` hides the type of the
+/// outermost error.
 #[cfg_attr(not(any(feature = "sqlx", feature = "tokio-postgres")), allow(unused, reason = "there is no driver"))]
 fn state(error: &(dyn Error + 'static)) -> Option<String> {
     #[cfg(feature = "sqlx")]

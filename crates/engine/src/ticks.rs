@@ -1,4 +1,4 @@
-//! Timers that fire together.
+//! Timer coalescing: intervals that are aligned to the wall clock, so that they fire together.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,8 +9,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 /// An idle dispatcher spends more on waking up than on what it then does. This way, the timers of all its consumers and
 /// the requests of their idle workers share a few wake-ups.
 ///
-/// Workers are other processes, so only the wall clock can align them. The relay's `beats` align the timers of one
-/// thread instead, because its simulations must not depend on the wall clock.
+/// Workers are other processes, so only the wall clock can align them. The relay aligns the timers of one thread
+/// instead, because its simulations must not depend on the wall clock.
 pub fn ticks(period: Duration) -> Interval {
     let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = Instant::now();

@@ -1,4 +1,5 @@
-//! The statements with which an owner changes which events the types of its consumer cover.
+//! The SQL that changes which events a consumer's declared types cover: it records dropped types and runs backfills. A
+//! *backfill* delivers events of a type that the consumer passed over before that type was declared.
 
 use std::sync::Arc;
 
@@ -8,42 +9,44 @@ use waljet_stream::{Event, StoredHead};
 
 use super::clean_up::is_between_rounds;
 use super::tickets::list;
-use super::{Backfill, BackfilledRows, Owned, SkippedEvents};
+use super::{Backfill, BackfilledRows, OwnerToken, SkippedEvents};
 use crate::rules::Arrived;
 use crate::sql::{Connection, SqlError, base64};
 
-/// The value of `recorded_since` from the takeover by a service with the crate until that by a dispatcher.
+/// The sentinel in `recorded_since` while the owner is a Rust service that reads the stream itself. The next takeover
+/// by a dispatcher replaces it with the current time.
 const NOT_RECORDED: &str = "timestamptz '9999-01-01 00:00+00'";
 
-/// A change that may not apply. The declaration, which is read after it, shows whether it did.
+/// A conditional change to the events that the declared types cover. The declaration is read afterwards, and shows
+/// whether the change was applied.
 #[derive(Debug)]
 pub enum CoverageChange<M> {
     /// The owner has noticed that types were dropped.
     NoticeDrops {
         /// The times of the drops.
         drops: Vec<i64>,
-        /// It had read the stream up to this sequence.
+        /// The sequence up to which the owner had read the stream.
         read_to: u64,
     },
-    /// Backfills start, move on or end. None of them may end after the consumer's stored position, or start during a
-    /// round of the cleanup, which may not have seen its request.
+    /// Backfills start, advance or end. No backfill may end after the consumer's stored position. None may start during
+    /// a cleanup round, because the round may not have seen the request.
     Backfills {
-        /// All backfills. Nothing happens if the database has others.
+        /// The expected current backfills (compare-and-swap): nothing happens if the database has others.
         old: Vec<Backfill>,
-        /// What replaces them.
+        /// The backfills that replace `old`.
         new: Vec<Backfill>,
-        /// The events between the two states. They join those that wait in the database.
+        /// The events that the backfills found between `old` and `new`. They are added to the stored events.
         events: Vec<Arrived<M>>,
     },
     /// The owner has looked for the skipped events of these types.
     Checked(Vec<(String, Option<SkippedEvents>)>),
-    /// It has to look again, since older events of these types have reached it.
+    /// The owner must check these types for skipped events again, because older events of these types have arrived.
     CheckAgain(Vec<String>),
-    /// These rows have no handler, and must not hold back their aggregates. All others must.
+    /// Shelve these rows: they have no handler, and must not block their aggregates. All other rows are unshelved.
     Shelve(BackfilledRows),
 }
 
-impl Owned {
+impl OwnerToken {
     /// Returns the keys that have gained or lost rows by [`CoverageChange::Shelve`].
     pub(crate) async fn change_coverage(
         self,
@@ -57,7 +60,7 @@ impl Owned {
             CoverageChange::Backfills { old, new, events } => {
                 if self.may_replace(tx, old, new).await? {
                     self.replace_backfills(tx, old, new).await?;
-                    self.store_earlier(tx, events).await?;
+                    self.store_backfilled(tx, events).await?;
                 }
             }
             CoverageChange::Checked(found) => {
@@ -78,8 +81,8 @@ impl Owned {
         Ok(Vec::new())
     }
 
-    /// A service that reads the stream itself ignores the declared types. So all events are in doubt that are committed
-    /// before a dispatcher has taken over again.
+    /// Records whether the new owner is a dispatcher. A service that reads the stream itself ignores the declared
+    /// types, so it is unknown which types covered the events that are committed before a dispatcher takes over again.
     pub(super) async fn note_takeover(self, tx: &mut dyn Connection, is_dispatcher: bool) -> Result<(), SqlError> {
         let is_possible = "SELECT '' FROM pg_attribute
             WHERE attrelid = to_regclass('waljet.consumer_declaration') AND attname = 'recorded_since'
@@ -102,7 +105,8 @@ impl Owned {
     }
 
     async fn notice_drops(self, tx: &mut dyn Connection, drops: &[i64], read_to: u64) -> Result<(), SqlError> {
-        // The marks show how far a former owner has come. A worker that is declaring has locked the row.
+        // The rows of `consumer_done` show how far a former owner got. SKIP LOCKED: a worker that is declaring its
+        // types has locked the row.
         let statement = format!(
             "UPDATE waljet.consumer_declaration SET former_types = to_jsonb(ARRAY(
                 SELECT CASE WHEN former -> 'noticed' = 'null' AND (former ->> 'dropped_at')::bigint = ANY ('{{{}}}')
@@ -137,7 +141,8 @@ impl Owned {
         Ok(stored.collect::<Result<Vec<Backfill>, _>>().map_err(SqlError::of)? == old)
     }
 
-    /// A backfill that has started lowers the time of its type, as `Subscription::start_backfill` does.
+    /// Stores the new backfills. A backfill that has started moves its type's `since` back, as
+    /// `Subscription::start_backfill` does.
     async fn replace_backfills(
         self,
         tx: &mut dyn Connection,
@@ -158,7 +163,7 @@ impl Owned {
         );
         tx.rows(&statement, &[rows.to_string()]).await?;
         if new.len() < old.len() {
-            // The backfill may have given the events that another pattern has skipped.
+            // The finished backfill may have delivered the events that another pattern has skipped.
             let statement =
                 format!("UPDATE waljet.consumer_type SET needs_check = true WHERE {is_own} AND skipped IS NOT NULL");
             tx.rows(&statement, &[]).await?;
@@ -166,8 +171,9 @@ impl Owned {
         Ok(())
     }
 
-    /// The position has passed these events, so they need no marks. Their time of waiting begins now.
-    async fn store_earlier(self, tx: &mut dyn Connection, events: &[Arrived<Event>]) -> Result<(), SqlError> {
+    /// Stores the events that a backfill found. The consumer's position has already passed them, so they need no rows
+    /// in `consumer_done`. Their waiting time begins now.
+    async fn store_backfilled(self, tx: &mut dyn Connection, events: &[Arrived<Event>]) -> Result<(), SqlError> {
         if events.is_empty() {
             return Ok(());
         }

@@ -1,22 +1,23 @@
-//! Finds the stored events whose time has come.
+//! Finds the stored events that are due for an attempt, using keyset pagination.
 //!
-//! A row stays due until its event is done, and a million rows can wait for their turn. So each search continues where
-//! the last one has ended, and the flow remembers what was found. An *inventory* goes through all keys, and finds what
-//! the searches cannot: an event whose predecessor is gone, but not by this owner's doing. That follows from a crash,
-//! from an operator's command, or from the late commit of a handler that had timed out.
+//! A row stays due until its event is done, and a million rows can be queued. So each search resumes where the last one
+//! ended, and the scheduler remembers what was found. An *inventory* is a full scan over all keys. It finds what the
+//! incremental search cannot: an event whose predecessor was removed by someone other than this owner. That happens
+//! after a crash, an operator's command, or the late commit of a handler that had timed out.
 
 use std::sync::Arc;
 
 use waljet_schema::waiting::IS_BLOCKED;
 
-use super::{BY_INDEX, Owned};
+use super::{BY_INDEX, OwnerToken};
 use crate::sql::{Connection, SqlError};
 
 /// How many rows or keys are read at once.
 const PAGE: usize = 2_000;
-/// An operator's change has a time from before its commit. So the next search begins so many microseconds earlier.
+/// An operator's change carries a time from before its commit. So the next search begins this many microseconds
+/// earlier.
 const OVERLAP: i64 = 2_000_000;
-/// Lets a page come in the order of an index. Otherwise, each page would sort all rows after it.
+/// Makes the planner return a page in index order. Otherwise, each page would sort all rows after it.
 const IN_ORDER: &str = "SET LOCAL enable_sort = off; SET LOCAL enable_hashagg = off";
 
 /// Where a search continues: after the row with this time, in microseconds since 1970, and this number.
@@ -26,7 +27,7 @@ pub struct DueCursor {
     number: i64,
 }
 
-/// Some keys whose first event can be tried.
+/// One page of keys whose first event is due.
 #[derive(Debug)]
 pub struct DuePage {
     pub(crate) keys: Vec<Arc<str>>,
@@ -35,18 +36,18 @@ pub struct DuePage {
     pub(crate) has_more: bool,
 }
 
-/// A part of an inventory.
+/// One page of an inventory (a full scan of the stored keys).
 #[derive(Debug, Default)]
 pub struct InventoryPage {
-    /// Those of its keys whose first event can be tried.
+    /// The keys on this page whose first event can be attempted.
     pub(crate) keys: Vec<Arc<str>>,
-    /// The rows of all its keys.
+    /// The number of rows of all keys on this page.
     pub(crate) rows: usize,
-    /// Its last key, if more may follow.
+    /// The last key on this page, if more pages may follow.
     pub(crate) last: Option<String>,
 }
 
-impl Owned {
+impl OwnerToken {
     /// Returns the next keys whose first event can be tried.
     pub(crate) async fn due(self, tx: &mut dyn Connection, after: DueCursor) -> Result<DuePage, SqlError> {
         let consumer = self.consumer;
@@ -69,7 +70,7 @@ impl Owned {
         Ok(DuePage { keys, next, has_more: rows.len() >= PAGE })
     }
 
-    /// Looks at the keys that follow this one.
+    /// Reads the page of the inventory that begins after the key `after`.
     pub(crate) async fn inventory(self, tx: &mut dyn Connection, after: &str) -> Result<InventoryPage, SqlError> {
         tx.rows(&format!("{BY_INDEX}; {IN_ORDER}"), &[]).await?;
         let statement = format!(

@@ -1,61 +1,62 @@
-//! What a [verdict](super::verdict) has to know about an event.
+//! The attributes of an event from which its [disposition](super::disposition) is computed.
 
 use waljet_stream::{Event, WrittenRow};
 
 use crate::rules::Arrived;
 
-/// An event, as far as it decides whether a consumer gets it.
+/// The attributes of an event that decide whether a consumer receives it.
 #[derive(Clone, Copy, Debug)]
 pub struct EventFacts<'a> {
-    /// Where the stream has it.
+    /// The event's sequence in the stream.
     pub sequence: u64,
-    /// Its type, such as `order.created`.
+    /// The event's type, such as `order.created`.
     pub kind: &'a str,
-    /// Its tenant, if it has one.
+    /// The event's tenant, if it has one.
     pub tenant: Option<&'a str>,
-    /// When it was committed.
+    /// When the event was committed.
     pub time: CommitTime,
-    /// Whether it is a marker, or a copy by a replay that the consumer has not accepted.
+    /// Whether the message is a marker, or a copy from a replay that the consumer has not accepted.
     pub is_ignored: bool,
-    /// How far the consumer is with it.
-    pub place: Place,
+    /// Whether the consumer has already passed the event.
+    pub place: RelativePosition,
 }
 
-/// Where an event is, as seen from a consumer.
+/// Where an event is relative to a consumer's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// The consumer has yet to finish it, or to pass over it. So only its present types count.
+pub enum RelativePosition {
+    /// The consumer has yet to finish the event or pass over it. So only the currently declared types count.
     Ahead,
-    /// It has done that, with the types that it had then.
+    /// The consumer has finished or passed over the event, under the types that were declared at that time.
     Behind,
 }
 
 /// When an event was committed, as far as that is known.
 #[derive(Clone, Copy, Debug)]
 pub struct CommitTime {
-    /// The time of its commit, or else of its row, in microseconds since 2000.
+    /// The time of the commit, or else the time at which the outbox row was written, in microseconds since 2000.
     pub at: i64,
-    /// Its row, if a catch-up has published it. The time of its commit is unknown then.
+    /// The outbox row, if the event was published from the table by a catch-up. The commit time is then unknown.
     row: Option<WrittenRow>,
 }
 
 impl<'a> EventFacts<'a> {
     /// Describes a message that an owner has read.
-    pub fn of<M>(arrived: &'a Arrived<M>, time: CommitTime, place: Place) -> Self {
+    pub fn of<M>(arrived: &'a Arrived<M>, time: CommitTime, place: RelativePosition) -> Self {
         let Arrived { position, kind, tenant, ignored, .. } = arrived;
         Self { sequence: position.sequence, kind, tenant: tenant.as_deref(), time, is_ignored: *ignored, place }
     }
 }
 
 impl CommitTime {
-    /// Reads the headers of an event. Declarations have their time from a database, too, and mostly from the same one.
+    /// Reads the time from an event's headers. It is comparable with the time of a declaration, which also comes from a
+    /// database clock, and usually from the same one.
     pub fn of(event: &Event, stored_at: i64) -> Self {
         let row = WrittenRow::of(event);
         Self { at: row.map_or_else(|| event.commit_time().unwrap_or(stored_at), |row| row.at), row }
     }
 
-    /// Returns whether the commit was at or after a declaration, or may have been. `oldest_transaction` is what the
-    /// SQL function of that name has returned then.
+    /// Returns whether the commit was at or after a declaration, or may have been. `oldest_transaction` is what the SQL
+    /// function of that name returned at the time of the declaration.
     pub(super) fn may_be_since(self, declared_at: i64, oldest_transaction: Option<&str>) -> bool {
         let Some(row) = self.row else { return declared_at <= self.at };
         let oldest = oldest_transaction.and_then(|text| text.split_once(' '));

@@ -1,31 +1,33 @@
-//! What an owner leaves for its successor: the column `handover`, and the log `waljet.consumer_wait`.
+//! The state that an owner hands over to its successor, such as rate limits and pauses: a snapshot in the `handover`
+//! column, and an append-only log in `waljet.consumer_wait`.
 //!
-//! No owner reads the log. The trigger `pass_waits_on` moves it into the column at each takeover.
+//! No owner reads the log. The `pass_waits_on` trigger merges it into the column at each takeover.
 //!
-//! With many tenants or limits, the owner appends each changed wait to the log, instead of writing them all. It
-//! rewrites the log when half of it is obsolete, when the workers' options change, and after a `resume`.
+//! With many tenants or limits, the owner appends each changed wait to the log instead of rewriting the snapshot. The
+//! owner compacts the log when half of it is obsolete, when the workers' options change, and after a `resume`.
 
 use std::time::Duration;
 
-use super::Owned;
+use super::OwnerToken;
 use crate::sql::{Connection, SqlError};
 
-/// Whether the log exists, and the role may write it. Grants that were written for an older version lack it.
+/// An SQL condition: the log exists, and the role may write it. Grants that were written for an older version do not
+/// cover the log.
 const HAS_LOG: &str = "(SELECT bool_and(has_table_privilege(to_regclass('waljet.consumer_wait'), privilege)) IS TRUE
     FROM unnest('{SELECT,INSERT,DELETE}'::text[]) privilege)";
 
 /// What an owner writes for its successor, in one transaction.
 #[derive(Debug)]
 pub struct HandoverChange {
-    /// The JSON of the column, if that has changed.
+    /// The new JSON of the `handover` column, if it has changed.
     pub handover: Option<String>,
-    /// Whether the rows that the log has so far are obsolete.
+    /// Whether the existing rows of the log are obsolete and must be deleted.
     pub clears_log: bool,
     /// The number and the JSON of a new row of the log.
     pub waits: Option<(usize, String)>,
 }
 
-impl Owned {
+impl OwnerToken {
     /// Reads the JSON that the last owner has left for its successor, and how old it is.
     pub(crate) async fn handover(self, db: &mut dyn Connection) -> Result<Option<(String, Duration)>, SqlError> {
         if !self.has_limits {
@@ -40,7 +42,7 @@ impl Owned {
         Ok(Some((row.get(0)?, Duration::try_from_secs_f64(row.get(1)?).unwrap_or_default())))
     }
 
-    /// Writes a change. If that includes the column, it returns whether the next ones can use the log.
+    /// Writes a change. If the change includes the `handover` column, returns whether later changes can use the log.
     pub(crate) async fn hand_over(
         self,
         tx: &mut dyn Connection,

@@ -1,7 +1,8 @@
-//! What the tables of consumers offer in one database, and what of it the role may read.
+//! Schema detection: which columns and functions the consumer tables have in a database, and which columns the role may
+//! read.
 //!
-//! A version number does not say that. Watchers have grants for single columns, and the script `SCHEMA` of an older
-//! crate leaves newer columns, but puts its own functions back.
+//! A version number is not enough. Monitoring roles have grants for single columns, and the `SCHEMA` script of an older
+//! crate keeps newer columns but reinstalls its own functions.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Returns the query for its JSON.
+    /// Returns the query that yields a `Layout` as JSON.
     pub fn query() -> String {
         format!(
             "SELECT jsonb_build_object('version', {VERSION}, 'columns', coalesce(jsonb_object_agg(
@@ -38,8 +39,8 @@ impl Layout {
         serde_json::from_str(row.text(0).unwrap_or_default()).map_err(SqlError::of)
     }
 
-    /// Leaves out the columns that the role may not read. That is for monitoring, which shows as much as it can. Any
-    /// other statement has to fail, so that it does not take a missing privilege for missing data.
+    /// Returns the layout without the columns that the role may not read. This is for monitoring, which shows as much
+    /// as it can. Any other statement must fail instead, so that a missing privilege is not mistaken for missing data.
     #[must_use]
     pub fn readable(&self) -> Self {
         let columns = self.columns.clone().into_iter().filter(|(_, is_readable)| *is_readable).collect();
@@ -51,7 +52,7 @@ impl Layout {
         columns.iter().all(|column| self.columns.contains_key(&format!("{table}.{column}")))
     }
 
-    /// Returns the name of a column, or the expression that stands for it in tables without it.
+    /// Returns the name of a column, or the expression `otherwise` if the table lacks the column.
     pub fn column_or<'a>(&self, table: &str, column: &'a str, otherwise: &'a str) -> &'a str {
         if self.has(table, &[column]) { column } else { otherwise }
     }
@@ -61,7 +62,7 @@ impl Layout {
         self.has("consumer_event", &["retried_for"])
     }
 
-    /// Returns whether there are those for named streams, bound roles and restores.
+    /// Returns whether the columns for named streams, bound roles and restores exist.
     pub fn has_streams(&self) -> bool {
         self.has("consumer_type", &["counts_after"])
     }

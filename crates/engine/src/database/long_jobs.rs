@@ -1,4 +1,5 @@
-//! The table `waljet.consumer_job`, which keeps the tickets of long jobs valid when their owner stops.
+//! The `waljet.consumer_job` table, which lets long-running tasks outlive their owner: it keeps their tickets (fencing
+//! tokens) valid across a takeover.
 
 use std::sync::Arc;
 
@@ -6,89 +7,90 @@ use serde::Serialize;
 use serde_json::json;
 use waljet_schema::LOCK;
 
-use super::Owned;
+use super::OwnerToken;
 use super::tickets::{end_transactions, list};
 use crate::sql::{Connection, Row, SqlError, base64};
 
-/// Whether the role may use the table, and `waljet.claim` reads it. Grants that were written for an older version lack
-/// the table, and the script of an older version puts its own function back.
+/// Queries whether the role may use the table, and whether `waljet.claim` reads it. Grants that were written for an
+/// older version do not cover the table, and the script of an older version reinstalls its own function.
 const IS_USABLE: &str = "
     SELECT (bool_and(has_table_privilege(to_regclass('waljet.consumer_job'), privilege)) IS TRUE
         AND EXISTS (SELECT FROM pg_proc WHERE oid = to_regproc('waljet.consumers_version')
             AND substring(prosrc FROM '[0-9]+')::integer >= 13))::text
     FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege";
 
-/// Names a ticket among those of all owners.
+/// Identifies a ticket uniquely across all owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct TicketId {
-    /// The [random number](super::Issuer::token) of the owner that has issued it.
+    /// The [random token](super::Issuer::token) of the owner that issued the ticket.
     pub owner_lock: i64,
-    /// The number of its task.
+    /// The number of the ticket's task.
     pub task: u64,
 }
 
 /// A running task whose ticket is to stay valid.
 #[derive(Clone, Debug, Serialize)]
 pub struct NewJob {
-    /// Its ticket.
+    /// The job's ticket.
     #[serde(flatten)]
     pub ticket: TicketId,
-    /// The rows of its events.
+    /// The row numbers of the job's events.
     pub events: Vec<i64>,
-    /// JSON for the next owner.
+    /// The job's options as JSON, for the next owner.
     pub terms: String,
 }
 
 /// What an owner changes in the table.
 #[derive(Debug, Default)]
 pub struct JobChanges {
-    /// The jobs that it is about to leave running.
+    /// The jobs that the owner is about to leave running.
     pub added: Vec<NewJob>,
-    /// The tickets that become invalid. The next change ends their transactions, when no claim can miss this one.
+    /// The tickets to revoke. Their transactions are terminated by the next change, when every claim is certain to see
+    /// the revocation.
     pub revoked: Vec<TicketId>,
 }
 
-/// What the table has after a change.
+/// The contents of the table after a change.
 #[derive(Debug, Default)]
 pub struct JobTable {
     /// The jobs with valid tickets.
     pub jobs: Vec<StoredJob>,
-    /// Whether a worker has a transaction open that a takeover would end.
+    /// Whether a worker has an open transaction that a takeover would terminate.
     pub has_fenced_transaction: bool,
 }
 
 /// A job with a valid ticket.
 #[derive(Debug)]
 pub struct StoredJob {
-    /// Its ticket.
+    /// The job's ticket.
     pub ticket: TicketId,
-    /// The keys and rows of those of its events that are not done.
+    /// The keys and row numbers of the job's unfinished events.
     pub events: Vec<(Arc<str>, i64)>,
     /// See [`NewJob::terms`].
     pub terms: String,
-    /// When it last had a [`JobReport`], in microseconds since 1970.
+    /// When the last [`JobReport`] for the job was stored, in microseconds since 1970.
     pub reported_at: i64,
     /// See [`JobReport::outcome`].
     pub outcome: Option<Vec<u8>>,
 }
 
-/// What a former owner has heard of a job.
+/// A worker's status update about a job, received by a former owner.
 #[derive(Debug)]
 pub struct JobReport {
-    /// Its ticket.
+    /// The job's ticket.
     pub ticket: TicketId,
-    /// JSON that says how it has ended. `None` while it runs.
+    /// The job's outcome as JSON. `None` while the job runs.
     pub outcome: Option<Vec<u8>>,
 }
 
-impl Owned {
+impl OwnerToken {
     /// Changes and reads the jobs. `None` if this owner cannot use the table.
     pub(crate) async fn sync_jobs(
         self,
         tx: &mut dyn Connection,
         changes: &JobChanges,
     ) -> Result<Option<JobTable>, SqlError> {
-        if !holds(tx, IS_USABLE).await? {
+        if !query_bool(tx, IS_USABLE).await? {
             return Ok(None);
         }
         let Self { consumer, epoch, .. } = self;
@@ -136,13 +138,13 @@ impl Owned {
                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
                     AND pid <> pg_backend_pid())::text"
         );
-        Ok(JobTable { has_fenced_transaction: !jobs.is_empty() && holds(tx, &is_fenced).await?, jobs })
+        Ok(JobTable { has_fenced_transaction: !jobs.is_empty() && query_bool(tx, &is_fenced).await?, jobs })
     }
 
-    /// Passes on what workers say about their jobs. A former owner may do that, since it decides nothing.
+    /// Stores the workers' updates about their jobs. A former owner may do this, because an update decides nothing.
     pub(crate) async fn report_jobs(self, tx: &mut dyn Connection, reports: &[JobReport]) -> Result<(), SqlError> {
         let row = |JobReport { ticket, outcome }: &JobReport| json!({ "owner_lock": ticket.owner_lock, "task": ticket.task, "outcome": outcome.as_ref().map(base64) });
-        // The lock keeps it from a deadlock with a takeover, which updates the same rows.
+        // The lock prevents a deadlock with a takeover, which updates the same rows.
         tx.rows(&format!("SELECT pg_advisory_xact_lock_shared({LOCK}, {})", self.consumer), &[]).await?;
         let statement = format!(
             "UPDATE waljet.consumer_job j SET reported_at = clock_timestamp(), outcome = decode(t.outcome, 'base64')
@@ -154,7 +156,7 @@ impl Owned {
     }
 }
 
-async fn holds(tx: &mut dyn Connection, query: &str) -> Result<bool, SqlError> {
+async fn query_bool(tx: &mut dyn Connection, query: &str) -> Result<bool, SqlError> {
     tx.rows(query, &[]).await?.pop().ok_or_else(SqlError::unexpected)?.get(0)
 }
 

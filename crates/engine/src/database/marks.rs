@@ -1,4 +1,5 @@
-//! The statements with which the marks of finished events survive a restore of the database.
+//! The SQL that keeps deduplication working after a restore of the database. A *mark* is a row of
+//! `waljet.consumer_done`, which records that one event after the consumer's position is finished.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +8,20 @@ use waljet_fault::LOCK_NOT_AVAILABLE;
 use waljet_schema::journal::{IS_READABLE, WITHOUT_WAITING, end_of};
 use waljet_stream::JournalEnd;
 
-use super::Owned;
+use super::OwnerToken;
 use super::tickets::list;
 use crate::rules::{ASIDE, IdHash, MovedMark, Position};
 use crate::sql::{Connection, SqlError, base64};
 
-/// Reads the end of the journal of a stream, if this database has one. It runs outside of a transaction.
+/// Reads the last sequence in the relay's journal for a stream, if this database has a journal. Call it outside of a
+/// transaction.
 pub(crate) async fn journal_end(db: &mut dyn Connection, stream: &str) -> Result<Option<JournalEnd>, SqlError> {
     if db.rows(IS_READABLE, &[]).await?.is_empty() {
         return Ok(None);
     }
     let query = end_of(&format!("convert_from(decode('{}', 'base64'), 'UTF8')", base64(stream)));
     match db.rows(&format!("{WITHOUT_WAITING}; {query}"), &[]).await {
-        // While the journal is locked, no position moves, but the events go on.
+        // While the journal is locked, the position does not advance, but events are still processed.
         Err(error) if error.state.as_deref() == Some(LOCK_NOT_AVAILABLE) => {
             Ok(Some(JournalEnd { sequence: 0, is_built_in: true }))
         }
@@ -27,7 +29,8 @@ pub(crate) async fn journal_end(db: &mut dyn Connection, stream: &str) -> Result
     }
 }
 
-/// Reads the first sequence that the built-in store of `waljet serve` can get back, if the stream is in such a store.
+/// Reads the lowest sequence that the built-in NATS server of `waljet serve` can restore, if the stream is on that
+/// server.
 pub(crate) async fn store_floor(db: &mut dyn Connection, stream: &str) -> Result<Option<u64>, SqlError> {
     if !journal_end(db, stream).await?.is_some_and(|end| end.is_built_in) {
         return Ok(None);
@@ -40,8 +43,9 @@ pub(crate) async fn store_floor(db: &mut dyn Connection, stream: &str) -> Result
     Ok(db.rows(&query, &[]).await?.first().and_then(|row| row.text(0)?.parse().ok()))
 }
 
-impl Owned {
-    /// Reads the marks after a position by their ids. Only an event of a relay, which has a fingerprint, can come back.
+impl OwnerToken {
+    /// Reads the marks after a position, indexed by event id. Only an event that a relay published, and which therefore
+    /// has a fingerprint, can be republished at another sequence.
     pub(super) async fn done_ids(
         self,
         tx: &mut dyn Connection,
@@ -63,7 +67,8 @@ impl Owned {
         Ok(marks)
     }
 
-    /// Release 0.4.0 gives the mark of a waiting event neither a fingerprint nor an id. The event's row has the id.
+    /// Finds the ids for marks written by release 0.4.0, which stored neither a fingerprint nor an id for a waiting
+    /// event. The id comes from the event's row.
     async fn ids_of_bare_marks(
         self,
         tx: &mut dyn Connection,
@@ -86,7 +91,8 @@ impl Owned {
         Ok(marks)
     }
 
-    /// Moves marks. The events among them that wait get their new sequences, too, since a rewind goes by those.
+    /// Moves marks to new sequences. Stored events get the new sequences too, because a rewind selects them by
+    /// sequence.
     pub(crate) async fn move_marks(self, tx: &mut dyn Connection, moved: &[MovedMark]) -> Result<(), SqlError> {
         if moved.is_empty() {
             return Ok(());
@@ -96,7 +102,7 @@ impl Owned {
             format!("({}, {}, {}, {}, {})", from.sequence, from.stored_at, to.sequence, to.stored_at, to.fingerprint)
         }));
         let time = |column| format!("timestamptz '2000-01-01 00:00+00' + m.{column} * interval '1 us'");
-        // A restored table may have no statistics. A row that a handler has locked must not hold back the heartbeat.
+        // A restored table may have no statistics. A row that a handler has locked must not delay the heartbeat.
         let statements = format!(
             "SET LOCAL enable_nestloop = off;
             WITH m (old_sequence, old_stored_at, sequence, stored_at, fingerprint) AS (VALUES {rows}),

@@ -1,4 +1,4 @@
-//! The statements that decide which process is the owner of a consumer, and up to where it is.
+//! The SQL for leader election and fencing: it decides which process owns a consumer, and stores the owner's position.
 //!
 //! [`ownership`](crate::ownership) explains the states, and who writes which column.
 
@@ -18,70 +18,72 @@ use crate::LOG;
 use crate::rules::{EventLocation, IdHash, LEASE, Opened, Position};
 use crate::sql::{Connection, Row, SqlError, Transaction, base64};
 
-/// How long a new owner waits for open transactions of the last one, before it ends the old ones.
+/// How long a new owner waits for the previous owner's open transactions before it terminates the old ones.
 const WAIT_FOR_LOCK: &str = "SET LOCAL lock_timeout = '1s'";
-/// The last version of the tables that has nothing for workers.
+/// The last schema version without the tables and functions for workers.
 const WITHOUT_WORKERS: usize = 2;
 
 /// How many keys with stored events a new owner reads at once.
-const KEYS_AT_ONCE: usize = 10_000;
+const KEY_FETCH_SIZE: usize = 10_000;
 
-/// Whether nobody owns a consumer: its owner has closed its connections, or was not heard of for longer than the lease
-/// ($2).
+/// An SQL condition: nobody owns the consumer, because the owner has closed its connections or has sent no heartbeat
+/// for longer than the lease ($2).
 const FREE: &str = "(p.seen_at < now() - $2::float8 * interval '1 s'
     OR NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = p.backend))";
 
-/// Transactions of a process that is frozen, or has lost its network. They need not be idle: it may have sent half of a
-/// statement.
+/// Terminates the transactions of a process that is frozen or has lost its network. They need not be idle: the process
+/// may have sent half of a statement.
 const END_ABANDONED: &str = "
     SELECT count(pg_terminate_backend(l.pid))::text FROM pg_locks l JOIN pg_stat_activity a USING (pid)
     WHERE l.locktype = 'advisory' AND l.classid = $1::oid AND l.objid = $2::oid AND l.objsubid = 2 AND l.granted
       AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
       AND a.xact_start < clock_timestamp() - interval '5 s'";
 
-/// Which transactions of the last owner a new one ends.
+/// Which open transactions of the previous owner a new owner terminates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Abandoned {
-    /// Those that are older than 5 s.
+    /// The transactions that are older than 5 s.
     Old,
-    /// All: workers can have another role, and then their age is hidden.
+    /// All transactions. Workers can use another role, and PostgreSQL then hides the age of their transactions.
     All,
 }
 
-/// What there is of a consumer.
+/// A consumer as found in the database.
 #[derive(Clone, Copy, Debug)]
-pub struct Listing {
+pub struct ConsumerListing {
     pub(crate) consumer: i32,
-    /// Whether nobody owns it.
+    /// Whether the consumer has no owner.
     pub(crate) free: bool,
 }
 
-/// Proves to the database who the owner is.
+/// The owner's fencing token: the consumer's id and the epoch of the takeover. The database rejects writes with an
+/// older epoch. The token also caches which features the schema has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owned {
+pub struct OwnerToken {
     pub(crate) consumer: i32,
     pub(crate) epoch: i64,
     /// Whether the tables have the columns for limits, pauses and `retry_for`, which came with their version 6.
     pub has_limits: bool,
-    /// Whether they can store fingerprints, which came with their version 10. If not, a refill stops the consumer.
+    /// Whether the tables can store fingerprints, which came with version 10. If not, a refill stops the consumer.
     pub(crate) has_fingerprints: bool,
     /// Whether marks have the hashes of ids, which came with version 12. If not, a restore can repeat effects.
     pub(crate) has_id_hashes: bool,
 }
 
-/// Whether an event is to be processed.
+/// The result of claiming an event, which decides whether its handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
-    /// It is claimed, and its handler may run.
+pub enum ClaimResult {
+    /// The event is claimed, and its handler may run.
     New,
-    /// It has had its effect before.
+    /// The event was already processed.
     Done,
     /// Another process is the owner now.
     TakenOver,
 }
 
-/// Returns the statement that claims an event, at the beginning of the transaction that has its effect.
-pub fn begin_statement(owned: Owned, (location, id): (EventLocation, &str), limit: Option<Duration>) -> String {
+/// Returns the statement that claims an event. It runs at the beginning of the transaction in which the handler makes
+/// its changes.
+pub fn begin_statement(owned: OwnerToken, (location, id): (EventLocation, &str), limit: Option<Duration>) -> String {
     let event = match location {
         EventLocation::Stream(position) => format!("{}, {}", position.sequence, position.stored_at),
         EventLocation::Stored(number) => format!("{number}, NULL"),
@@ -98,27 +100,27 @@ pub fn begin_statement(owned: Owned, (location, id): (EventLocation, &str), limi
     format!("SELECT waljet.begin_event({}, {}, {event}, {limit}{identity})", owned.consumer, owned.epoch)
 }
 
-/// Runs statements that end with a [`begin_statement`], and of which no other one returns rows.
-pub async fn begin(tx: &mut dyn Transaction, statements: &str) -> Result<Claim, SqlError> {
-    Ok(match first(tx.rows(statements, &[]).await?)?.get::<i32>(0)? {
-        1 => Claim::New,
-        0 => Claim::Done,
-        _ => Claim::TakenOver,
+/// Runs statements that end with a [`begin_statement`]. None of the others may return rows.
+pub async fn begin(tx: &mut dyn Transaction, statements: &str) -> Result<ClaimResult, SqlError> {
+    Ok(match first_row(tx.rows(statements, &[]).await?)?.get::<i32>(0)? {
+        1 => ClaimResult::New,
+        0 => ClaimResult::Done,
+        _ => ClaimResult::TakenOver,
     })
 }
 
-/// Creates or upgrades the tables. Returns why this program must not use them.
+/// Creates or upgrades the tables. Returns a fault if this binary must not use them.
 pub(crate) async fn prepare(tx: &mut dyn Connection) -> Result<Option<Fault>, SqlError> {
     // Two processes may start at once.
     tx.rows(&format!("SELECT pg_advisory_xact_lock({LOCK}, 0)"), &[]).await?;
-    let found: String = first(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
+    let found: String = first_row(tx.rows(&CONSUMERS.query(), &[]).await?)?.get(0)?;
     let state = State::read(CONSUMERS, &found).ok_or_else(SqlError::unexpected)?;
     if state.version == 0 {
         // Only the schema's owner may create the functions for workers, and this process does not need them.
         let script = state.upgrade().or_else(|| state.script(&CONSUMERS.between(0, WITHOUT_WORKERS)));
         tx.rows(&script.ok_or_else(SqlError::unexpected)?, &[]).await?;
     } else if state.is_older() && !upgrade(tx, &state).await? {
-        let hint = hint!("as their owner: {}", command("init --consumer"));
+        let hint = hint!("to upgrade them, run as the owner of the tables: {}", command("init --consumer"));
         tracing::info!(
             target: LOG,
             hint = %hint.printed(),
@@ -140,28 +142,32 @@ async fn upgrade(tx: &mut dyn Connection, state: &State) -> Result<bool, SqlErro
 }
 
 /// Looks for a consumer that has this name, or had it before a rename.
-pub(crate) async fn look(tx: &mut dyn Connection, name: &str) -> Result<Option<Listing>, SqlError> {
-    let found = look_by(tx, "$1", name).await?;
+pub(crate) async fn find_consumer(tx: &mut dyn Connection, name: &str) -> Result<Option<ConsumerListing>, SqlError> {
+    let found = find_consumer_by(tx, "$1", name).await?;
     let knows_aliases = "SELECT '' WHERE to_regclass('waljet.consumer_alias') IS NOT NULL";
     if found.is_some() || tx.rows(knows_aliases, &[]).await?.is_empty() {
         return Ok(found);
     }
-    look_by(tx, "waljet.present_name($1)", name).await
+    find_consumer_by(tx, "waljet.present_name($1)", name).await
 }
 
 /// `expression` is SQL for the consumer's name, in which `$1` stands for `name`.
-async fn look_by(tx: &mut dyn Connection, expression: &str, name: &str) -> Result<Option<Listing>, SqlError> {
+async fn find_consumer_by(
+    tx: &mut dyn Connection,
+    expression: &str,
+    name: &str,
+) -> Result<Option<ConsumerListing>, SqlError> {
     let statement = format!(
         "SELECT c.id::text, {FREE}::text
         FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id WHERE c.name = {expression}"
     );
     let row = tx.rows(&statement, &[name.to_owned(), LEASE.as_secs().to_string()]).await?.pop();
-    row.map(|row| Ok(Listing { consumer: row.get(0)?, free: row.get(1)? })).transpose()
+    row.map(|row| Ok(ConsumerListing { consumer: row.get(0)?, free: row.get(1)? })).transpose()
 }
 
-/// Adds a consumer that begins after this position, unless it exists. A declared one is added only while its
-/// declaration is there, so that a removal in the meantime leaves no row behind.
-pub(crate) async fn add(
+/// Inserts a consumer that starts after `position`, unless it exists. A declared consumer is inserted only while its
+/// declaration exists, so that a concurrent removal leaves no row behind.
+pub(crate) async fn add_consumer(
     tx: &mut dyn Connection,
     name: &str,
     stream: &str,
@@ -171,7 +177,8 @@ pub(crate) async fn add(
 ) -> Result<(), SqlError> {
     let Position { sequence, stored_at, .. } = position;
     let declaration = if is_declared { "FROM waljet.consumer_declaration WHERE name = $1 FOR KEY SHARE" } else { "" };
-    // While a dump is being restored, the column has no index yet. Naming it makes this fail instead of adding a twin.
+    // While a dump is being restored, the column has no unique index yet. Naming the column makes this fail instead of
+    // inserting a duplicate.
     let statement = format!(
         "WITH added AS (
             INSERT INTO waljet.consumer (name, stream, stream_created) SELECT $1::text, $2::text, {created} {declaration}
@@ -189,7 +196,7 @@ pub(crate) async fn take_over(
     subjects: &[String],
     abandoned: Abandoned,
 ) -> Result<Option<Takeover>, SqlError> {
-    // Only a dispatcher follows the long jobs of the last owner. The trigger `pass_jobs_on` reads this.
+    // Only a dispatcher adopts the long jobs of the previous owner. The `pass_jobs_on` trigger reads this setting.
     let adopts = if abandoned == Abandoned::All { "SET LOCAL waljet.adopts_jobs = on;" } else { "" };
     let lock = format!("{adopts}{WAIT_FOR_LOCK}; SAVEPOINT unlocked; SELECT pg_advisory_xact_lock({LOCK}, {consumer})");
     if let Err(error) = tx.rows(&lock, &[]).await {
@@ -198,14 +205,14 @@ pub(crate) async fn take_over(
         }
         tx.rows("ROLLBACK TO unlocked", &[]).await?;
         if abandoned == Abandoned::All {
-            // Another process may have been faster, and these are its workers.
+            // Another process may have taken over first, in which case these transactions belong to its workers.
             let is_free = format!("SELECT '' FROM waljet.consumer_position p WHERE consumer = $1::integer AND {FREE}");
             if !tx.rows(&is_free, &[consumer.to_string(), LEASE.as_secs().to_string()]).await?.is_empty() {
                 end_former(tx, consumer).await?;
             }
             return Ok(None);
         }
-        let ended: u64 = first(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
+        let ended: u64 = first_row(tx.rows(END_ABANDONED, &[LOCK.to_string(), consumer.to_string()]).await?)?.get(0)?;
         tracing::info!(
             target: LOG,
             ended,
@@ -230,7 +237,7 @@ pub(crate) async fn take_over(
     );
     tx.rows(&seen, &[]).await?;
     let position = Position { sequence: row.get(3)?, stored_at: row.get(4)?, fingerprint: row.get(5)? };
-    let owned = Owned::new(consumer, row.get(0)?, &layout);
+    let owned = OwnerToken::new(consumer, row.get(0)?, &layout);
     owned.note_takeover(tx, abandoned == Abandoned::All).await?;
     let former_subjects = String::from_utf8_lossy(&row.bytes(6)?).into_owned();
     let is_added = |subject: &&String| !former_subjects.split(' ').any(|former| covers(former, subject));
@@ -238,11 +245,11 @@ pub(crate) async fn take_over(
     Ok(Some(Takeover { owned, stream: row.get(1)?, created: row.get(2)?, position, added_subjects }))
 }
 
-/// Renews the leases of those of these owners that still have their epoch and their connection. Returns their indexes.
+/// Renews the leases of the owners that still have their epoch and their connection. Returns their indexes in `owners`.
 ///
-/// It sends its whole transaction at once. Otherwise, a stall of this one connection would keep the rows of all owners
+/// The whole transaction is sent at once. Otherwise, a stall of this one connection would keep the rows of all owners
 /// locked against their heartbeats.
-pub(crate) async fn renew(db: &mut dyn Connection, owners: &[Owned]) -> Result<Vec<usize>, SqlError> {
+pub(crate) async fn renew(db: &mut dyn Connection, owners: &[OwnerToken]) -> Result<Vec<usize>, SqlError> {
     let consumers = list(owners.iter().map(|owned| owned.consumer));
     let epochs = list(owners.iter().map(|owned| owned.epoch));
     // As in a heartbeat, the lock keeps a takeover away until the commit. A takeover or a rewind between the snapshot
@@ -265,11 +272,11 @@ pub(crate) async fn renew(db: &mut dyn Connection, owners: &[Owned]) -> Result<V
     db.rows(&statements, &[]).await?.iter().map(|row| row.get(0)).collect()
 }
 
-/// What a new owner finds.
+/// The state that a new owner takes over.
 #[derive(Debug)]
 pub struct Takeover {
-    /// Proves that this process is the owner.
-    pub owned: Owned,
+    /// The fencing token of this owner.
+    pub owned: OwnerToken,
     pub(crate) stream: String,
     /// When the consumer's stream was created, in microseconds since 2000.
     pub created: i64,
@@ -279,16 +286,17 @@ pub struct Takeover {
     pub added_subjects: Vec<String>,
 }
 
-impl Owned {
-    /// Keeps what the statements for each event have to know about the tables.
+impl OwnerToken {
+    /// Creates the token, and caches what the per-event statements need to know about the schema.
     pub(super) fn new(consumer: i32, epoch: i64, layout: &Layout) -> Self {
         let has_fingerprints = layout.has("consumer_done", &["fingerprint"]);
-        // It is `waljet.claim` that has to know the hashes, so their column does not tell.
+        // `waljet.claim` must support the hashes too, so the presence of their column is not enough.
         Self { consumer, epoch, has_limits: layout.has_limits(), has_fingerprints, has_id_hashes: layout.version >= 12 }
     }
 
-    /// Runs `begin`, and returns whether this is the owner. If so, it stays the owner until the transaction ends. The
-    /// other methods rely on this, and on the settings of [`NO_FULL_SCAN`], which it makes.
+    /// Runs `begin`, and checks the fencing token. Returns whether this process is the owner; if so, it stays the owner
+    /// until the transaction ends. The other methods rely on this check, and on the [`NO_FULL_SCAN`] settings that it
+    /// applies.
     pub(crate) async fn lock(self, tx: &mut dyn Connection, begin: &str) -> Result<bool, SqlError> {
         let Self { consumer, epoch, .. } = self;
         // The epoch is read by a statement of its own, which sees what the last holder of the lock has written.
@@ -310,13 +318,14 @@ impl Owned {
             done.insert(Position { sequence: row.get(0)?, stored_at: row.get(1)?, fingerprint: row.get(2)? });
         }
         let done_ids = self.done_ids(tx, position).await?;
-        // In one piece, the rows of the result would need several times the memory of the keys.
+        // Fetched all at once, the result would need several times the memory of the keys.
         let keys = format!("SELECT DISTINCT key FROM waljet.consumer_event WHERE consumer = {consumer}");
         let mut declare = format!("DECLARE held NO SCROLL CURSOR FOR {keys};");
         let mut held = Vec::new();
         loop {
-            let rows = tx.rows(&format!("{}FETCH {KEYS_AT_ONCE} FROM held", std::mem::take(&mut declare)), &[]).await?;
-            let is_last = rows.len() < KEYS_AT_ONCE;
+            let rows =
+                tx.rows(&format!("{}FETCH {KEY_FETCH_SIZE} FROM held", std::mem::take(&mut declare)), &[]).await?;
+            let is_last = rows.len() < KEY_FETCH_SIZE;
             held.extend(rows.iter().filter_map(|row| row.text(0)).map(Arc::from));
             if is_last {
                 return Ok(Opened { done_to: position, done, done_ids, held });
@@ -324,9 +333,9 @@ impl Owned {
         }
     }
 
-    /// Reports that the owner is alive, advances its position, and deletes discarded events whose time is over.
+    /// Renews the lease, advances the stored position, and deletes discarded events whose retention has expired.
     ///
-    /// Of the rows that the position passes, those with the sequences in `keep` stay.
+    /// The rows of `consumer_done` that the position passes are deleted, except for the sequences in `keep`.
     pub(crate) async fn heartbeat(
         self,
         tx: &mut dyn Connection,
@@ -338,7 +347,7 @@ impl Owned {
         let from = from.sequence;
         let Position { sequence, stored_at, fingerprint } = to;
         let fingerprint = if self.has_fingerprints { format!("fingerprint = {fingerprint},") } else { String::new() };
-        // The lower bound keeps it from reading rows again that are deleted, but not vacuumed.
+        // The lower bound avoids rereading rows that are deleted but not yet vacuumed.
         let passed = (sequence > from).then(|| {
             format!(
                 "DELETE FROM waljet.consumer_done WHERE consumer = {consumer} AND sequence > {from} \
@@ -360,8 +369,8 @@ impl Owned {
         tx.rows(&statements, &[]).await.map(drop)
     }
 
-    /// Stores what the stream has shown about the place at which the last owner has stopped: its present creation time,
-    /// and the fingerprints of the position and of the finished events after it.
+    /// Stores the data by which the position can be found again after a refill: the stream's current creation time, and
+    /// the fingerprints of the position and of the finished events after it.
     pub(crate) async fn identify(
         self,
         tx: &mut dyn Connection,
@@ -392,15 +401,15 @@ impl Owned {
         let consumer = self.consumer;
         let sequence = to.sequence;
         if self.has_id_hashes {
-            // An outbox that has begun anew may use ids again.
+            // An outbox that was created again may reuse ids.
             let statement = format!(
                 "UPDATE waljet.consumer_done d SET id_hash = NULL FROM waljet.consumer c
                 WHERE c.id = {consumer} AND d.consumer = c.id AND c.stream_created <> {created}"
             );
             tx.rows(&statement, &[]).await?;
         }
-        // Other messages have the sequences of these waiting events now. A rewind must not expect to read the events
-        // again.
+        // The sequences of these stored events now belong to other messages. A rewind must not expect to read the
+        // events from the stream again.
         let statements = format!(
             "UPDATE waljet.consumer_event e SET sequence = NULL FROM waljet.consumer c
             WHERE c.id = {consumer} AND e.consumer = c.id
@@ -419,9 +428,9 @@ impl Owned {
     }
 }
 
-fn first(rows: Vec<Row>) -> Result<Row, SqlError> {
+fn first_row(rows: Vec<Row>) -> Result<Row, SqlError> {
     rows.into_iter().next().ok_or_else(SqlError::unexpected)
 }
 
-/// The pause between two looks of a process that stands by.
-pub(crate) const STAND_BY: Duration = Duration::from_secs(1);
+/// How often a standby checks whether it can take over.
+pub(crate) const STANDBY_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,36 +1,37 @@
-//! What an owner tells operators about the handlers of a consumer, and about why its events wait.
+//! The status report in which an owner tells operators about a consumer's handlers, and why events wait.
 
 use serde::{Deserialize, Serialize};
 
 use crate::rules::Time;
 
-/// The value of `waljet.consumer_dispatch.report`. Other versions of the program read it, so members are only added.
+/// The value of `waljet.consumer_dispatch.report`. Other versions of the binary read it, so fields may only be added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Report {
-    /// The epoch of the owner that has written it. An owner of an older version leaves the last report as it is.
+pub struct OwnerReport {
+    /// The epoch of the owner that wrote the report. An owner of an older version leaves the last report unchanged.
     pub epoch: i64,
     /// The handlers of the running workers.
     pub handlers: Vec<HandlerReport>,
-    /// Whether the owner is so new that the types without a worker may have one that it has not heard yet.
+    /// Whether the owner started so recently that types without a worker may have one that has not sent a request yet.
     pub awaits_workers: bool,
-    /// Whether tenants take turns.
+    /// Whether tenants are served round-robin.
     pub fair: bool,
-    /// The operator's pauses that the owner follows.
+    /// The patterns of the types that an operator has paused, as far as the owner has applied them.
     pub paused_types: Vec<String>,
     /// How many runs of `waljet consumers resume` the owner has acted on.
     pub resumes: i32,
-    /// The id of the last skip whose events the owner neither starts nor stores any more, or 0. Older owners know none.
+    /// The id of the last skip that the owner has applied, so that it neither starts nor stores its events; 0 if there
+    /// is none. Older owners report `None`.
     pub last_skip: Option<i64>,
-    /// Whether the owner and its tables know backfills.
+    /// Whether the owner and its tables support backfills.
     pub runs_backfills: bool,
-    /// Whether the search of the backfills keeps failing, or hangs.
+    /// Whether the stream scan for backfills keeps failing, or hangs.
     pub is_search_stalled: bool,
     /// Why no events get from the stream to the workers, although the owner keeps its lease.
     pub obstacle: Option<String>,
-    /// Set while the workers return their tasks instead of running them. It is the last reason that one has given.
+    /// The last reason that a worker gave, while the workers return their tasks instead of running them.
     pub returning: Option<String>,
-    /// Whether events that could start stay in the stream, because the database holds as many as it may.
+    /// Whether events that could start stay in the stream, because the limit on stored events is reached.
     pub is_move_limit_reached: bool,
 }
 
@@ -38,9 +39,9 @@ pub struct Report {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HandlerReport {
-    /// Its types and patterns.
+    /// The handler's event types and patterns.
     pub types: Vec<String>,
-    /// Such as `10/s`.
+    /// The rate limit, such as `10/s`.
     pub rate: Option<String>,
     /// How many calls may start at once after a quiet time, if that is more than one.
     pub burst: Option<u32>,
@@ -48,14 +49,14 @@ pub struct HandlerReport {
     pub max_running: Option<usize>,
     /// Whether the limits count for each tenant separately.
     pub per_tenant: bool,
-    /// For how many tenants it is down, if its outages are judged for each.
+    /// For how many tenants the handler's circuit breaker is open, if there is one for each tenant.
     pub down_tenants: usize,
-    /// What holds its events back, if anything does.
-    pub hindrance: Option<Hindrance>,
-    /// When the last of the pauses ends that it has asked for, in the time of the rules.
+    /// Why the handler's events wait, if they do.
+    pub hindrance: Option<WaitReason>,
+    /// When the last pause that the handler requested ends, as time since the takeover.
     #[serde(skip)]
     pub pause_end: Option<Time>,
-    /// The same in microseconds since 2000.
+    /// `pause_end` as a date, in microseconds since 2000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_until: Option<i64>,
 }
@@ -63,34 +64,35 @@ pub struct HandlerReport {
 /// Why the events of a handler do not start, although a worker could take them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Hindrance {
-    /// It fails for every aggregate, so its circuit breaker is open.
+pub enum WaitReason {
+    /// The handler fails for every aggregate, so its circuit breaker is open.
     Down,
-    /// It has asked for a pause with `RetryLater`, for all tenants or for some.
+    /// The handler has requested a pause with `RetryLater`, for all tenants or for some.
     Paused,
-    /// Its transactions are in each other's way, so fewer run at once.
+    /// The handler's transactions conflict with each other, so fewer run at once.
     Conflicts,
-    /// Its events wait for `rate` or `max_running`. This also stands for what a later version adds.
+    /// The handler's events wait for `rate` or `max_running`. Unknown values from a later version also map to this.
     #[serde(other)]
     Limited,
 }
 
-/// What has gone wrong with the events of one type since this process became the owner.
+/// The failure counters of one event type since this process became the owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Failures {
-    /// The tries in which the handler has failed.
+    /// The number of failed handler calls.
     pub failed: u64,
     /// The events that have become dead letters.
     pub dead_letters: u64,
 }
 
-/// What a handler has done since this process became the owner. It changes all the time, so no [`Report`] has it.
+/// The counters of one handler since this process became the owner. They change constantly, so they are not part of a
+/// [`OwnerReport`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct HandlerResults {
-    /// The events that have had their effect.
+    /// The events that were processed successfully.
     pub finished: u64,
-    /// The tries that count as [`Failures::failed`].
+    /// The failed calls, counted as in [`Failures::failed`].
     pub failed: u64,
-    /// A moving average of how long its successful calls take for an event.
+    /// A moving average of the time that a successful call takes per event.
     pub microseconds: Option<u64>,
 }

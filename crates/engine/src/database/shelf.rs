@@ -1,72 +1,73 @@
-//! Finds the waiting events that backfills have given, and takes them out of the way of their aggregates.
+//! Finds the stored events that came from backfills, and *shelves* them: they get a separate key, so that they do not
+//! block the other events of their aggregates while they have no handler.
 
 use std::sync::Arc;
 
 use waljet_event::patterns_overlap;
 
-use super::ownership::Owned;
+use super::ownership::OwnerToken;
 use super::subscription::Subscription;
 use crate::sql::{Connection, SqlError, base64, like_pattern};
 
-/// **Stored data**: the end of the key of a shelved row. All programs order rows by their keys, so the other events of
-/// its aggregate do not wait for it. The key of an aggregate has no control character.
+/// **Stored data**: the suffix of a shelved row's key. All versions order rows by key, so the other events of the
+/// aggregate do not wait for a shelved row. An aggregate's key never contains a control character.
 pub const SHELVED: &str = "\tbackfill";
 
-/// So many rows get another key in one statement, which holds back the heartbeat.
+/// The maximum number of rows that one statement rekeys, because the heartbeat waits for the statement.
 const ROWS_AT_ONCE: usize = 10_000;
 
 /// The rows of `waljet.consumer_event` that a consumer has only because of the backfills of some types.
 #[derive(Debug)]
 pub struct BackfilledRows {
-    /// These types, each with the time of its declaration.
+    /// The backfilled types, each with the time of its declaration.
     pub types: Vec<(String, i64)>,
-    /// The other types that match some of the same events. Those events are not meant.
+    /// Other declared types that match some of the same events. Events of those types are excluded.
     pub except: Vec<String>,
 }
 
 impl BackfilledRows {
-    /// Returns those of these declared patterns.
+    /// Selects the backfilled rows of the declared `patterns`.
     pub fn of(subscription: &Subscription, patterns: &[String]) -> Self {
-        let meant = subscription.types.iter().filter(|own| patterns.contains(&own.range.pattern));
+        let selected = subscription.types.iter().filter(|own| patterns.contains(&own.range.pattern));
         let types: Vec<_> =
-            meant.filter_map(|own| Some((own.range.pattern.clone(), own.backfilled_until()?))).collect();
+            selected.filter_map(|own| Some((own.range.pattern.clone(), own.backfilled_until()?))).collect();
         let overlaps = |other: &&String| types.iter().any(|(own, _)| patterns_overlap(own, other));
         let except = subscription.patterns().filter(overlaps).filter(|other| !patterns.contains(other));
         Self { except: except.cloned().collect(), types }
     }
 
-    /// Returns the SQL condition for such a row.
+    /// Returns the SQL condition that matches the selected rows.
     ///
-    /// A backfill stores its rows with two equal times. An earlier event that the consumer has read itself has the time
-    /// of its message.
+    /// A backfill stores its rows with `published_at` equal to `stored_at`. An earlier event that the consumer read
+    /// from the stream itself has the time of its message.
     pub fn condition(&self) -> String {
         let has_type = |pattern| format!("event_type LIKE decode('{}', 'base64')", base64(like_pattern(pattern)));
-        let mut is_meant = "false".to_owned();
+        let mut is_selected = "false".to_owned();
         for (pattern, declared_at) in &self.types {
             let declared_at = format!("timestamptz '2000-01-01 00:00+00' + {declared_at} * interval '1 us'");
-            is_meant +=
+            is_selected +=
                 &format!(" OR {} AND (published_at = stored_at OR published_at < {declared_at})", has_type(pattern));
         }
         let others: Vec<_> = self.except.iter().map(|other| format!(" AND NOT {}", has_type(other))).collect();
-        format!("((({is_meant}){}) IS TRUE)", others.concat())
+        format!("((({is_selected}){}) IS TRUE)", others.concat())
     }
 }
 
-impl Owned {
-    /// Shelves these rows, and gives all others their own keys back. Returns the old and the new keys of those that it
-    /// has changed. A row that a handler has claimed stays as it is.
+impl OwnerToken {
+    /// Shelves `rows`, and restores the original keys of all other rows. Returns the old and the new keys of the
+    /// changed rows. A row that a handler has claimed is not changed.
     pub(super) async fn shelve(
         self,
         tx: &mut dyn Connection,
         rows: &BackfilledRows,
     ) -> Result<Vec<Arc<str>>, SqlError> {
-        let (consumer, is_meant) = (self.consumer, rows.condition());
+        let (consumer, is_selected) = (self.consumer, rows.condition());
         let statement = format!(
             "WITH moved AS (
-                UPDATE waljet.consumer_event SET key = CASE WHEN {is_meant} THEN key || $1 ELSE replace(key, $1, '') END
+                UPDATE waljet.consumer_event SET key = CASE WHEN {is_selected} THEN key || $1 ELSE replace(key, $1, '') END
                 WHERE number = ANY (ARRAY(
                     SELECT number FROM waljet.consumer_event
-                    WHERE consumer = {consumer} AND (strpos(key, $1) > 0) <> {is_meant}
+                    WHERE consumer = {consumer} AND (strpos(key, $1) > 0) <> {is_selected}
                     LIMIT {ROWS_AT_ONCE} FOR UPDATE SKIP LOCKED))
                 RETURNING replace(key, $1, '') AS own)
             SELECT DISTINCT unnest(ARRAY[own, own || $1]) FROM moved"

@@ -1,7 +1,8 @@
-//! All that decides which events a consumer gets, and how owners and commands read it.
+//! A consumer's subscription: everything that decides which events it receives, and the SQL with which owners and
+//! commands read that.
 //!
-//! An event that was processed, skipped or discarded had a type that covered it, so none of those needs a record of its
-//! own. The consumer has passed over all others. Times are microseconds since 2000.
+//! An event that was processed, skipped or discarded was covered by a declared type, so it needs no record of its own.
+//! The consumer has passed over all other events. Times are microseconds since 2000.
 
 use serde::{Deserialize, Serialize};
 use waljet_event::{matches_pattern, patterns_overlap};
@@ -13,33 +14,33 @@ use super::type_range::{Backfill, TypeRange};
 /// What a consumer has asked for, now and in the past.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subscription {
-    /// The subjects that it reads. An owner leaves them out, because NATS gives it no others.
+    /// The subjects that the consumer reads. An owner leaves this empty, because NATS already filters by subject.
     pub subjects: Vec<String>,
-    /// Its declared types, in the order of their patterns.
+    /// The declared types, sorted by pattern.
     pub types: Vec<TypeState>,
-    /// Those that were dropped, and the parts of backfills that were skipped.
+    /// The types that were dropped, and the parts of backfills that were skipped.
     pub former_types: Vec<TypeRange>,
-    /// Whether its tables are new enough to record those, and so to have backfills.
+    /// Whether the tables are new enough to record former types, which backfills require.
     pub has_record: bool,
-    /// Set if the consumer is older than this record, or has read the stream itself. An earlier event is *in doubt*: an
-    /// unknown type or subject may have covered it.
+    /// The time since which former types are recorded. Set if the consumer is older than that record, or has read the
+    /// stream itself. An earlier event is *in doubt*: an unknown type or subject may have covered it.
     pub recorded_since: Option<i64>,
-    /// What operators have given up.
+    /// The events that operators have skipped.
     pub skips: Vec<Skip>,
-    /// The runs of `waljet replay` whose copies it gets.
+    /// The runs of `waljet replay` whose copies the consumer receives.
     pub replays: Vec<String>,
 }
 
 /// A row of `waljet.consumer_type`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TypeState {
-    /// What it covers.
+    /// The events that the type covers.
     pub range: TypeRange,
-    /// From when it counted before its first backfill.
+    /// The time from which the type applied before its first backfill.
     pub original_since: Option<i64>,
-    /// Whether it may count from an earlier time, because the database may have been restored.
+    /// Whether the type may really apply from an earlier time, because the database may have been restored.
     pub is_unsure: bool,
-    /// Its unfinished backfill.
+    /// The type's unfinished backfill.
     pub backfill: Option<Backfill>,
     /// Whether the dispatcher has yet to look for [`SkippedEvents`].
     pub needs_check: bool,
@@ -54,7 +55,8 @@ pub struct SkippedEvents {
     pub is_in_doubt: bool,
 }
 
-/// How it is read. Its JSON has arrays, which are shorter than objects, and in which a missing value is an error.
+/// Reading a subscription from the database. The JSON uses arrays: they are shorter than objects, and a missing value
+/// is an error.
 impl Subscription {
     /// Returns the expression for the JSON of declaration `d`, whose position is `p`. The former types are included if
     /// the SQL condition `with_former_types` holds.
@@ -62,7 +64,8 @@ impl Subscription {
         let of_type = |column, otherwise| layout.column_or("consumer_type", column, otherwise);
         let of_declaration = |column, otherwise| layout.column_or("consumer_declaration", column, otherwise);
         let micros = |time| format!("(extract(epoch FROM {time}::timestamptz - '2000-01-01 00:00+00') * 1e6)::bigint");
-        // If the database's clock was set back, new events look older than their type. So it counts from the position.
+        // If the database's clock was set back, new events look older than their type. The type then applies from the
+        // consumer's position.
         format!(
             "json_build_array(ARRAY(
                 SELECT json_build_array(pattern, {since}, CASE WHEN since IS NOT NULL THEN {oldest_transaction} END,
@@ -102,7 +105,7 @@ impl Subscription {
 }
 
 impl Subscription {
-    /// Returns one that gets all events of these types.
+    /// Returns a subscription to all events of these types.
     pub fn of_types<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
         Self { types: patterns.into_iter().map(|pattern| TypeState::new(pattern, None)).collect(), ..Self::default() }
     }
@@ -122,8 +125,8 @@ impl Subscription {
         self.former_types.iter().filter(|range| range.noticed.is_none()).filter_map(|range| range.dropped_at).collect()
     }
 
-    /// Returns another type that may miss events if the backfill of a pattern were cancelled. The first types of a
-    /// consumer have had all their events.
+    /// Returns another type that may miss events if the backfill of `pattern` were cancelled. A consumer's initial
+    /// types are not affected, because they have received all their events.
     pub fn sharer_of_backfill(&self, pattern: &str) -> Option<&String> {
         self.backfills().find(|backfill| backfill.wanted.pattern == pattern)?;
         let first = self.types.iter().map(TypeState::declared_at).min()?;
@@ -131,8 +134,8 @@ impl Subscription {
         later.filter(|other| *other != pattern).find(|other| patterns_overlap(other, pattern))
     }
 
-    /// Returns the events that a skip takes from the unfinished backfills. They get no rows, so they are recorded like
-    /// those of a type that was dropped before the backfill's own began to count.
+    /// Returns the events that a skip removes from the unfinished backfills. These events get no rows. They are
+    /// recorded like the events of a type that was dropped before the backfilled type began to apply.
     pub fn skipped_in_backfills(&self, skip: &Skip) -> Vec<TypeRange> {
         let rest = |own: &TypeState| {
             let (backfill, pattern) = (own.backfill.as_ref()?, &own.range.pattern);
@@ -149,7 +152,8 @@ impl Subscription {
         self.types.iter().filter_map(rest).collect()
     }
 
-    /// Returns the time from which a backfill gives events, if it was asked for this one. `None` is the beginning.
+    /// Returns the time from which a backfill really delivers events, given the time that was `asked` for. `None` means
+    /// from the beginning.
     pub fn earliest(&self, asked: Option<i64>) -> Option<i64> {
         match self.recorded_since {
             Some(recorded) => asked.or(Some(recorded)),
@@ -158,7 +162,8 @@ impl Subscription {
         }
     }
 
-    /// Starts the backfill of a type. The type covers all its events from now on, so no other backfill gives them again.
+    /// Starts the backfill of a type. The type covers all its events from now on, so no other backfill delivers them
+    /// again.
     pub fn start_backfill(&mut self, request: &Backfill, to: u64) {
         let pattern = &request.wanted.pattern;
         let since = self.earliest(request.wanted.since);
@@ -185,17 +190,17 @@ impl Subscription {
 }
 
 impl TypeState {
-    /// Returns a type that counts from a certain time.
+    /// Returns a type that applies to the events committed since a time.
     pub fn new(pattern: impl Into<String>, since: Option<i64>) -> Self {
         Self { range: TypeRange::new(pattern, since), ..Self::default() }
     }
 
-    /// Returns from when it counts without its backfills.
+    /// Returns the time from which the type applies, ignoring its backfills.
     pub fn declared_at(&self) -> Option<i64> {
         self.original_since.or(self.range.since)
     }
 
-    /// Returns the same time, but only if a backfill was ever asked for.
+    /// Returns [`Self::declared_at`], but only if a backfill was ever requested for the type.
     pub fn backfilled_until(&self) -> Option<i64> {
         self.original_since.or(self.range.since.filter(|_| self.backfill.is_some()))
     }

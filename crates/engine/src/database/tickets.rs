@@ -1,4 +1,8 @@
-//! What the owner needs from the database if it gives its events to workers.
+//! Tickets (fencing tokens) for workers. An owner sends a ticket with each task, and the worker passes it to
+//! `waljet.claim` at the start of its transaction. The database rejects the tickets of a former owner.
+//!
+//! This module issues and invalidates tickets, terminates the transactions of abandoned tasks, and checks which events
+//! workers have committed.
 
 use std::collections::HashSet;
 use std::fmt::Display;
@@ -9,43 +13,51 @@ use waljet_fault::{INSUFFICIENT_PRIVILEGE, hint};
 use waljet_schema::LOCK;
 use waljet_stream::Event;
 
-use super::{NO_FULL_SCAN, Owned};
+use super::{NO_FULL_SCAN, OwnerToken};
 use crate::LOG;
 use crate::rules::{EventLocation, IdHash, Position, Work};
 use crate::sql::{Connection, SqlError};
 
-/// The server's limit for a statement is this much longer than the handler's, so that the handler's is reported.
-const SERVER_MARGIN: Duration = Duration::from_secs(1);
+/// The server's statement timeout is this much longer than the handler's timeout, so that the handler's is the one
+/// reported.
+const STATEMENT_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
-/// An owner whose connection holds a lock on a random number. `waljet.claim` accepts its tickets only while it does.
+/// Issues tickets. The owner's connection holds an advisory lock on a random number, and `waljet.claim` accepts the
+/// owner's tickets only while that lock is held.
 ///
-/// The tickets for events of the stream come in *series*, each with a lock of its own. So the owner can make old ones
-/// invalid, and delete the marks that have guarded against them. A ticket for stored events needs no mark, and may
-/// belong to a long job, so it names the random number itself.
+/// Tickets for events in the stream are issued in *series* (generations), each with its own lock. So the owner can
+/// invalidate an old series, and then delete the rows of `consumer_done` that prevented its tickets from being claimed
+/// twice. A ticket for stored events needs no such row, and may belong to a long job, so it names the random number
+/// itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Issuer {
-    /// Proves that this process is the owner.
-    pub owned: Owned,
-    /// The random number.
+    /// The fencing token of this owner.
+    pub owned: OwnerToken,
+    /// The random number on which the owner holds the lock.
     pub token: i64,
-    /// The series of new tickets, counted from 1. The one before it is still valid, too.
+    /// The series of new tickets, counted from 1. The previous series is still valid too.
     series: u32,
 }
 
-/// The series of tickets before the present one, when no open task needs its lock any more.
+/// The previous series of tickets, once no open task needs its lock.
 #[derive(Debug)]
 pub struct FormerSeries {
-    /// Its last task.
+    /// The number of the last task in the series.
     pub last_task: u64,
     /// The tasks that are open.
     pub open: Vec<u64>,
-    /// The sequences whose rows in `waljet.consumer_done` guard only against its tickets and older ones.
+    /// The sequences whose rows in `waljet.consumer_done` are needed only to reject tickets of this series and older
+    /// ones.
     pub kept: Vec<u64>,
 }
 
 impl Issuer {
     /// Takes the locks, and deletes the rows that former owners had to keep.
-    pub(crate) async fn begin(owned: Owned, tx: &mut dyn Connection, position: Position) -> Result<Self, SqlError> {
+    pub(crate) async fn begin(
+        owned: OwnerToken,
+        tx: &mut dyn Connection,
+        position: Position,
+    ) -> Result<Self, SqlError> {
         let consumer = owned.consumer;
         let sequence = position.sequence;
         // The positive numbers of 60 bits: these digits of a UUID are random.
@@ -71,8 +83,9 @@ impl Issuer {
         if self.series > 1 {
             tx.rows(&format!("SELECT pg_advisory_unlock({})", self.lock_of(self.series - 1)), &[]).await?;
         }
-        // A claim may have tested that lock just before, and still be about to insert its mark. It holds the consumer's
-        // lock by then. So each holder of that has to show the label of a harmless task.
+        // A claim may have tested that lock just before, and still be about to insert its row. By then the claim holds
+        // the consumer's lock. So every holder of the consumer's lock must also hold the label (an advisory lock that
+        // names its task) of a task that is newer or still open.
         let (consumer, labels, last) = (self.owned.consumer, self.token >> 32, former.last_task);
         let (open, kept) = (list(former.open.iter()), list(former.kept.iter()));
         let late_claims = format!(
@@ -90,16 +103,17 @@ impl Issuer {
         tx.rows(&statement, &[]).await.map(|_| true)
     }
 
-    /// The upper half is the same for all series, because the labels of tasks are made of it.
+    /// Returns the advisory lock key of a series. The upper 32 bits are the same for all series, because the labels of
+    /// tasks are built from them.
     fn lock_of(self, series: u32) -> i64 {
         self.token ^ i64::from(series)
     }
 
-    /// Returns the argument of `waljet.claim`.
+    /// Returns the ticket for a task, which is the argument of `waljet.claim`.
     pub fn ticket(self, task: u64, timeout: Duration, events: &[Work<Event>]) -> String {
-        let Owned { consumer, epoch, has_fingerprints, has_id_hashes, .. } = self.owned;
-        let limit = (timeout + SERVER_MARGIN).as_millis();
-        let (streamed, stored) = split(&events.iter().map(|work| work.location).collect::<Vec<_>>());
+        let OwnerToken { consumer, epoch, has_fingerprints, has_id_hashes, .. } = self.owned;
+        let limit = (timeout + STATEMENT_TIMEOUT_MARGIN).as_millis();
+        let (streamed, stored) = split_by_location(&events.iter().map(|work| work.location).collect::<Vec<_>>());
         let sequences = streamed.iter().map(|position| position.sequence.cast_signed());
         let times = streamed.iter().map(|position| position.stored_at);
         let fingerprints = streamed.iter().filter(|_| has_fingerprints).map(|position| position.fingerprint);
@@ -127,7 +141,8 @@ pub(super) async fn end_former(tx: &mut dyn Connection, consumer: i32) -> Result
     end_transactions(tx, &format!("classid = {LOCK} AND objid = {consumer}")).await
 }
 
-/// Ends the sessions that hold such a lock. It does not look at their age, which is hidden if they have another role.
+/// Terminates the sessions whose advisory locks match the SQL condition `locks`. Their age is not checked, because
+/// PostgreSQL hides it for other roles.
 pub(super) async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Result<(), SqlError> {
     let statements = format!(
         "SAVEPOINT running;
@@ -139,19 +154,19 @@ pub(super) async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Re
         Ok(mut rows) => {
             let ended: u64 = rows.pop().ok_or_else(SqlError::unexpected)?.get(0)?;
             if ended > 0 {
-                tracing::info!(target: LOG, ended, "ended transactions of workers that were given up");
+                tracing::info!(target: LOG, ended, "terminated the transactions of worker tasks that were abandoned");
             }
             Ok(())
         }
         Err(error) if error.state.as_deref() == Some(INSUFFICIENT_PRIVILEGE) => {
             let hint = hint!(
-                "{}; only a superuser can end a superuser's transaction",
+                "grant the dispatcher's privileges: {}; only a superuser can end a superuser's transaction",
                 command("init --consumer --dispatcher ROLE")
             );
             tracing::warn!(
                 target: LOG,
                 hint = %hint.printed(),
-                "may not end a worker's transaction, so its events wait for its time limit"
+                "this role may not end a worker's transaction, so its events wait until the transaction times out"
             );
             tx.rows("ROLLBACK TO running", &[]).await.map(drop)
         }
@@ -159,14 +174,14 @@ pub(super) async fn end_transactions(tx: &mut dyn Connection, locks: &str) -> Re
     }
 }
 
-impl Owned {
-    /// Returns those of these events that are done.
+impl OwnerToken {
+    /// Returns the subset of `events` whose transactions have committed.
     pub(crate) async fn committed(
         self,
         db: &mut dyn Connection,
         events: &[EventLocation],
     ) -> Result<HashSet<EventLocation>, SqlError> {
-        let (streamed, stored) = split(events);
+        let (streamed, stored) = split_by_location(events);
         let mut committed = HashSet::new();
         if !streamed.is_empty() {
             let statement = format!(
@@ -198,7 +213,7 @@ impl Owned {
 }
 
 /// Returns the positions of the events of the stream, and the rows of the stored ones.
-fn split(events: &[EventLocation]) -> (Vec<Position>, Vec<i64>) {
+fn split_by_location(events: &[EventLocation]) -> (Vec<Position>, Vec<i64>) {
     let mut streamed = Vec::new();
     let mut stored = Vec::new();
     for event in events {
@@ -210,7 +225,7 @@ fn split(events: &[EventLocation]) -> (Vec<Position>, Vec<i64>) {
     (streamed, stored)
 }
 
-/// Puts commas between numbers.
+/// Joins values with commas.
 pub(super) fn list(numbers: impl Iterator<Item = impl Display>) -> String {
     numbers.map(|number| number.to_string()).collect::<Vec<_>>().join(",")
 }

@@ -1,6 +1,6 @@
-//! Sets of events: those that a type covers, and those that a backfill gives.
+//! Sets of events: the events that a declared type covers, and the events that a backfill delivers.
 //!
-//! Times are microseconds since 2000. Other versions read these structures as JSON, so members are only added.
+//! Times are microseconds since 2000. Other versions read these structures as JSON, so fields may only be added.
 
 use std::collections::BTreeSet;
 
@@ -9,49 +9,53 @@ use waljet_event::matches_pattern;
 
 use super::facts::EventFacts;
 
-/// Some events of one type or pattern.
+/// A set of events of one type or pattern. Each field narrows or widens the set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TypeRange {
     /// The type or pattern.
     pub pattern: String,
-    /// Those that were committed from then on; `None` for all.
+    /// Includes the events committed at or after this time; `None` includes all.
     pub since: Option<i64>,
     /// The cluster in which the type was declared, a space, and the oldest transaction that had not ended then.
     pub oldest_transaction: Option<String>,
-    /// Also those after this sequence, whenever they were committed.
+    /// The events after this sequence are included too, whenever they were committed.
     pub counts_after: Option<u64>,
-    /// None up to this sequence, since the owner has decided about those before it knew the type.
+    /// Excludes the events up to this sequence, because the owner passed them before it knew the type.
     pub known_after: Option<u64>,
-    /// Only those of this tenant.
+    /// Includes only the events of this tenant.
     pub tenant: Option<String>,
-    /// When the type was dropped. That ends the range only after an owner has noticed it.
+    /// When the type was dropped. The drop ends the range only after an owner has noticed it.
     pub dropped_at: Option<i64>,
-    /// When that was, and up to which sequence the stream had been read.
+    /// When an owner noticed the drop, and up to which sequence it had read the stream.
     pub noticed: Option<(i64, u64)>,
-    /// None that this backfill had yet to find when the type was dropped.
+    /// Excludes the events that this backfill had yet to find when the type was dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cancelled: Option<Box<Backfill>>,
-    /// None with these sequences: a backfill had given them, and they had had no effect when the type was dropped.
+    /// Excludes these sequences: a backfill had stored their events, which were still unprocessed when the type was
+    /// dropped.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub taken_back: BTreeSet<u64>,
 }
 
-/// Gives a type the events that the consumer has passed over.
+/// A backfill, which delivers the events of a type that the consumer has already passed over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backfill {
-    /// Which events are asked for. Until it has started, `since` is only that of the command.
+    /// The requested events. Until the backfill has started, `since` is only the time that the command specified.
     #[serde(flatten)]
     pub wanted: TypeRange,
-    /// What was covered at its start, and what an operator has skipped.
+    /// The events to leave out: those already covered when the backfill started, and those that an operator has
+    /// skipped.
     pub except: Vec<TypeRange>,
-    /// Whether the new events of the type wait for it, since none of them has been processed yet.
+    /// Whether new events of the type wait for the backfill, because none of them has been processed yet.
     pub holds_new_events: bool,
-    /// From when the type counted before its start. Older events after its last sequence wait for it.
+    /// The time from which the type applied before the backfill started. Older events after the backfill's last
+    /// sequence wait for the backfill.
     pub counted_since: Option<i64>,
-    /// It has given its events up to this sequence.
+    /// The backfill has delivered its events up to this sequence.
     pub after: u64,
-    /// Its last sequence; `None` until it has started. The consumer reads the later events itself.
+    /// The backfill's last sequence; `None` until it has started. The consumer reads later events from the stream as
+    /// usual.
     pub to: Option<u64>,
 }
 
@@ -61,7 +65,7 @@ impl TypeRange {
         Self { pattern: pattern.into(), since, ..Self::default() }
     }
 
-    /// Returns whether an event is among them.
+    /// Returns whether the range includes an event.
     pub fn covers(&self, event: &EventFacts<'_>) -> bool {
         let was_read = |(noticed_at, read_to)| event.time.at <= noticed_at && event.sequence <= read_to;
         matches_pattern(&self.pattern, event.kind)
@@ -73,7 +77,7 @@ impl TypeRange {
             && !self.cancelled.as_ref().is_some_and(|backfill| backfill.will_give(event))
     }
 
-    /// Returns whether an event is new enough, if the type counts from this time.
+    /// Returns whether an event is new enough for a type that applies from `since`.
     pub(super) fn counts_from(&self, since: Option<i64>, event: &EventFacts<'_>) -> bool {
         since.is_none_or(|since| event.time.may_be_since(since, self.oldest_transaction.as_deref()))
             || self.counts_after.is_some_and(|after| after < event.sequence)
@@ -81,12 +85,12 @@ impl TypeRange {
 }
 
 impl Backfill {
-    /// Returns whether it has started, and has a part of the stream left to search.
+    /// Returns whether the backfill has started, and has a part of the stream left to scan.
     pub fn is_searching(&self) -> bool {
         Some(self.after) < self.to
     }
 
-    /// Returns whether it has started, and has yet to give this event.
+    /// Returns whether the backfill has started, and has yet to deliver this event.
     pub(super) fn will_give(&self, event: &EventFacts<'_>) -> bool {
         self.after < event.sequence
             && Some(event.sequence) <= self.to

@@ -1,4 +1,5 @@
-//! Events that wait in the database, and dead letters.
+//! The SQL for stored events: events that wait in `waljet.consumer_event` for a retry, a worker or an earlier event,
+//! and dead letters.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -11,28 +12,29 @@ use waljet_event::headers;
 use waljet_schema::waiting::{IS_BLOCKED, KEPT_WHEN_DISCARDED, WAITS_AFTER_FAILURE, WAITS_FOR_HANDLER};
 use waljet_stream::{Event, StoredHead};
 
-use super::{BY_INDEX, Owned, failed_tries};
+use super::{BY_INDEX, OwnerToken, failed_attempts};
 use crate::LOG;
-use crate::rules::{EarlyRetry, IdHash, LONGEST_REASON, Loaded, Record, StoredEvent, Tried, Waiting};
+use crate::rules::{EarlyRetry, EventToStore, IdHash, Loaded, MAX_REASON_CHARS, RetryRecord, RetryUpdate, StoredEvent};
 use crate::sql::{Connection, Row, SqlError, base64, like_pattern};
 
-/// After so many bytes, a load reads no further event.
+/// A load reads no further event after this many bytes.
 const LOADED_BYTES: usize = 2 << 20;
 
-/// A reason as this database can store it: one that is not in UTF-8 may lack some characters.
+/// The SQL expression for a failure reason. A database that is not in UTF-8 may lack some characters, so it gets an
+/// ASCII version.
 const REASON: &str =
     "CASE WHEN getdatabaseencoding() = 'UTF8' THEN convert_from(decode(t.utf8, 'base64'), 'UTF8') ELSE t.plain END";
-/// The members of [`TriesJson`].
-const TRIES: &str = "attempts integer, pause float8, dead boolean, utf8 text, plain text, history text,
+/// The column definitions for the fields of [`RetryStateJson`].
+const RETRY_STATE_COLUMNS: &str = "attempts integer, pause float8, dead boolean, utf8 text, plain text, history text,
     own_key text,
     retried_for float8, is_postponed boolean, is_early boolean, was_early_after_outage boolean";
-/// The columns of a [`Record`] that older tables lack, and what stands for them there.
+/// The columns of a [`RetryRecord`] that older tables lack, and the defaults that replace them there.
 const RECORD: &str = "retried_for, is_postponed, is_early, was_early_after_outage";
 const NO_RECORD: &str = "0 AS retried_for, false AS is_postponed, false AS is_early, false AS was_early_after_outage";
 
-/// The tries of an event, as JSON for a statement.
+/// The retry state of an event, as a JSON parameter.
 #[derive(Serialize)]
-struct TriesJson {
+struct RetryStateJson {
     attempts: u32,
     retried_for: f64,
     is_postponed: bool,
@@ -47,14 +49,14 @@ struct TriesJson {
     plain: Option<String>,
 }
 
-impl TriesJson {
+impl RetryStateJson {
     /// `tried` is `None` for an event that only waits for an earlier one.
-    fn of(tried: Option<&Tried>) -> Self {
-        let Record { attempts, retried_for, is_postponed, is_early, was_early_after_outage } =
+    fn of(tried: Option<&RetryUpdate>) -> Self {
+        let RetryRecord { attempts, retried_for, is_postponed, is_early, was_early_after_outage } =
             tried.map(|tried| tried.record).unwrap_or_default();
         let reason = tried.and_then(|tried| tried.reason.as_ref());
         let reason: Option<String> =
-            reason.map(|reason| reason.chars().filter(|c| *c != '\0').take(LONGEST_REASON).collect());
+            reason.map(|reason| reason.chars().filter(|c| *c != '\0').take(MAX_REASON_CHARS).collect());
         let last_tries = tried.and_then(|tried| tried.last_tries.as_deref());
         Self {
             attempts,
@@ -64,7 +66,7 @@ impl TriesJson {
             was_early_after_outage,
             pause: tried.and_then(|tried| tried.next).map(|pause| pause.as_secs_f64()),
             dead: tried.is_some_and(|tried| tried.next.is_none()),
-            history: base64(last_tries.map(failed_tries::lines).unwrap_or_default()),
+            history: base64(last_tries.map(failed_attempts::lines).unwrap_or_default()),
             own_key: tried.and_then(|tried| tried.own_key.as_deref()).map(str::to_owned),
             utf8: reason.as_ref().map(base64),
             plain: reason.map(|reason| reason.replace(|c: char| !c.is_ascii(), "?")),
@@ -84,18 +86,18 @@ struct EventJson<'a> {
     event_type: String,
     head: String,
     payload: String,
-    /// Whether it is the first one of its key in this statement, and waits behind an event that was stored before.
+    /// Whether this is the first event of its key in the statement, and waits behind an event that was stored earlier.
     follows_row: bool,
     #[serde(flatten)]
-    tries: TriesJson,
+    retry_state: RetryStateJson,
 }
 
 impl<'a> EventJson<'a> {
-    /// `keys` collects those of the statement.
-    fn of(event: &'a Waiting<Event>, keys: &mut HashSet<&'a str>) -> Self {
-        let mut tries = TriesJson::of(event.tried.as_ref());
+    /// `keys` collects the keys that the statement already contains.
+    fn of(event: &'a EventToStore<Event>, keys: &mut HashSet<&'a str>) -> Self {
+        let mut retry_state = RetryStateJson::of(event.tried.as_ref());
         if let Some(line) = event.skipped.as_deref() {
-            tries.history = base64(line);
+            retry_state.history = base64(line);
         }
         Self {
             sequence: event.position.sequence,
@@ -108,7 +110,7 @@ impl<'a> EventJson<'a> {
             head: base64(StoredHead::column_of(&event.message)),
             payload: base64(if event.skipped.is_some() { &[] } else { event.message.payload() }),
             follows_row: event.skipped.is_none() && keys.insert(&event.key) && event.tried.is_none(),
-            tries,
+            retry_state,
         }
     }
 }
@@ -118,9 +120,9 @@ fn json(value: &impl Serialize) -> Result<String, SqlError> {
     serde_json::to_string(value).map_err(SqlError::of)
 }
 
-impl Owned {
+impl OwnerToken {
     /// Stores events to be tried later, except those that are finished. Skipped ones are stored as discarded.
-    pub(crate) async fn store(self, tx: &mut dyn Connection, events: &[Waiting<Event>]) -> Result<(), SqlError> {
+    pub(crate) async fn store(self, tx: &mut dyn Connection, events: &[EventToStore<Event>]) -> Result<(), SqlError> {
         let consumer = self.consumer;
         let mut more_columns = String::new();
         let mut more_values = String::new();
@@ -131,18 +133,20 @@ impl Owned {
         }
         let fingerprint = if self.has_fingerprints { ", fingerprint" } else { "" };
         let id_hash = if self.has_id_hashes { ", id_hash" } else { "" };
-        // An operator may have discarded the last row of a key. Without a time, only an inventory would find the next one.
+        // An operator may have discarded the last row of a key. Without a `due` time, only an inventory would find the
+        // next event.
         let due = format!(
             "CASE WHEN follows_row AND (SELECT number FROM waljet.consumer_event e
                 WHERE e.consumer = {consumer} AND e.key BETWEEN t.key AND t.key ORDER BY e.key, number LIMIT 1) IS NULL
             THEN now() ELSE now() + pause * interval '1 s' END"
         );
-        // What is finished has a row already: its effect is committed, or it was stored, and only the answer got lost.
+        // A finished event already has a row in `consumer_done`: its handler has committed, or it was stored and only
+        // the response was lost.
         let statement = format!(
             "WITH t AS (
                 SELECT * FROM json_to_recordset($1::json) t(
                     sequence bigint, stored_at bigint, key text, event_id text, event_type text, head text, payload text,
-                    fingerprint bigint, id_hash bigint, follows_row boolean, {TRIES})),
+                    fingerprint bigint, id_hash bigint, follows_row boolean, {RETRY_STATE_COLUMNS})),
             fresh AS (
                 INSERT INTO waljet.consumer_done (consumer, sequence, stored_at {fingerprint} {id_hash})
                 SELECT {consumer}, sequence, stored_at {fingerprint} {id_hash} FROM t ORDER BY sequence
@@ -166,7 +170,7 @@ impl Owned {
         if skipped.is_empty() {
             return Ok(());
         }
-        // They have passed through the other table only to get their numbers.
+        // Skipped events were inserted into `consumer_event` only to get their numbers.
         let statement = format!(
             "WITH gone AS (DELETE FROM waljet.consumer_event WHERE number = ANY ('{{{}}}') RETURNING *)
             INSERT INTO waljet.consumer_discarded ({KEPT_WHEN_DISCARDED}, payload, history, changed_at)
@@ -177,22 +181,27 @@ impl Owned {
     }
 
     /// Records that a stored event failed again.
-    pub(crate) async fn postpone(self, tx: &mut dyn Connection, number: i64, tried: &Tried) -> Result<(), SqlError> {
+    pub(crate) async fn postpone(
+        self,
+        tx: &mut dyn Connection,
+        number: i64,
+        tried: &RetryUpdate,
+    ) -> Result<(), SqlError> {
         let mut more = if self.has_limits {
             format!(", ({RECORD}) = (t.{})", RECORD.replace(", ", ", t."))
         } else {
             String::new()
         };
         if tried.last_tries.is_some() {
-            more += &format!(", history = {}", failed_tries::shortened("e.history || decode(t.history, 'base64')"));
+            more += &format!(", history = {}", failed_attempts::shortened("e.history || decode(t.history, 'base64')"));
         }
         let statement = format!(
             "UPDATE waljet.consumer_event e
             SET attempts = t.attempts, due = now() + t.pause * interval '1 s', dead = t.dead,
                 key = coalesce(t.own_key, e.key), reason = {REASON}, changed_at = now() {more}
-            FROM json_to_record($1::json) t({TRIES}) WHERE e.number = {number}"
+            FROM json_to_record($1::json) t({RETRY_STATE_COLUMNS}) WHERE e.number = {number}"
         );
-        tx.rows(&statement, &[json(&TriesJson::of(Some(tried)))?]).await.map(drop)
+        tx.rows(&statement, &[json(&RetryStateJson::of(Some(tried)))?]).await.map(drop)
     }
 
     /// Deletes a stored event.
@@ -200,7 +209,7 @@ impl Owned {
         tx.rows(&format!("DELETE FROM waljet.consumer_event WHERE number = {number}"), &[]).await.map(drop)
     }
 
-    /// Lets the events that wait for a worker be due now.
+    /// Makes the events that wait for a worker due now.
     pub(crate) async fn wake_unserved(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
         let statement = format!(
             "UPDATE waljet.consumer_event SET due = clock_timestamp()
@@ -210,32 +219,33 @@ impl Owned {
         tx.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Lets failed events be due now. Older tables could not record that this try is no attempt, so they stay as they
-    /// are.
+    /// Makes failed events due now. Older tables cannot record that an early retry does not count as an attempt, so
+    /// they are left unchanged.
     pub(crate) async fn retry_early(self, tx: &mut dyn Connection, early_retry: &EarlyRetry) -> Result<(), SqlError> {
         if !self.has_limits {
             return Ok(());
         }
         let consumer = self.consumer;
         let is_after_outage = early_retry.is_after_outage;
-        let [is_meant, is_excepted] = ["$1", "$2"].map(|list| {
+        let [is_selected, is_excepted] = ["$1", "$2"].map(|list| {
             format!("event_type LIKE ANY (ARRAY(SELECT decode(one, 'base64') FROM json_array_elements_text({list}::json) one))")
         });
-        // The type of a row that an older program has stored is not known.
+        // The type is unknown for a row that an older binary stored.
         let statement = format!(
             "UPDATE waljet.consumer_event
             SET due = clock_timestamp(), is_early = true,
                 was_early_after_outage = was_early_after_outage OR {is_after_outage}
             WHERE consumer = {consumer} AND {WAITS_AFTER_FAILURE}
                 AND NOT (was_early_after_outage AND {is_after_outage})
-                AND (event_type IS NULL OR {is_meant}) AND NOT {is_excepted}"
+                AND (event_type IS NULL OR {is_selected}) AND NOT {is_excepted}"
         );
         let patterns = [&early_retry.types, &early_retry.except]
             .map(|list| list.iter().map(|pattern| base64(like_pattern(pattern))).collect::<Value>().to_string());
         tx.rows(&statement, &patterns).await.map(drop)
     }
 
-    /// Reads up to `depth` of the first stored events of each key. It answers for as many of the first keys as fit.
+    /// Reads up to `depth` of the first stored events of each key. The result covers as many of the first keys as fit
+    /// into the byte limit.
     pub(crate) async fn load(
         self,
         tx: &mut dyn Connection,
@@ -264,12 +274,12 @@ impl Owned {
             ) e WHERE coalesce(before, 0) < {LOADED_BYTES} ORDER BY e.key_index, e.number"
         );
         let rows = tx.rows(&statements, &[]).await?;
-        rows.chunk_by(|one, next| one.text(0) == next.text(0)).map(loaded).collect()
+        rows.chunk_by(|one, next| one.text(0) == next.text(0)).map(parse_loaded).collect()
     }
 }
 
 /// Reads the rows of one key.
-fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
+fn parse_loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
     let mut events = Vec::new();
     for row in rows {
         let number: i64 = row.get(1)?;
@@ -278,17 +288,17 @@ fn loaded(rows: &[Row]) -> Result<Loaded<Event>, SqlError> {
         } else if row.get(2)? {
             break;
         }
-        // What cannot be read was changed by somebody. It stays where it is, and holds its key.
+        // An unreadable row was edited by hand. It stays in the table, and blocks the later events of its key.
         let Ok(event) = StoredHead::parse_event(&row.bytes(8)?, row.bytes(9)?) else {
             tracing::error!(
                 target: LOG,
                 code = %crate::error::DATABASE,
                 number,
-                "this row of waljet.consumer_event cannot be read"
+                "this row of waljet.consumer_event cannot be read; the later events of its aggregate wait behind it"
             );
             break;
         };
-        let record = Record {
+        let record = RetryRecord {
             attempts: row.get(3)?,
             retried_for: Duration::try_from_secs_f64(row.get(4)?).unwrap_or_default(),
             is_postponed: row.get(5)?,

@@ -1,7 +1,8 @@
-//! Ends the transactions of a frozen owner whose successor may not.
+//! A server-side watchdog that terminates the transactions of a frozen owner, for cases in which its successor lacks
+//! the privilege.
 //!
-//! Only a login role may end its own sessions, and credentials are often rotated with two login roles in one group. So
-//! the owner leaves a loop with the server, which ends the owner's transactions when its lease is over.
+//! A login role may terminate only its own sessions, and credentials are often rotated with two login roles in one
+//! group. So the owner runs a loop on the server, which terminates the owner's transactions when its lease expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,40 +10,41 @@ use std::time::Duration;
 use tokio::time::sleep;
 use waljet_schema::LOCK;
 
-use super::Owned;
+use super::OwnerToken;
 use crate::LOG;
 use crate::rules::LEASE;
 use crate::sql::{Pool, SqlError};
 
-/// The pause after the loop has ended or failed.
-const AGAIN: Duration = Duration::from_secs(3);
+/// The delay before the loop is restarted after it has ended or failed.
+const RESTART_DELAY: Duration = Duration::from_secs(3);
 
-/// Has a row if the login role is in a group. Others do not need the connection that the loop takes.
+/// Returns a row if the login role is a member of a group. Other roles do not need the watchdog, or its extra
+/// connection.
 const IN_GROUP: &str = "SELECT 1 FROM pg_auth_members m JOIN pg_roles r ON r.oid = m.member
     WHERE r.rolname = session_user AND NOT r.rolsuper";
 
-/// Keeps the loop running. Never ends; drop it with the ownership.
-pub(crate) async fn guard(pool: Arc<dyn Pool>, owned: Owned) {
+/// Keeps the watchdog running. Never returns; drop the future when the ownership ends.
+pub(crate) async fn run(pool: Arc<dyn Pool>, owned: OwnerToken) {
     loop {
         match watch(&*pool, owned).await {
             Ok(false) => std::future::pending().await,
             Ok(true) => {}
             Err(error) => {
-                tracing::debug!(target: LOG, %error, "the server does not watch this owner; trying again");
+                tracing::debug!(target: LOG, %error, "the watchdog query for this owner has failed; retrying");
             }
         }
-        sleep(AGAIN).await;
+        sleep(RESTART_DELAY).await;
     }
 }
 
-/// Returns false if the loop is not needed.
-async fn watch(pool: &dyn Pool, Owned { consumer, epoch, .. }: Owned) -> Result<bool, SqlError> {
+/// Runs the loop once. Returns false if no watchdog is needed.
+async fn watch(pool: &dyn Pool, OwnerToken { consumer, epoch, .. }: OwnerToken) -> Result<bool, SqlError> {
     let mut connection = pool.dedicated().await?;
     if connection.rows(IN_GROUP, &[]).await?.is_empty() {
         return Ok(false);
     }
     let lease = LEASE.as_secs();
-    // It commits each second, so that it holds back no vacuum.
+    // The loop commits each second, so that it does not hold back vacuum.
     let statement = format!(
         "DO $$ DECLARE is_over boolean; BEGIN LOOP
             PERFORM pg_sleep(1);
@@ -62,7 +64,8 @@ async fn watch(pool: &dyn Pool, Owned { consumer, epoch, .. }: Owned) -> Result<
             COMMIT;
         END LOOP; END $$"
     );
-    // In the block, the epoch would give each takeover an entry in `pg_stat_statements`.
+    // The epoch is passed as a setting. As a literal in the block, it would give each takeover its own entry in
+    // `pg_stat_statements`.
     let settings = format!("SET statement_timeout = 0; SELECT set_config('waljet.epoch', '{epoch}', false)");
     connection.rows(&settings, &[]).await?;
     connection.rows(&statement, &[]).await.map(|_| true)

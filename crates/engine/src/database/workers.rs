@@ -1,4 +1,4 @@
-//! What the database knows about the workers of a consumer: what they have declared, and how many there are.
+//! The SQL about a consumer's workers: reads what they have declared, and stores the owner's status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,29 +7,29 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::layout::VERSION;
-use super::{Failures, Layout, Owned, Report, Subscription};
+use super::{Failures, Layout, OwnerReport, OwnerToken, Subscription};
 use crate::rules::AttemptCounts;
 use crate::sql::{Connection, SqlError};
 
-/// The condition that the database's clock was set back after type `t` was declared, and that this is not noted yet.
+/// An SQL condition: the database's clock was set back after type `t` was declared, and this is not yet recorded.
 const IS_AHEAD: &str = "t.name = c.name AND t.since > clock_timestamp() AND t.counts_after IS NULL";
 
-/// The condition that an owner has something to do for which it needs the former types.
+/// An SQL condition: the owner has pending work for which it needs the former types.
 const NEEDS_FORMER_TYPES: &str = r#"d.former_types @> '[{"noticed": null}]'
     OR EXISTS (SELECT FROM waljet.consumer_type WHERE name = d.name AND (backfill IS NOT NULL OR needs_check))"#;
 
 /// What workers have declared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Declaration {
-    /// Which events the consumer gets. It has no former types while the owner has nothing to do for them.
+    /// Which events the consumer receives. The former types are omitted unless the owner has pending work for them.
     pub subscription: Arc<Subscription>,
-    /// After so many attempts an event is a dead letter, unless a worker asks for other rules.
+    /// The number of attempts after which an event becomes a dead letter, unless a worker specifies other retry rules.
     pub attempts: u32,
     /// What operators have paused.
     pub pauses: OperatorPauses,
     /// The id of the gap at which the last owner has stopped.
     pub gap: Option<String>,
-    /// The keys whose rows the owner has just shelved, or taken off the shelf.
+    /// The keys whose rows the owner has just shelved or unshelved.
     pub moved_keys: Vec<Arc<str>>,
 }
 
@@ -49,29 +49,29 @@ pub struct OperatorPauses {
 pub struct OwnerStatus {
     /// The workers that ask for events.
     pub workers: usize,
-    /// Those of them that have no task.
+    /// The workers that have no task.
     pub idle_workers: usize,
-    /// The tasks that are not answered.
+    /// The tasks that have no reply yet.
     pub tasks: usize,
     /// The declared types for which no worker has a handler.
     pub unserved_types: Vec<String>,
-    /// The events that have had their effect since this process became the owner.
+    /// The events that were processed successfully since this process became the owner.
     pub succeeded: u64,
-    /// The tasks that have failed since then.
+    /// The tasks that have failed since this process became the owner.
     pub failed: u64,
-    /// What has gone wrong since then, by the type of the event. Of more than 200 types, the others count as `other`.
+    /// The failure counters by event type. Beyond 200 types, further types are counted as `other`.
     pub failures: BTreeMap<String, Failures>,
-    /// What each running handler has done since then, under each of its types and patterns.
+    /// The counters of each running handler, under each of its types and patterns.
     pub results: BTreeMap<String, super::HandlerResults>,
-    /// How many attempts the events have needed that have had their effect since then.
+    /// A histogram of the attempts that successful events have needed.
     pub attempts: AttemptCounts,
     /// The limits of the handlers, and why events wait.
-    pub report: Report,
+    pub report: OwnerReport,
 }
 
-impl Owned {
-    /// Shows that the owner is a dispatcher, before it reads the declaration. A command that changes the declaration,
-    /// such as a pause, waits for a confirmation only if it finds this row.
+impl OwnerToken {
+    /// Records that the owner is a dispatcher, before the owner reads the declaration. A command that changes the
+    /// declaration, such as a pause, waits for a confirmation only if it finds this row.
     pub(crate) async fn register_dispatcher(self, tx: &mut dyn Connection) -> Result<(), SqlError> {
         let consumer = self.consumer;
         let statement =
@@ -79,8 +79,8 @@ impl Owned {
         tx.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Prepares the query of [`Owned::declaration`] on the owner's connection. A consumer that wants only some events of
-    /// an aggregate repeats it all the time, and planning would be most of its cost.
+    /// Prepares the query of [`OwnerToken::declaration`] on the owner's connection. A consumer that wants only some
+    /// events of an aggregate runs the query constantly, and planning would be most of its cost.
     pub(crate) async fn prepare_declaration(self, db: &mut dyn Connection) -> Result<(), SqlError> {
         let (Self { consumer, epoch, .. }, layout) = (self, Layout::read(db).await?);
         let pauses = if self.has_limits {
@@ -104,13 +104,14 @@ impl Owned {
         db.rows(&statement, &[]).await.map(drop)
     }
 
-    /// Reads what workers have declared. `None` if the consumer was removed or rewound, or its tables have another
-    /// version: the owner has to begin again then.
+    /// Reads what workers have declared. Returns `None` if the consumer was removed or rewound, or if its tables have
+    /// another version; the owner must then restart.
     pub(crate) async fn declaration(self, db: &mut dyn Connection) -> Result<Option<Declaration>, SqlError> {
         let consumer = self.consumer;
         let Some(row) = db.rows("EXECUTE declaration", &[]).await?.pop() else { return Ok(None) };
         if row.get(4)? {
-            // This is stored, since the clock reaches that time again, perhaps before the consumer has read so far.
+            // Store the position now, because the clock may reach the declared time again before the consumer has read
+            // that far.
             let statement = format!(
                 "UPDATE waljet.consumer_type t SET counts_after = p.done_to
                 FROM waljet.consumer c JOIN waljet.consumer_position p ON p.consumer = c.id
@@ -149,7 +150,8 @@ impl Owned {
         if self.has_limits {
             let statement =
                 format!("UPDATE waljet.consumer_dispatch SET report = $1::jsonb WHERE consumer = {consumer}");
-            tx.rows(&statement, &[json!(Report { epoch: self.epoch, ..status.report.clone() }).to_string()]).await?;
+            tx.rows(&statement, &[json!(OwnerReport { epoch: self.epoch, ..status.report.clone() }).to_string()])
+                .await?;
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The events of one aggregate, one after the other.
+//! A lane (the FIFO queue of one aggregate's events), and the forms that an event takes between the stream, memory and
+//! the database.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use waljet_event::headers::MARKER_REASON;
 use waljet_stream::{Event, EventKey};
 
-use super::{FailedTry, LastTries, Position, Record, Tenant, Tried, Tries};
+use super::{AttemptHistory, FailedTry, Position, RetryRecord, RetryState, RetryUpdate, Tenant};
 
 /// Where an event is, which also tells how the database records that the event is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -20,28 +21,28 @@ pub enum EventLocation {
 /// A message that was read from the stream.
 #[derive(Debug)]
 pub struct Arrived<M> {
-    /// Where the stream has it.
+    /// The message's position in the stream.
     pub position: Position,
-    /// Its id, by which a second copy is recognized.
+    /// The event id, which is used for deduplication.
     pub id: Arc<str>,
-    /// What keeps its order: aggregate type and id.
+    /// The ordering key: aggregate type and id.
     pub key: Arc<str>,
-    /// The key that the event has without its aggregate type: older messages do not state it.
+    /// The ordering key without the aggregate type, which older messages do not include.
     pub short_key: Option<Arc<str>>,
-    /// Its type, such as `order.created`.
+    /// The event's type, such as `order.created`.
     pub kind: Arc<str>,
-    /// Its tenant, if it has one.
+    /// The event's tenant, if it has one.
     pub tenant: Tenant,
-    /// A copy by `waljet replay` that nobody asked for.
+    /// Whether the message is a marker, or a copy from a `waljet replay` that the consumer has not accepted.
     pub ignored: bool,
-    /// Its bytes in memory.
+    /// The event's size in memory, in bytes.
     pub size: usize,
     /// The event itself. The rules do not look into it.
     pub message: Arc<M>,
 }
 
 impl Arrived<Event> {
-    /// Describes a message for a consumer that takes the copies of these replays.
+    /// Describes a message for a consumer that accepts the copies from `replays`.
     pub fn of_event(position: Position, event: Event, replays: &[String]) -> Self {
         let EventKey { full: key, without_type: short_key } = EventKey::of(&event);
         let ignored = Self::is_ignored(&event, replays);
@@ -52,13 +53,14 @@ impl Arrived<Event> {
         Self { position, id, key, short_key, kind, tenant, ignored, size, message: Arc::new(event) }
     }
 
-    /// Returns whether a message is a marker, or a copy by another replay than these.
+    /// Returns whether a message is a marker, or a copy from a replay that is not in `replays`.
     pub fn is_ignored(event: &Event, replays: &[String]) -> bool {
         event.replay().is_some_and(|run| !replays.iter().any(|accepted| *accepted == *run))
             || event.header(MARKER_REASON).is_some()
     }
 
-    /// For workers, a replay only fills a gap. It mostly covers more, and those events must not take effect twice.
+    /// Deduplicates a replayed copy by the id of its original event. For workers, a replay only fills a gap. It usually
+    /// covers more than the gap, and the extra events must not be processed twice.
     #[must_use]
     pub fn with_original_id(mut self) -> Self {
         if !self.ignored && self.message.replay().is_some() {
@@ -70,33 +72,33 @@ impl Arrived<Event> {
 
 /// An event that has to be stored, to be tried later.
 #[derive(Debug)]
-pub struct Waiting<M> {
-    /// Where the stream has it.
+pub struct EventToStore<M> {
+    /// The message's position in the stream.
     pub position: Position,
-    /// What keeps its order: aggregate type and id.
+    /// The ordering key: aggregate type and id.
     pub key: Arc<str>,
-    /// Its bytes in memory.
+    /// The event's size in memory, in bytes.
     pub size: usize,
     /// The event itself. The rules do not look into it.
     pub message: Arc<M>,
-    /// `None` if it only waits behind an earlier event of its key.
-    pub tried: Option<Tried>,
-    /// Set if an operator has skipped it: the line for its history. It is then stored as a discarded event.
+    /// The event's retry state; `None` if it only waits behind an earlier event of its key.
+    pub tried: Option<RetryUpdate>,
+    /// The history line, if an operator has skipped the event. The event is then stored as discarded.
     pub skipped: Option<Arc<str>>,
 }
 
 /// An event that comes from the database.
 #[derive(Debug)]
 pub struct StoredEvent<M> {
-    /// The number of its row.
+    /// The number of the event's row.
     pub row: i64,
-    /// Its tries so far.
-    pub record: Record,
-    /// Its type, such as `order.created`.
+    /// The event's stored retry state.
+    pub record: RetryRecord,
+    /// The event's type, such as `order.created`.
     pub kind: Arc<str>,
-    /// Its tenant, if it has one.
+    /// The event's tenant, if it has one.
     pub tenant: Tenant,
-    /// Its bytes in memory.
+    /// The event's size in memory, in bytes.
     pub size: usize,
     /// The event itself. The rules do not look into it.
     pub message: Arc<M>,
@@ -105,43 +107,44 @@ pub struct StoredEvent<M> {
 /// The first stored events of a key.
 #[derive(Debug)]
 pub enum Loaded<M> {
-    /// These can be processed now, in this order.
+    /// The events that can be processed now, in order.
     Events(Vec<StoredEvent<M>>),
-    /// The first one is a dead letter, or has to wait.
+    /// The key's first event is a dead letter, or is not due yet.
     Blocked,
-    /// There are none.
+    /// The key has no stored events.
     Nothing,
 }
 
 /// An event in memory.
 #[derive(Debug)]
 pub struct Item<M> {
-    /// Where it is kept until it is done.
+    /// Where the event is kept until it is done.
     pub location: EventLocation,
-    /// Its type, such as `order.created`.
+    /// The event's type, such as `order.created`.
     pub kind: Arc<str>,
-    /// Its tenant, if it has one.
+    /// The event's tenant, if it has one.
     pub tenant: Tenant,
-    /// Its bytes in memory.
+    /// The event's size in memory, in bytes.
     pub size: usize,
     pub(super) message: Arc<M>,
-    /// Its tries so far.
-    pub tries: Tries,
-    /// Why its last try in this process has had no effect.
+    /// The event's retry state.
+    pub tries: RetryState,
+    /// Why the event's last attempt in this process failed.
     pub(super) reason: Option<String>,
-    /// Its tries that have failed in this process, until they are stored.
-    pub(super) last_tries: Option<Box<LastTries>>,
-    /// It gets a transaction of its own, because it may have made a batch or a group fail.
+    /// The event's failed attempts in this process, until they are stored.
+    pub(super) last_tries: Option<Box<AttemptHistory>>,
+    /// Whether the event gets its own transaction, because it may have made a batch or a group fail.
     pub is_single: bool,
-    /// How often its handler has run in a group that has then failed at a later event.
+    /// How often the event's handler ran in a group that then failed at a later event.
     pub(super) rollbacks: u8,
-    /// Its handler has asked for a later try, in a group with earlier events of its lane. Those come first.
+    /// The delay that the handler requested for this event, in a group with earlier events of its lane. The earlier
+    /// events must finish first.
     pub(super) postponement: Option<Box<FailedTry>>,
 }
 
 impl<M> Item<M> {
     pub(super) fn new(location: EventLocation, kind: Arc<str>, tenant: Tenant, size: usize, message: Arc<M>) -> Self {
-        let tries = Tries::default();
+        let tries = RetryState::default();
         Self {
             location,
             kind,
@@ -157,7 +160,7 @@ impl<M> Item<M> {
         }
     }
 
-    /// Returns whether it comes from the database.
+    /// Returns whether the event was loaded from the database.
     pub fn is_stored(&self) -> bool {
         matches!(self.location, EventLocation::Stored(_))
     }
@@ -165,15 +168,15 @@ impl<M> Item<M> {
 
 /// What happens in a lane right now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum State {
-    /// Nothing.
+pub(super) enum LaneState {
+    /// The lane is between two states.
     #[default]
     Idle,
-    /// Its first event can start.
+    /// The lane's first event can start.
     Ready,
-    /// So many of its first events are with a handler.
+    /// This many of the lane's first events are with a handler.
     Running(usize),
-    /// Its first event has failed, and is tried again at this time.
+    /// The lane's first event has failed, and is retried at this time.
     Paused(super::Time),
 }
 
@@ -182,16 +185,17 @@ pub(super) enum State {
 #[derive(Debug)]
 pub(super) struct Lane<M> {
     pub(super) events: VecDeque<Item<M>>,
-    pub(super) state: State,
-    /// Its turn in its queue. It keeps the turn until its first event has had a try.
+    pub(super) state: LaneState,
+    /// The lane's rank in its queue; see [`QueuePosition::turn`](super::QueuePosition::turn). The lane keeps the rank
+    /// until its first event has run.
     pub(super) turn: u64,
-    /// Its events go to the database when the handler has ended.
-    pub(super) is_in_the_way: bool,
+    /// Whether the lane is moved to the database when its handler has finished.
+    pub(super) must_spill: bool,
 }
 
 impl<M> Lane<M> {
     pub(super) fn new(turn: u64) -> Self {
-        Self { events: VecDeque::new(), state: State::Idle, turn, is_in_the_way: false }
+        Self { events: VecDeque::new(), state: LaneState::Idle, turn, must_spill: false }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -202,25 +206,25 @@ impl<M> Lane<M> {
         self.events.front().is_some_and(|first| Some(first.location) == location)
     }
 
-    /// Returns whether its events come from the database.
+    /// Returns whether the lane's events were loaded from the database.
     pub(super) fn is_loaded(&self) -> bool {
         self.events.front().is_some_and(Item::is_stored)
     }
 }
 
-/// What is known about a key that has events in the database. They come before all that arrive, which are stored, too.
+/// The state of a key that has events in the database. To keep the order, new events of the key are stored behind them.
 ///
-/// There can be a million of these, so it is small.
+/// There can be a million of these, so the struct is small.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Held {
-    /// Events that are not stored yet.
+pub(super) struct StoredKeyState {
+    /// The number of the key's events that are still being written.
     pub(super) unstored: u32,
-    /// The database is asked for the first events.
+    /// Whether a load of the key's first events is pending.
     pub(super) loading: bool,
-    /// Its first event is on its way to the database, and can be tried as soon as it is there.
+    /// Whether the key must be loaded as soon as its first event, which is still being written, is stored.
     pub(super) load_again: bool,
-    /// Its first event could start, and waits for its turn in the database.
+    /// Whether the key's first event could start, and is queued while it stays in the database.
     pub(super) is_in_backlog: bool,
-    /// That event gets a transaction of its own.
+    /// Whether the key's first event gets its own transaction.
     pub(super) is_single: bool,
 }

@@ -1,32 +1,32 @@
-//! Whether this process still is the owner.
+//! The owner's local view of its lease, which says whether this process can still assume that it is the owner.
 
 use super::Time;
 
-/// Another process takes over when the database has not heard of the owner for this long.
+/// Another process takes over when the owner has sent no heartbeat for this long.
 pub(crate) const LEASE: Time = waljet_schema::CONSUMER_LEASE;
 
-/// When the owner last told the database that it is alive.
+/// The time of the owner's last confirmed heartbeat.
 ///
-/// The database refuses every commit of an old owner, whatever this says. But it cannot refuse what happens outside of
-/// it, so a process that was frozen has to ask first.
+/// Fencing makes the database reject every commit of a former owner, regardless of this value. But the database cannot
+/// prevent external side effects, so a process that was frozen must renew its lease before it starts an event.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Lease {
+pub(crate) struct LocalLease {
     confirmed: Time,
 }
 
-impl Lease {
-    /// The database confirmed what was sent at this time.
+impl LocalLease {
+    /// Renews the lease, after the database has confirmed a heartbeat that was `sent` at this time.
     pub(crate) fn confirm(&mut self, sent: Time) {
         self.confirmed = self.confirmed.max(sent);
     }
 
-    /// Returns the time since it was last renewed.
+    /// Returns the time since the lease was last renewed.
     pub(crate) fn age(self, now: Time) -> Time {
         now.saturating_sub(self.confirmed)
     }
 
     /// Returns whether nobody else can be the owner yet.
-    pub(crate) fn holds(self, now: Time) -> bool {
+    pub(crate) fn is_valid(self, now: Time) -> bool {
         self.age(now) < LEASE
     }
 }
@@ -37,12 +37,12 @@ mod tests {
 
     #[test]
     fn a_process_that_was_frozen_has_to_ask_first() {
-        let mut lease = Lease::default();
-        assert!(lease.holds(Time::from_secs(9)));
-        assert!(!lease.holds(Time::from_secs(60)));
+        let mut lease = LocalLease::default();
+        assert!(lease.is_valid(Time::from_secs(9)));
+        assert!(!lease.is_valid(Time::from_secs(60)));
         lease.confirm(Time::from_secs(60));
         lease.confirm(Time::from_secs(1));
-        assert!(lease.holds(Time::from_secs(69)));
-        assert!(!lease.holds(Time::from_secs(60) + LEASE));
+        assert!(lease.is_valid(Time::from_secs(69)));
+        assert!(!lease.is_valid(Time::from_secs(60) + LEASE));
     }
 }

@@ -1,8 +1,9 @@
-//! The events after the position that earlier owners have finished, or have moved into the database.
+//! Deduplication across takeovers. A *mark* is a row of `waljet.consumer_done`: it records that an earlier owner has
+//! finished or stored an event after the consumer's position.
 //!
-//! After a restore, the events beyond the journal's end come back at other sequences, so a mark also counts for its
-//! event's id. The position deletes the marks that it passes. Therefore a mark moves to the new sequence of its event,
-//! and is *set aside* if the position reaches it before that event has come.
+//! After a restore, the events beyond the end of the relay's journal are republished at other sequences, so a mark also
+//! matches by event id. Advancing the position deletes the marks that it passes. Therefore a mark moves to the new
+//! sequence of its event, and is *set aside* if the position reaches the mark before the event has arrived.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,7 +18,7 @@ pub(crate) const ASIDE: u64 = 1 << 62;
 /// By how many microseconds the journal's time of a message, which the relay takes, may differ from that of NATS.
 const JOURNAL_TIME_ERROR: u64 = 5_000_000;
 
-/// Stands for the id of an event in a ticket, which has only numbers. It is negative.
+/// A hash of an event id, for use in tickets, which contain only numbers. The hash is always negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IdHash(pub(crate) i64);
 
@@ -32,16 +33,16 @@ impl IdHash {
 /// A change of a row in `waljet.consumer_done`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MovedMark {
-    /// What the row has.
+    /// The row's current position.
     pub from: Position,
-    /// What it gets.
+    /// The row's new position.
     pub to: Position,
 }
 
 /// The rows of `waljet.consumer_done` at the takeover, until their events are read.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
-    /// A sequence can have several, if the stream has used it again.
+    /// The marks by sequence. A sequence can have several marks if the stream has reused it.
     by_sequence: HashMap<u64, Vec<Position>>,
     by_id: BTreeMap<IdHash, Position>,
     moved: Vec<MovedMark>,
@@ -76,10 +77,10 @@ impl Marks {
     }
 }
 
-/// Returns whether the message at the sequence of a mark without a fingerprint is the refill of the marked one.
+/// Returns whether `message` is a republished copy (a refill) of the event that a mark without a fingerprint refers to.
 ///
-/// Release 0.4.0 leaves such a mark of each event that has waited in the database, and then only its time tells. An
-/// event that has got this sequence after a restore was first stored later.
+/// Release 0.4.0 left a mark without a fingerprint for each event that waited in the database, so only the time can
+/// identify the event. A different event that got the sequence after a restore was first stored later.
 pub(crate) fn is_refill_of(mark: Position, message: &Message) -> bool {
     message.headers.get(FIRST_STORED).is_some()
         && message.position.stored_at.abs_diff(mark.stored_at) < JOURNAL_TIME_ERROR

@@ -1,23 +1,25 @@
-//! Whether the stream has lost events between a consumer's declaration and its first dispatcher.
+//! Detects whether the stream has lost events between a consumer's declaration and the start of its first dispatcher.
 //!
-//! Nobody has looked at the stream at the declaration, and a stream does not know when it stored what it has lost. So a
-//! loss is a gap unless something shows that it came before: an older message, the stream's `max_age`, or the
-//! checkpoint of a relay.
+//! Nobody inspects the stream at the time of the declaration, and a stream does not record when it stored the messages
+//! that it has lost. So a loss counts as a gap unless there is evidence that the messages are older than the
+//! declaration: an older message, the stream's `max_age`, or a relay's checkpoint.
 
 use super::Position;
 use super::gap::Seen;
 
 /// What is known about the moment of a declaration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
-    /// In microseconds since 2000.
+pub struct DeclarationOrigin {
+    /// The time of the declaration, in microseconds since 2000.
     pub time: i64,
-    /// When the stream of that time was created, and a sequence that it had reached.
+    /// The relay's checkpoint at the declaration: the creation time of the stream, and a sequence that the stream had
+    /// reached.
     pub mark: Option<(i64, u64)>,
 }
 
-impl Origin {
-    /// Returns the stream and the position after which events may be missing, if any may be.
+impl DeclarationOrigin {
+    /// Returns the stream's creation time and the position after which events may be missing, or `None` if nothing is
+    /// missing.
     ///
     /// `is_complete` says whether an older message or the stream's `max_age` shows that nothing was lost since then.
     pub(crate) fn loss(self, seen: &Seen, is_complete: bool) -> Option<(i64, Position)> {
@@ -26,7 +28,8 @@ impl Origin {
             return None;
         }
         let (created, sequence) = match self.mark {
-            // A checkpoint names the stream that was last refilled, and readers the first one with these sequences.
+            // A checkpoint has the creation time of the last refilled stream, while readers use that of the first
+            // stream with these sequences.
             Some((created, sequence)) if created > seen.created && sequence <= seen.last.sequence => {
                 (seen.created, sequence)
             }
@@ -46,7 +49,7 @@ mod tests {
     fn gap(mark: Option<(i64, u64)>, created: i64, last_stored_at: i64, has_older: bool) -> Option<Gap> {
         let last = Position::new(10, last_stored_at);
         let seen = Seen { created, first: 11, last, ..Seen::default() };
-        let (created, position) = Origin { time: 100, mark }.loss(&seen, has_older)?;
+        let (created, position) = DeclarationOrigin { time: 100, mark }.loss(&seen, has_older)?;
         Some(can_begin(created, position, &seen).unwrap_err())
     }
 

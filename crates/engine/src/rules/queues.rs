@@ -1,7 +1,7 @@
-//! Lanes that wait for their turn.
+//! The run queues of lanes that are ready to start.
 //!
-//! There is a queue for each type of event, so that a type which cannot start now is not in the way of the others. In
-//! a queue, the tenants take turns, and the lanes of one tenant go in the order in which they became ready.
+//! Each event type has its own queue, so that a type that cannot start now does not block the others. Within a queue,
+//! tenants are served round-robin, and the lanes of one tenant in the order in which they became ready.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Range;
@@ -9,31 +9,31 @@ use std::iter::successors;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-/// The tenant of an event. Unless the flow tells tenants apart, it is `None` for all lanes in a queue.
+/// The tenant of an event. In a queue, it is `None` for all lanes unless tenants are served round-robin.
 pub type Tenant = Option<Arc<str>>;
 
-/// Names a queue by what the first events of its lanes have in common.
+/// Identifies a queue by what the first events of its lanes have in common.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Queue {
-    /// Their type, such as `order.created`.
+pub struct QueueId {
+    /// The event type, such as `order.created`.
     pub kind: Arc<str>,
-    /// Whether a handler has had them before.
+    /// Whether a handler has already received the events.
     pub is_retry: bool,
 }
 
 /// Where a lane stands in its queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition {
-    /// The tenant of its first event, if tenants take turns.
+    /// The tenant of the lane's first event, if tenants are served round-robin.
     pub tenant: Tenant,
-    /// A lane that became ready earlier has a lower turn. No two lanes have the same one.
+    /// The lane's rank, which is unique. A lane that became ready earlier has a lower rank.
     pub turn: u64,
 }
 
 /// The keys of lanes, each at its position. No queue is empty.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    queues: BTreeMap<Queue, BTreeMap<QueuePosition, Arc<str>>>,
+    queues: BTreeMap<QueueId, BTreeMap<QueuePosition, Arc<str>>>,
     /// The lanes of all queues.
     lanes: usize,
 }
@@ -43,11 +43,11 @@ impl Queues {
         self.lanes
     }
 
-    pub(super) fn len_of(&self, queue: &Queue) -> usize {
+    pub(super) fn len_of(&self, queue: &QueueId) -> usize {
         self.queues.get(queue).map_or(0, BTreeMap::len)
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &Queue> {
+    pub(super) fn names(&self) -> impl Iterator<Item = &QueueId> {
         self.queues.keys()
     }
 
@@ -55,16 +55,16 @@ impl Queues {
         self.queues.len()
     }
 
-    pub(super) fn has(&self, queue: &Queue) -> bool {
+    pub(super) fn has(&self, queue: &QueueId) -> bool {
         self.queues.contains_key(queue)
     }
 
-    pub(super) fn get(&self, queue: &Queue, position: &QueuePosition) -> Option<&Arc<str>> {
+    pub(super) fn get(&self, queue: &QueueId, position: &QueuePosition) -> Option<&Arc<str>> {
         self.queues.get(queue)?.get(position)
     }
 
-    /// Lets a position share the name of its tenant with another lane of the queue.
-    pub(super) fn share_tenant(&self, queue: &Queue, position: &mut QueuePosition) {
+    /// Makes a position share its tenant string with another lane of the queue, to save memory.
+    pub(super) fn share_tenant(&self, queue: &QueueId, position: &mut QueuePosition) {
         if position.tenant.is_some()
             && let Some((other, _)) = self.of_tenant(queue, &position.tenant).next()
         {
@@ -72,12 +72,12 @@ impl Queues {
         }
     }
 
-    pub(super) fn insert(&mut self, queue: Queue, position: QueuePosition, key: Arc<str>) {
+    pub(super) fn insert(&mut self, queue: QueueId, position: QueuePosition, key: Arc<str>) {
         let replaced = self.queues.entry(queue).or_default().insert(position, key);
         self.lanes += usize::from(replaced.is_none());
     }
 
-    pub(super) fn remove(&mut self, queue: &Queue, position: &QueuePosition) {
+    pub(super) fn remove(&mut self, queue: &QueueId, position: &QueuePosition) {
         let Some(lanes) = self.queues.get_mut(queue) else { return };
         self.lanes -= usize::from(lanes.remove(position).is_some());
         if lanes.is_empty() {
@@ -86,24 +86,24 @@ impl Queues {
     }
 
     /// Returns all lanes of a queue, sorted by their positions.
-    pub(super) fn all(&self, queue: &Queue) -> impl Iterator<Item = (&QueuePosition, &Arc<str>)> + use<'_> {
+    pub(super) fn all(&self, queue: &QueueId) -> impl Iterator<Item = (&QueuePosition, &Arc<str>)> + use<'_> {
         self.queues.get(queue).into_iter().flatten()
     }
 
     /// Returns the lanes of one tenant, beginning with the one that has waited longest.
     pub(super) fn of_tenant(
         &self,
-        queue: &Queue,
+        queue: &QueueId,
         tenant: &Tenant,
     ) -> impl DoubleEndedIterator<Item = (&QueuePosition, &Arc<str>)> + use<'_> {
         let at = |turn| QueuePosition { tenant: tenant.clone(), turn };
         self.queues.get(queue).map(|lanes| lanes.range(at(0)..=at(u64::MAX))).into_iter().flatten()
     }
 
-    /// Returns the lanes of each tenant of a queue, in a circle that begins after this tenant.
+    /// Returns the lanes of each tenant of a queue, in round-robin order starting after the tenant `served`.
     pub(super) fn tenants_after(
         &self,
-        queue: &Queue,
+        queue: &QueueId,
         served: &Tenant,
     ) -> impl Iterator<Item = TenantLanes<'_>> + use<'_> {
         let lanes = self.queues.get(queue);
@@ -124,7 +124,7 @@ impl Queues {
 /// The lanes of one tenant in a queue.
 pub(super) struct TenantLanes<'a> {
     pub(super) tenant: &'a Tenant,
-    /// The queue from the first of them to its end.
+    /// The queue from the tenant's first lane to the end.
     rest: Range<'a, QueuePosition, Arc<str>>,
 }
 
@@ -140,7 +140,7 @@ impl<'a> TenantLanes<'a> {
         Self::first_in(rest).filter(|next| next.tenant != self.tenant)
     }
 
-    /// Returns them, beginning with the one that has waited longest.
+    /// Returns the tenant's lanes, beginning with the one that has waited longest.
     pub(super) fn lanes(self) -> impl Iterator<Item = (&'a QueuePosition, &'a Arc<str>)> {
         self.rest.take_while(move |(position, _)| position.tenant == *self.tenant)
     }
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn tenants_take_turns_in_a_circle() {
         let mut queues = Queues::default();
-        let queue = Queue { kind: "a".into(), is_retry: false };
+        let queue = QueueId { kind: "a".into(), is_retry: false };
         for (turn, tenant) in (0..).zip([Some("b"), None, Some("a"), Some("b")]) {
             queues.insert(
                 queue.clone(),

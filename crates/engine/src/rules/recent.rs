@@ -1,9 +1,9 @@
-//! Whether the stream has an event twice.
+//! Deduplicates events by id, over a sliding window of the most recent messages.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
-/// How many messages an event may come after its first copy. A new owner reads as many again, without processing them.
+/// The size of the deduplication window, in messages. A new owner rereads this many messages without processing them.
 pub const REMEMBERED: u64 = 10_000;
 
 /// 128 bits of a hash with a secret key. It takes a quarter of the memory of an id, and two ids have the same one less
@@ -12,7 +12,7 @@ type Fingerprint = [u64; 2];
 
 /// The ids of the last messages.
 ///
-/// They come from the stream itself, so that they cost nothing in the database.
+/// The ids are rebuilt from the stream itself, so they cost nothing in the database.
 #[derive(Debug, Default)]
 pub struct Recent {
     key: RandomState,

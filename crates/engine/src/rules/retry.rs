@@ -1,8 +1,11 @@
-//! When a failed event is tried again, and when it is a dead letter.
+//! The retry policy: exponential backoff with jitter, and the decision when a failed event becomes a dead letter.
 //!
-//! The time of `retry_for` is not measured by a clock. An event uses it up with its failed tries and with the pause
-//! after each. So the time does not run while the event waits for another reason: for a worker, for a limit, for an
-//! operator's pause, or for the end of an outage.
+//! A *try* is any run of a handler. It counts as an *attempt* unless its failure says nothing about the event, it was
+//! an early retry, or the handler postponed the event.
+//!
+//! `retry_for` is a budget rather than wall-clock time. An event spends it on its failed tries and on the backoff after
+//! each. The budget is not spent while the event waits for a worker, a limit, an operator's pause, or an open circuit
+//! breaker.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -10,38 +13,41 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LastTries, Time};
+use super::{AttemptHistory, Time};
 
-/// The first pause. Each failure doubles it.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The first pause after a conflict, which mostly ends with the other transaction.
-const FIRST_PAUSE_AFTER_CONFLICT: Duration = Duration::from_millis(10);
-/// An event that has failed for so long goes to the database, where operators see its error. Until then it stays in
-/// memory, so that a passing failure does not move the whole backlog of its aggregate there.
-const STORE_AFTER: Duration = Duration::from_millis(500);
-/// The longest pause between quick attempts, and after a failure that is no attempt.
-pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// The longest pause after the quick attempts.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
-/// The same with `retry_for`, where more tries do not make a dead letter sooner.
-const LONGEST_WAIT_WITH_RETRY_FOR: Duration = Duration::from_secs(300);
-/// Jitter changes a pause by up to this part, so that events which failed together do not come back together.
+/// The first backoff. Each failure doubles it.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// The first backoff after a serialization failure or deadlock, which usually ends with the other transaction.
+const INITIAL_CONFLICT_BACKOFF: Duration = Duration::from_millis(10);
+/// An event that has been failing for this long is stored in the database, where operators see its error. Until then it
+/// stays in memory, so that a transient failure does not move the whole backlog of its aggregate to the database.
+const STORE_THRESHOLD: Duration = Duration::from_millis(500);
+/// The maximum backoff between quick attempts, and after a failure that does not count as an attempt.
+pub(crate) const MAX_QUICK_BACKOFF: Duration = Duration::from_secs(10);
+/// The maximum backoff after the quick attempts.
+const MAX_SLOW_BACKOFF: Duration = Duration::from_secs(3600);
+/// The maximum backoff after the quick attempts if `retry_for` is set, where more attempts do not produce a dead letter
+/// sooner.
+const MAX_RETRY_FOR_BACKOFF: Duration = Duration::from_secs(300);
+/// Jitter changes a backoff by up to this fraction, so that events that failed together are not retried together.
 const JITTER: f64 = 0.2;
-/// After so many failures in a row that look like the server's, while other events succeed, the event is at fault.
-const DOUBTFUL: u32 = 3;
-/// After so many failures in a row that do not count, an event is stuck. If others succeed, one has counted before.
-const STUCK: u32 = DOUBTFUL + 2;
+/// After this many consecutive failures that look like the server's, while other events succeed, the failure is
+/// attributed to the event.
+const MAX_SERVER_FAILURES: u32 = 3;
+/// After this many consecutive uncounted failures, an event is stuck. If other events succeed, a failure is counted
+/// before this is reached.
+const STUCK_THRESHOLD: u32 = MAX_SERVER_FAILURES + 2;
 
 /// How often and for how long an event is tried.
 #[derive(Clone, Copy, Debug)]
 pub struct Retries {
-    /// For so long its attempts are quick. The later pauses begin at about this length.
+    /// How long an event is retried with short backoffs. The later backoffs begin at about this length.
     pub quick_for: Duration,
-    /// After so many attempts it is a dead letter.
+    /// The number of attempts after which the event becomes a dead letter.
     pub attempts: u32,
-    /// After this time it is a dead letter, too.
+    /// The time budget after which the event becomes a dead letter, even if attempts remain.
     pub retry_for: Option<Duration>,
-    /// The first pause, if the service has chosen it. There are no quick attempts then.
+    /// The initial backoff, if the service has specified one. There are then no quick attempts.
     pub backoff: Option<Duration>,
     /// What happens after a dead letter.
     pub on_dead: OnDead,
@@ -51,10 +57,10 @@ pub struct Retries {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OnDead {
-    /// They wait until the dead letter is retried or discarded, which keeps their order.
+    /// The later events wait until the dead letter is retried or discarded, which keeps their order.
     #[default]
     Park,
-    /// They continue. The dead letter can still be retried, out of order.
+    /// The later events continue. The dead letter can still be retried, out of order.
     Pass,
 }
 
@@ -68,18 +74,18 @@ impl Retries {
         on_dead: OnDead::Park,
     };
 
-    /// Returns the pause after so many attempts, without jitter.
-    fn wait(self, attempts: u32) -> Duration {
-        let quick_for = self.quick_for.max(FIRST_PAUSE);
-        let quick = |attempt| pause(FIRST_PAUSE, attempt, LONGEST_PAUSE.min(quick_for));
-        // So many pauses that double take about `quick_for`. The quick pauses after them have the same length.
-        let doublings = (quick_for.as_millis() / FIRST_PAUSE.as_millis()).ilog2();
+    /// Returns the backoff after `attempts` attempts, without jitter.
+    fn backoff_after(self, attempts: u32) -> Duration {
+        let quick_for = self.quick_for.max(INITIAL_BACKOFF);
+        let quick = |attempt| exponential_backoff(INITIAL_BACKOFF, attempt, MAX_QUICK_BACKOFF.min(quick_for));
+        // This many doubling backoffs add up to about `quick_for`. Any further quick backoffs have a constant length.
+        let doublings = (quick_for.as_millis() / INITIAL_BACKOFF.as_millis()).ilog2();
         let doubled: Duration = (1..attempts.min(doublings + 1)).map(quick).sum();
         if doubled + quick(doublings + 1) * attempts.saturating_sub(doublings + 1) < quick_for {
             return quick(attempts);
         }
-        let longest = if self.retry_for.is_some() { LONGEST_WAIT_WITH_RETRY_FOR } else { LONGEST_WAIT };
-        pause(quick_for, attempts.saturating_sub(doublings), longest)
+        let max = if self.retry_for.is_some() { MAX_RETRY_FOR_BACKOFF } else { MAX_SLOW_BACKOFF };
+        exponential_backoff(quick_for, attempts.saturating_sub(doublings), max)
     }
 }
 
@@ -89,72 +95,73 @@ impl Default for Retries {
     }
 }
 
-/// What kind of failure it was. That of a long job is stored as JSON, which other versions of the program read.
+/// The kind of a failure. For a long job, it is stored as JSON that other versions read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Failure {
+pub enum FailureKind {
     /// The event could not be processed.
     Event,
     /// The database was unavailable. This says nothing about the event.
     Server,
-    /// The database has refused the transaction because of another one. This never counts.
+    /// The database rejected the transaction because of a concurrent one. This never counts as an attempt.
     Conflict,
-    /// The worker could not begin, or may be at fault itself. This never counts.
+    /// The worker could not start the task, or may itself be at fault. This never counts as an attempt.
     Worker,
-    /// The handler has used up its time. Another attempt in memory would hold back the position for as long again.
+    /// The handler timed out. Another attempt in memory would hold back the position for another full timeout.
     TimedOut,
     /// The handler says that the event can never be processed.
     Rejected,
     /// The handler wants the event again later.
     RetryLater {
-        /// After this time.
+        /// The requested delay.
         after: Duration,
-        /// Whether it wants no other event until then.
+        /// Whether the handler also wants no other event until then.
         pause: bool,
     },
 }
 
-/// A try that has had no effect.
+/// A run of a handler that did not commit.
 #[derive(Clone, Debug)]
 pub struct FailedTry {
-    /// Whose fault it was.
-    pub failure: Failure,
+    /// The kind of failure, which says who is at fault.
+    pub failure: FailureKind,
     /// The error, for operators.
     pub reason: String,
-    /// Where in the handler's code that error has arisen.
+    /// The stack trace of the handler's error.
     pub stack: Option<String>,
     /// How long the try has taken.
     pub took: Duration,
-    /// Whether the handler is down, so that it fails for all events.
+    /// Whether the handler fails for all events, so that its circuit breaker is open.
     pub is_outage: bool,
-    /// What the handler was told about this try. If it counts as an attempt, that decides whether it was the last one.
+    /// Whether the handler was told that this is the last attempt. If the try counts as an attempt, this value decides.
     pub is_last: Option<bool>,
 }
 
 impl FailedTry {
-    /// Returns one that has taken no time, outside of an outage.
-    pub fn new(failure: Failure, reason: String) -> Self {
+    /// Returns a failure with zero duration, while the circuit breaker is closed.
+    pub fn new(failure: FailureKind, reason: String) -> Self {
         Self { failure, reason, stack: None, took: Duration::ZERO, is_outage: false, is_last: None }
     }
 }
 
-/// What the rules need to know about the moment of a failed try.
+/// The circumstances of a failed try.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
+pub(super) struct FailureContext {
     pub(super) now: Time,
     /// How many events have succeeded so far.
     pub(super) succeeded: u64,
-    /// Any number, for the jitter.
+    /// A random number, for the jitter.
     pub(super) random: u16,
 }
 
-impl Moment {
+impl FailureContext {
     fn with_jitter(self, pause: Duration) -> Duration {
         pause.mul_f64(1.0 - self.jitter())
     }
 
-    /// Returns the pause after so many attempts of a handler with `backoff`. Nothing may shorten it, not even jitter.
+    /// Returns the delay after `attempts` attempts of a handler with `backoff`. Nothing may shorten it, so jitter only
+    /// adds.
     fn backoff(self, first: Duration, attempts: u32) -> Duration {
-        pause(first, attempts, first.max(LONGEST_WAIT)).mul_f64(1.0 + self.jitter())
+        exponential_backoff(first, attempts, first.max(MAX_SLOW_BACKOFF)).mul_f64(1.0 + self.jitter())
     }
 
     fn jitter(self) -> f64 {
@@ -164,31 +171,31 @@ impl Moment {
 
 /// What becomes of a failed event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
-    /// It is tried again after this pause.
+pub(crate) enum RetryDecision {
+    /// The event stays in memory, and is retried after this delay.
     Again(Duration),
-    /// It is stored, and tried again after this pause.
+    /// The event is stored, and is retried after this delay.
     Store(Duration),
-    /// It is a dead letter.
+    /// The event becomes a dead letter.
     Dead,
 }
 
-/// What the database keeps of the tries of an event.
+/// The part of an event's retry state that is stored in the database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct RetryRecord {
     /// The tries that count.
     pub attempts: u32,
     /// How much of `retry_for` the event has used.
     pub retried_for: Duration,
-    /// The handler has chosen the time of the next try, so nothing but an operator brings it forward.
+    /// Whether the handler has chosen the time of the next try. Only an operator can then make it earlier.
     pub is_postponed: bool,
-    /// The next try was brought forward, so it costs the event nothing.
+    /// Whether the next try is an early retry, which uses neither an attempt nor `retry_for`.
     pub is_early: bool,
-    /// The end of an outage has brought a try forward, which it does only once.
+    /// Whether the event has had an early retry because a circuit breaker closed. Each event gets only one.
     pub was_early_after_outage: bool,
 }
 
-impl Record {
+impl RetryRecord {
     /// Returns whether a handler has had the event before.
     pub fn is_retry(self) -> bool {
         self.attempts > 0 || self.is_postponed
@@ -196,8 +203,8 @@ impl Record {
 
     /// Returns whether a failure of the next try makes a dead letter.
     ///
-    /// Its handler is told that. So it must not depend on how long the try takes, and the last try is the first one
-    /// that begins after the time of `retry_for` is used up.
+    /// The handler is told the result in advance, so it must not depend on how long the try takes. The last try is the
+    /// first one that begins after `retry_for` is used up.
     pub fn is_next_try_last(self, retries: Retries, is_outage: bool) -> bool {
         !self.is_early && (self.attempts + 1 >= retries.attempts || self.is_out_of_time(retries, is_outage))
     }
@@ -206,7 +213,7 @@ impl Record {
         !self.is_early && !is_outage && retries.retry_for.is_some_and(|limit| self.retried_for >= limit)
     }
 
-    /// Brings the next try forward, if the event has failed. Returns whether it has done so.
+    /// Marks the next try as an early retry, if the event is eligible for one. Returns whether it is.
     pub fn bring_forward(&mut self, is_after_outage: bool) -> bool {
         let may = self.attempts > 0 && !self.is_postponed && !(is_after_outage && self.was_early_after_outage);
         self.is_early |= may;
@@ -215,53 +222,59 @@ impl Record {
     }
 }
 
-/// What is stored about the first event of a lane.
+/// The retry state that is written to the database for the first event of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tried {
-    /// Its tries so far.
-    pub record: Record,
+pub struct RetryUpdate {
+    /// The event's counters and flags.
+    pub record: RetryRecord,
     /// The pause before the next try; `None` for a dead letter.
     pub next: Option<Duration>,
-    /// Why it has had no effect yet. `None` if nothing is wrong with it: operators then do not see it as failed.
+    /// The last error. `None` if the event has not failed, so that operators do not see it as failed.
     pub reason: Option<String>,
-    /// Its tries that have failed since it was last stored.
-    pub last_tries: Option<Box<LastTries>>,
-    /// Set for a dead letter that later events pass: the key that it gets instead of its aggregate's.
+    /// The event's failed attempts since it was last stored.
+    pub last_tries: Option<Box<AttemptHistory>>,
+    /// The key that a dead letter gets instead of its aggregate's key, if later events may pass it.
     pub own_key: Option<Arc<str>>,
 }
 
-/// The tries of one event.
+/// The retry state of one event in memory.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tries {
-    /// What the database keeps of them.
-    pub record: Record,
+pub struct RetryState {
+    /// The part that is stored in the database.
+    pub record: RetryRecord,
     /// Whether the event is in the database already.
     stored: bool,
-    /// The first failure that counts.
+    /// The time of the first failure that counted as an attempt.
     since: Option<Time>,
-    /// The failures that do not count, in a row.
+    /// The number of consecutive failures that did not count.
     uncounted: u32,
-    doubtful: u32,
+    /// The number of consecutive server failures while other events succeeded.
+    server_failures: u32,
     /// How many events had succeeded at the last failure.
     succeeded: Option<u64>,
 }
 
-impl Tries {
-    /// The tries of an event that comes from the database.
-    pub(super) fn stored(record: Record) -> Self {
+impl RetryState {
+    /// Returns the retry state of an event that was loaded from the database.
+    pub(super) fn stored(record: RetryRecord) -> Self {
         Self { record, stored: true, ..Self::default() }
     }
 
-    /// Decides about an event that has had no effect.
-    pub(super) fn failed(&mut self, failed_try: &FailedTry, moment: Moment, retries: Retries) -> Next {
+    /// Records a failure, and decides what happens to the event.
+    pub(super) fn on_failure(
+        &mut self,
+        failed_try: &FailedTry,
+        moment: FailureContext,
+        retries: Retries,
+    ) -> RetryDecision {
         let &FailedTry { failure, took, is_outage, is_last, .. } = failed_try;
-        if let Some(pause) = self.excuse(failure, moment) {
-            return Next::Again(pause);
+        if let Some(pause) = self.uncounted_backoff(failure, moment) {
+            return RetryDecision::Again(pause);
         }
         let before = self.record;
         let is_early = take(&mut self.record.is_early);
-        self.record.is_postponed = matches!(failure, Failure::RetryLater { .. });
-        let is_attempt = failure == Failure::Rejected || !(is_early || self.record.is_postponed);
+        self.record.is_postponed = matches!(failure, FailureKind::RetryLater { .. });
+        let is_attempt = failure == FailureKind::Rejected || !(is_early || self.record.is_postponed);
         self.record.attempts += u32::from(is_attempt);
         let retry_for = retries.retry_for.filter(|_| !is_early && !is_outage);
         let time_left = retry_for.map(|limit| limit.saturating_sub(self.record.retried_for + took));
@@ -270,15 +283,16 @@ impl Tries {
         } else {
             before.is_out_of_time(retries, is_outage)
         };
-        if failure == Failure::Rejected || is_used_up {
-            return Next::Dead;
+        if failure == FailureKind::Rejected || is_used_up {
+            return RetryDecision::Dead;
         }
         let (is_stored, pause) = match (failure, retries.backoff) {
-            // In memory, a takeover would forget the time.
-            (Failure::RetryLater { after, .. }, _) => (true, after.max(FIRST_PAUSE)),
+            // Store the event, because a takeover would forget a delay that is only in memory.
+            (FailureKind::RetryLater { after, .. }, _) => (true, after.max(INITIAL_BACKOFF)),
             (_, Some(first)) => (true, moment.backoff(first, self.record.attempts)),
-            // The dispatcher spaces the tries of an outage. In the database, operators see the handler's error.
-            _ if is_outage => (true, FIRST_PAUSE),
+            // The dispatcher's circuit breaker paces the retries. Storing the event lets operators see the handler's
+            // error.
+            _ if is_outage => (true, INITIAL_BACKOFF),
             _ => {
                 let (is_stored, pause) = self.scheduled_pause(failed_try, moment.now, retries);
                 let pause = if retries.retry_for.is_some() { moment.with_jitter(pause) } else { pause };
@@ -289,24 +303,27 @@ impl Tries {
         if time_left.is_some() {
             self.record.retried_for += took + pause;
         }
-        if is_stored { Next::Store(pause) } else { Next::Again(pause) }
+        if is_stored { RetryDecision::Store(pause) } else { RetryDecision::Again(pause) }
     }
 
-    /// Returns the pause after a failure that says nothing about the event.
-    fn excuse(&mut self, failure: Failure, moment: Moment) -> Option<Duration> {
+    /// Returns the backoff if the failure says nothing about the event, and so does not count. Returns `None` if it
+    /// counts.
+    fn uncounted_backoff(&mut self, failure: FailureKind, moment: FailureContext) -> Option<Duration> {
         let others_succeed = self.succeeded.replace(moment.succeeded).is_some_and(|before| before < moment.succeeded);
-        self.doubtful += u32::from(others_succeed && failure == Failure::Server);
+        self.server_failures += u32::from(others_succeed && failure == FailureKind::Server);
         self.uncounted += 1;
         match failure {
-            Failure::Conflict => {
-                Some(moment.with_jitter(pause(FIRST_PAUSE_AFTER_CONFLICT, self.uncounted, LONGEST_PAUSE)))
-            }
-            Failure::Server | Failure::Worker if self.doubtful < DOUBTFUL => {
-                Some(pause(FIRST_PAUSE, self.uncounted, LONGEST_PAUSE))
+            FailureKind::Conflict => Some(moment.with_jitter(exponential_backoff(
+                INITIAL_CONFLICT_BACKOFF,
+                self.uncounted,
+                MAX_QUICK_BACKOFF,
+            ))),
+            FailureKind::Server | FailureKind::Worker if self.server_failures < MAX_SERVER_FAILURES => {
+                Some(exponential_backoff(INITIAL_BACKOFF, self.uncounted, MAX_QUICK_BACKOFF))
             }
             _ => {
                 self.uncounted = 0;
-                self.doubtful = 0;
+                self.server_failures = 0;
                 None
             }
         }
@@ -314,33 +331,34 @@ impl Tries {
 
     /// Returns whether the event waits in the database after an attempt, and for how long it waits.
     fn scheduled_pause(&mut self, failed_try: &FailedTry, now: Time, retries: Retries) -> (bool, Duration) {
-        let pause = retries.wait(self.record.attempts);
+        let pause = retries.backoff_after(self.record.attempts);
         self.since.get_or_insert(now);
         // A takeover forgets the attempts in memory, and would exceed their limit.
         let is_limited = retries.attempts < u32::MAX;
         // An event cannot be stored while it runs, and its next try probably takes as long as this one.
-        let is_late = failed_try.failure == Failure::TimedOut || self.has_to_be_stored(now + pause + failed_try.took);
+        let is_late =
+            failed_try.failure == FailureKind::TimedOut || self.has_to_be_stored(now + pause + failed_try.took);
         (self.stored || is_limited || is_late, pause)
     }
 
-    /// Returns whether at this time it has failed for too long to be only in memory.
+    /// Returns whether, at time `at`, the event has been failing for too long to stay only in memory.
     pub(super) fn has_to_be_stored(self, at: Time) -> bool {
-        !self.stored && self.since.is_some_and(|since| at >= since + STORE_AFTER)
+        !self.stored && self.since.is_some_and(|since| at >= since + STORE_THRESHOLD)
     }
 
-    /// Returns whether its last try has failed for a reason that does not count, and the try before has not.
+    /// Returns whether there is exactly one consecutive failure that did not count.
     pub(super) fn was_interrupted_once(self) -> bool {
         self.uncounted == 1
     }
 
-    /// Returns whether it may fail for ever without using up its attempts.
+    /// Returns whether the event could fail forever without using up its attempts.
     pub(super) fn is_stuck(self) -> bool {
-        self.uncounted >= STUCK
+        self.uncounted >= STUCK_THRESHOLD
     }
 }
 
-fn pause(first: Duration, attempt: u32, longest: Duration) -> Duration {
-    first.saturating_mul(1 << attempt.saturating_sub(1).min(u32::BITS - 1)).min(longest)
+fn exponential_backoff(first: Duration, attempt: u32, max: Duration) -> Duration {
+    first.saturating_mul(1 << attempt.saturating_sub(1).min(u32::BITS - 1)).min(max)
 }
 
 #[cfg(test)]
@@ -348,50 +366,50 @@ mod tests {
     use super::*;
 
     const RETRIES: Retries = Retries::DEFAULT;
-    const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
+    const LONG_RETRY_PERIOD: Duration = Duration::from_secs(3 * 86_400);
 
     fn for_a_time(retry_for: Duration) -> Retries {
         Retries { attempts: u32::MAX, retry_for: Some(retry_for), ..RETRIES }
     }
 
-    fn stored(attempts: u32) -> Tries {
-        Tries::stored(Record { attempts, ..Record::default() })
+    fn stored(attempts: u32) -> RetryState {
+        RetryState::stored(RetryRecord { attempts, ..RetryRecord::default() })
     }
 
-    fn at(now: Time, succeeded: u64) -> Moment {
-        Moment { now, succeeded, random: now.as_micros() as u16 }
+    fn at(now: Time, succeeded: u64) -> FailureContext {
+        FailureContext { now, succeeded, random: now.as_micros() as u16 }
     }
 
-    fn failed_try(failure: Failure) -> FailedTry {
+    fn failed_try(failure: FailureKind) -> FailedTry {
         FailedTry::new(failure, String::new())
     }
 
     /// Fails in the same way until the event is a dead letter. Returns the pauses, and the time of the last try.
     fn until_dead(failed_try: &FailedTry, retries: Retries) -> (Vec<Duration>, Time) {
-        let mut tries = Tries::default();
+        let mut state = RetryState::default();
         let mut pauses = Vec::new();
         let mut now = Time::ZERO;
         loop {
-            match tries.failed(failed_try, at(now + failed_try.took, 0), retries) {
-                Next::Again(pause) => pauses.push(pause),
-                Next::Store(pause) => {
+            match state.on_failure(failed_try, at(now + failed_try.took, 0), retries) {
+                RetryDecision::Again(pause) => pauses.push(pause),
+                RetryDecision::Store(pause) => {
                     pauses.push(pause);
-                    tries = Tries::stored(tries.record);
+                    state = RetryState::stored(state.record);
                 }
-                Next::Dead => return (pauses, now),
+                RetryDecision::Dead => return (pauses, now),
             }
             now += failed_try.took + pauses[pauses.len() - 1];
         }
     }
 
     /// Fails again and again, and returns each decision with the time since the first failure.
-    fn fail(mut tries: Tries, failure: Failure, others: u64, times: usize) -> Vec<(Time, Next)> {
+    fn fail(mut state: RetryState, failure: FailureKind, others: u64, times: usize) -> Vec<(Time, RetryDecision)> {
         let mut now = Time::ZERO;
         (0..times as u64)
             .map(|n| {
-                let next = tries.failed(&failed_try(failure), at(now, n * others), RETRIES);
+                let next = state.on_failure(&failed_try(failure), at(now, n * others), RETRIES);
                 let was = now;
-                if let Next::Again(pause) | Next::Store(pause) = next {
+                if let RetryDecision::Again(pause) | RetryDecision::Store(pause) = next {
                     now += pause;
                 }
                 (was, next)
@@ -402,74 +420,80 @@ mod tests {
     #[test]
     fn a_failing_event_is_stored_within_half_a_second_and_at_once_if_its_attempts_are_limited() {
         let stored_at = |took, retries| {
-            let (mut tries, mut now) = (Tries::default(), Time::ZERO);
-            let failed = FailedTry { took, ..failed_try(Failure::Event) };
-            while let Next::Again(pause) = tries.failed(&failed, at(now, 0), retries) {
+            let (mut state, mut now) = (RetryState::default(), Time::ZERO);
+            let failed = FailedTry { took, ..failed_try(FailureKind::Event) };
+            while let RetryDecision::Again(pause) = state.on_failure(&failed, at(now, 0), retries) {
                 now += pause + took;
             }
             now
         };
-        assert!((FIRST_PAUSE..STORE_AFTER).contains(&stored_at(Duration::ZERO, for_a_time(THREE_DAYS))));
-        assert_eq!(stored_at(Duration::from_secs(1), for_a_time(THREE_DAYS)), Time::ZERO, "a slow handler");
+        assert!((INITIAL_BACKOFF..STORE_THRESHOLD).contains(&stored_at(Duration::ZERO, for_a_time(LONG_RETRY_PERIOD))));
+        assert_eq!(stored_at(Duration::from_secs(1), for_a_time(LONG_RETRY_PERIOD)), Time::ZERO, "a slow handler");
         assert_eq!(stored_at(Duration::ZERO, RETRIES), Time::ZERO);
     }
 
     #[test]
     fn a_stored_event_is_tried_for_more_than_half_an_hour() {
-        let decisions = fail(stored(9), Failure::Event, 0, 6);
-        assert!(decisions[..5].iter().all(|(_, next)| matches!(next, Next::Store(_))), "{decisions:?}");
-        assert!(decisions[5].0 > Duration::from_secs(1800) && decisions[5].1 == Next::Dead, "{decisions:?}");
+        let decisions = fail(stored(9), FailureKind::Event, 0, 6);
+        assert!(decisions[..5].iter().all(|(_, next)| matches!(next, RetryDecision::Store(_))), "{decisions:?}");
+        assert!(decisions[5].0 > Duration::from_secs(1800) && decisions[5].1 == RetryDecision::Dead, "{decisions:?}");
     }
 
     #[test]
     fn an_event_that_was_stored_without_attempts_has_the_same_pauses() {
-        for (tries, failure) in [(stored(0), Failure::Event), (Tries::default(), Failure::TimedOut)] {
-            let decisions = fail(tries, failure, 0, 15);
-            assert_eq!(decisions[0].1, Next::Store(FIRST_PAUSE));
-            assert!(decisions[14].0 > Duration::from_secs(1800) && decisions[14].1 == Next::Dead, "{decisions:?}");
+        for (state, failure) in [(stored(0), FailureKind::Event), (RetryState::default(), FailureKind::TimedOut)] {
+            let decisions = fail(state, failure, 0, 15);
+            assert_eq!(decisions[0].1, RetryDecision::Store(INITIAL_BACKOFF));
+            assert!(
+                decisions[14].0 > Duration::from_secs(1800) && decisions[14].1 == RetryDecision::Dead,
+                "{decisions:?}"
+            );
         }
     }
 
     #[test]
     fn an_outage_is_no_attempt_however_long_it_is() {
-        let mut tries = Tries::default();
+        let mut state = RetryState::default();
         for n in 0..1000 {
-            let next = tries.failed(&failed_try(Failure::Server), at(Time::from_secs(10 * n), 7), RETRIES);
-            assert!(matches!(next, Next::Again(pause) if pause <= LONGEST_PAUSE));
+            let next = state.on_failure(&failed_try(FailureKind::Server), at(Time::from_secs(10 * n), 7), RETRIES);
+            assert!(matches!(next, RetryDecision::Again(pause) if pause <= MAX_QUICK_BACKOFF));
         }
-        assert_eq!(tries.record.attempts, 0);
+        assert_eq!(state.record.attempts, 0);
     }
 
     #[test]
     fn an_event_that_ends_its_connection_each_time_is_a_dead_letter_in_the_end() {
-        let decisions = fail(Tries::default(), Failure::Server, 1, 100);
-        assert!(decisions.iter().any(|(_, next)| *next == Next::Dead), "{decisions:?}");
+        let decisions = fail(RetryState::default(), FailureKind::Server, 1, 100);
+        assert!(decisions.iter().any(|(_, next)| *next == RetryDecision::Dead), "{decisions:?}");
     }
 
     #[test]
     fn a_rejected_event_is_a_dead_letter_at_once() {
-        assert_eq!(Tries::default().failed(&failed_try(Failure::Rejected), at(Time::ZERO, 0), RETRIES), Next::Dead);
+        assert_eq!(
+            RetryState::default().on_failure(&failed_try(FailureKind::Rejected), at(Time::ZERO, 0), RETRIES),
+            RetryDecision::Dead
+        );
     }
 
     #[test]
     fn a_conflict_is_no_attempt_although_other_events_succeed() {
-        let decisions = fail(Tries::default(), Failure::Conflict, 1, 100);
-        assert!(decisions.iter().all(|(_, next)| matches!(next, Next::Again(_))), "{decisions:?}");
+        let decisions = fail(RetryState::default(), FailureKind::Conflict, 1, 100);
+        assert!(decisions.iter().all(|(_, next)| matches!(next, RetryDecision::Again(_))), "{decisions:?}");
     }
 
     #[test]
     fn with_retry_for_the_pauses_have_jitter_and_are_at_most_five_minutes() {
-        let (pauses, last_try) = until_dead(&failed_try(Failure::Event), for_a_time(THREE_DAYS));
-        assert_eq!(last_try, THREE_DAYS);
+        let (pauses, last_try) = until_dead(&failed_try(FailureKind::Event), for_a_time(LONG_RETRY_PERIOD));
+        assert_eq!(last_try, LONG_RETRY_PERIOD);
         let late = &pauses[15..pauses.len() - 1];
         let shortest = late.iter().min().unwrap().as_secs();
-        let longest = late.iter().max().unwrap().as_secs();
-        assert!((240..250).contains(&shortest) && (290..=300).contains(&longest), "{shortest} to {longest} s");
+        let max = late.iter().max().unwrap().as_secs();
+        assert!((240..250).contains(&shortest) && (290..=300).contains(&max), "{shortest} to {max} s");
     }
 
     #[test]
     fn with_only_attempts_the_pauses_are_those_of_the_manual() {
-        let (pauses, _) = until_dead(&failed_try(Failure::Event), Retries { attempts: 18, ..RETRIES });
+        let (pauses, _) = until_dead(&failed_try(FailureKind::Event), Retries { attempts: 18, ..RETRIES });
         let quick = [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000].map(Duration::from_millis);
         let slow = [1, 2, 4, 8, 16, 32, 60, 60].map(|minutes| Duration::from_secs(60 * minutes));
         assert_eq!(pauses, [&quick[..], &slow[..]].concat());
@@ -480,44 +504,50 @@ mod tests {
         for first in [1, 60_000, 7_200_000].map(Duration::from_millis) {
             let retries = Retries { attempts: 40, backoff: Some(first), ..RETRIES };
             let mut least = first;
-            for pause in until_dead(&failed_try(Failure::Event), retries).0 {
+            for pause in until_dead(&failed_try(FailureKind::Event), retries).0 {
                 assert!((least..least * 5 / 4).contains(&pause), "{pause:?} instead of {least:?}");
-                least = (least * 2).min(LONGEST_WAIT).max(first);
+                least = (least * 2).min(MAX_SLOW_BACKOFF).max(first);
             }
         }
-        assert_eq!(Moment { random: u16::MAX, ..at(Time::ZERO, 0) }.backoff(Duration::from_secs(61), 1).as_secs(), 73);
+        assert_eq!(
+            FailureContext { random: u16::MAX, ..at(Time::ZERO, 0) }.backoff(Duration::from_secs(61), 1).as_secs(),
+            73
+        );
     }
 
     #[test]
     fn retry_for_shortens_no_backoff() {
-        let retries = Retries { backoff: Some(LONGEST_WAIT), ..for_a_time(Duration::from_secs(1)) };
-        assert_eq!(until_dead(&failed_try(Failure::Event), retries).0, [LONGEST_WAIT]);
+        let retries = Retries { backoff: Some(MAX_SLOW_BACKOFF), ..for_a_time(Duration::from_secs(1)) };
+        assert_eq!(until_dead(&failed_try(FailureKind::Event), retries).0, [MAX_SLOW_BACKOFF]);
     }
 
     #[test]
     fn of_attempts_and_retry_for_the_first_that_ends_decides() {
-        let tries = |attempts, seconds| {
-            until_dead(&failed_try(Failure::Event), Retries { attempts, ..for_a_time(Duration::from_secs(seconds)) })
+        let run = |attempts, seconds| {
+            until_dead(
+                &failed_try(FailureKind::Event),
+                Retries { attempts, ..for_a_time(Duration::from_secs(seconds)) },
+            )
         };
-        assert_eq!(tries(3, 60).0.len(), 2);
-        assert_eq!(tries(1000, 2).1, Duration::from_secs(2));
+        assert_eq!(run(3, 60).0.len(), 2);
+        assert_eq!(run(1000, 2).1, Duration::from_secs(2));
     }
 
     #[test]
     fn the_time_of_a_slow_handler_counts_for_retry_for() {
-        let slow = FailedTry { took: Duration::from_secs(30), ..failed_try(Failure::TimedOut) };
+        let slow = FailedTry { took: Duration::from_secs(30), ..failed_try(FailureKind::TimedOut) };
         assert_eq!(until_dead(&slow, for_a_time(Duration::from_secs(100))).0.len(), 4);
     }
 
     #[test]
     fn the_try_that_is_announced_as_the_last_one_is_the_one_that_makes_the_dead_letter() {
-        let slow = FailedTry { took: Duration::from_secs(7), ..failed_try(Failure::Event) };
+        let slow = FailedTry { took: Duration::from_secs(7), ..failed_try(FailureKind::Event) };
         for retries in [RETRIES, for_a_time(Duration::from_secs(1)), for_a_time(Duration::from_secs(100))] {
-            let mut tries = Tries::default();
-            while !tries.record.is_next_try_last(retries, false) {
-                assert_ne!(tries.failed(&slow, at(Time::ZERO, 0), retries), Next::Dead);
+            let mut state = RetryState::default();
+            while !state.record.is_next_try_last(retries, false) {
+                assert_ne!(state.on_failure(&slow, at(Time::ZERO, 0), retries), RetryDecision::Dead);
             }
-            assert_eq!(tries.failed(&slow, at(Time::ZERO, 0), retries), Next::Dead);
+            assert_eq!(state.on_failure(&slow, at(Time::ZERO, 0), retries), RetryDecision::Dead);
         }
     }
 
@@ -525,24 +555,27 @@ mod tests {
     fn retry_later_is_no_attempt_but_retry_for_runs() {
         let after = Duration::from_secs(7);
         let retries = Retries { attempts: 1, ..for_a_time(Duration::from_secs(20)) };
-        let (pauses, _) = until_dead(&failed_try(Failure::RetryLater { after, pause: false }), retries);
+        let (pauses, _) = until_dead(&failed_try(FailureKind::RetryLater { after, pause: false }), retries);
         assert_eq!(pauses, [after; 3], "the last pause is not shortened either");
     }
 
     #[test]
     fn a_try_in_an_outage_is_an_attempt_but_retry_for_does_not_run() {
-        let outage = FailedTry { took: Duration::from_secs(1), is_outage: true, ..failed_try(Failure::Event) };
-        assert_eq!(until_dead(&outage, Retries { attempts: 50, ..for_a_time(Duration::from_secs(1)) }).0.len(), 49);
+        let while_down = FailedTry { took: Duration::from_secs(1), is_outage: true, ..failed_try(FailureKind::Event) };
+        assert_eq!(until_dead(&while_down, Retries { attempts: 50, ..for_a_time(Duration::from_secs(1)) }).0.len(), 49);
     }
 
     #[test]
     fn a_try_that_was_brought_forward_costs_nothing() {
-        let mut tries = stored(14);
-        let before = tries.record;
+        let mut state = stored(14);
+        let before = state.record;
         let retries = Retries { attempts: 15, ..for_a_time(Duration::from_millis(1)) };
-        assert!(tries.record.bring_forward(false));
-        assert!(matches!(tries.failed(&failed_try(Failure::Event), at(Time::ZERO, 0), retries), Next::Store(_)));
-        assert_eq!(tries.record, before);
-        assert!(tries.record.bring_forward(true) && !tries.record.bring_forward(true), "only one outage does so");
+        assert!(state.record.bring_forward(false));
+        assert!(matches!(
+            state.on_failure(&failed_try(FailureKind::Event), at(Time::ZERO, 0), retries),
+            RetryDecision::Store(_)
+        ));
+        assert_eq!(state.record, before);
+        assert!(state.record.bring_forward(true) && !state.record.bring_forward(true), "only one outage does so");
     }
 }

@@ -1,4 +1,5 @@
-//! Up to where everything is finished.
+//! The consumer's low watermark: the position up to which every message is finished, although events finish out of
+//! order.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ impl Window {
         Self { done_to, last: done_to.sequence, read: VecDeque::new() }
     }
 
-    /// Adds a message. Returns false if it was here before: the reader began again.
+    /// Adds a message. Returns false if it was already added, which happens when the reader restarts.
     pub(crate) fn push(&mut self, position: Position) -> bool {
         let is_new = position.sequence > self.last;
         if is_new {
@@ -39,9 +40,11 @@ impl Window {
         }
     }
 
-    /// Moves on over messages that are not for this consumer, if everything else is finished.
+    /// Advances the watermark over messages that are not for this consumer, if all messages that were read are
+    /// finished.
     ///
-    /// If the stream loses them and gives their sequences to others, those can still be read.
+    /// `last` is not advanced. So if the stream loses those messages and reuses their sequences, the new messages can
+    /// still be read.
     pub(crate) fn skip_to(&mut self, position: Position) {
         if self.read.is_empty() && position.sequence > self.done_to.sequence {
             self.done_to = position;
@@ -69,7 +72,7 @@ impl Window {
         self.read.front().map(|(position, _)| *position)
     }
 
-    /// Returns how many messages lie after [`Window::done_to`]. As many rows are in the database.
+    /// Returns the number of messages after [`Window::done_to`], which bounds the rows of `waljet.consumer_done`.
     pub(crate) fn len(&self) -> usize {
         self.read.len()
     }

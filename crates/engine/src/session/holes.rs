@@ -1,8 +1,9 @@
-//! Holds back the messages that follow a hole in the stream's sequences.
+//! Buffers the messages that follow a *hole* (a jump in the stream's sequence numbers) until the hole is known to be
+//! harmless.
 //!
-//! A reader gets only the messages of its subjects, so most holes are messages for others. But a hole can also be an
-//! event that was deleted or has expired. A later event of the same aggregate must not take effect then. So the messages
-//! after a hole wait here until the stream has confirmed that it still has the messages of the hole.
+//! A reader receives only the messages of its subjects, so most holes are messages for others. But a hole can also be
+//! an event that was deleted or has expired, and then no later event of the same aggregate may be processed. So the
+//! messages after a hole wait here until NATS confirms that the stream still has the messages in the hole.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,15 +16,15 @@ use super::ready;
 use crate::rules::Position;
 use crate::rules::gap::{Reading, Seen};
 
-/// The most messages that wait, and their bytes.
-const MOST_MESSAGES: usize = 2_000;
-const MOST_BYTES: usize = 4 << 20;
-/// The shortest pause between two checks. If every message follows a hole, many of them share a check.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
-/// The pause after a check that got no answer.
-const AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// The maximum number of buffered messages, and of their bytes.
+const MAX_MESSAGES: usize = 2_000;
+const MAX_BYTES: usize = 4 << 20;
+/// The minimum interval between checks. If every message follows a hole, many messages share one check.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// The delay after a failed check, which is also the maximum interval between checks.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What the stream has said about the holes up to a sequence.
+/// The response from NATS about the holes up to sequence `read`.
 pub(super) struct HoleCheck {
     pub(super) read: u64,
     pub(super) seen: Result<Seen, Refused>,
@@ -42,12 +43,12 @@ impl Holes {
         Self { waiting: VecDeque::new(), bytes: 0, check: None, next_check: Instant::now() }
     }
 
-    pub(super) fn holds_messages(&self) -> bool {
+    pub(super) fn has_buffered_messages(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.waiting.len() >= MOST_MESSAGES || self.bytes >= MOST_BYTES
+        self.waiting.len() >= MAX_MESSAGES || self.bytes >= MAX_BYTES
     }
 
     pub(super) fn push(&mut self, position: Position, event: Event) {
@@ -56,8 +57,8 @@ impl Holes {
     }
 
     /// Returns whether a message waits, and no hole before it still has to be checked.
-    pub(super) fn can_pop(&self, reading: &Reading) -> bool {
-        self.waiting.front().is_some_and(|(position, _)| position.sequence <= reading.checked())
+    pub(super) fn can_pop(&self, read_state: &Reading) -> bool {
+        self.waiting.front().is_some_and(|(position, _)| position.sequence <= read_state.checked())
     }
 
     pub(super) fn pop(&mut self) -> Option<(Position, Event)> {
@@ -65,9 +66,9 @@ impl Holes {
     }
 
     /// Asks the stream about the holes, if there are any and no request is under way.
-    pub(super) fn begin_check(&mut self, reading: &Reading, broker: &Broker) {
-        let checked = reading.checked();
-        let read = reading.read();
+    pub(super) fn begin_check(&mut self, read_state: &Reading, broker: &Broker) {
+        let checked = read_state.checked();
+        let read = read_state.read();
         if checked == read || self.check.is_some() {
             return;
         }
@@ -82,11 +83,11 @@ impl Holes {
         }));
     }
 
-    /// Waits for the answer. Cancel safe.
-    pub(super) async fn answer(&mut self) -> HoleCheck {
+    /// Waits for the response to the pending check. Cancel safe.
+    pub(super) async fn response(&mut self) -> HoleCheck {
         let check = ready(self.check.as_mut()).await;
-        // A stream with many deleted messages needs long to list them, and must have time for other work.
-        let pause = if check.seen.is_ok() { check.took.clamp(SHORTEST_PAUSE, AFTER_FAILURE) } else { AFTER_FAILURE };
+        // Listing many deleted messages is slow, and NATS must have time for other work.
+        let pause = if check.seen.is_ok() { check.took.clamp(MIN_CHECK_INTERVAL, RETRY_DELAY) } else { RETRY_DELAY };
         self.check = None;
         self.next_check = Instant::now() + pause;
         check
@@ -109,18 +110,18 @@ mod tests {
 
     #[test]
     fn a_message_waits_until_the_hole_before_it_is_checked() {
-        let (mut holes, mut reading) = (Holes::new(), Reading::new(Position::new(1, 0)));
-        reading.received(3);
+        let (mut holes, mut read_state) = (Holes::new(), Reading::new(Position::new(1, 0)));
+        read_state.received(3);
         holes.push(Position::new(3, 0), event(0));
-        assert!(holes.holds_messages() && !holes.can_pop(&reading));
-        reading.check_holes(3, &Seen::default()).unwrap();
-        assert!(holes.can_pop(&reading));
-        assert_eq!((holes.pop().unwrap().0.sequence, holes.holds_messages()), (3, false));
+        assert!(holes.has_buffered_messages() && !holes.can_pop(&read_state));
+        read_state.check_holes(3, &Seen::default()).unwrap();
+        assert!(holes.can_pop(&read_state));
+        assert_eq!((holes.pop().unwrap().0.sequence, holes.has_buffered_messages()), (3, false));
     }
 
     #[test]
     fn waiting_messages_are_limited_by_count_and_by_bytes() {
-        for (count, bytes) in [(MOST_MESSAGES, 0), (2, MOST_BYTES / 2)] {
+        for (count, bytes) in [(MAX_MESSAGES, 0), (2, MAX_BYTES / 2)] {
             let mut holes = Holes::new();
             (0..count).for_each(|_| holes.push(Position::default(), event(bytes)));
             assert!(holes.is_full());
@@ -133,9 +134,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_pause_after_a_check_is_as_long_as_the_check() {
-        let (mut holes, took, before) = (Holes::new(), AFTER_FAILURE / 2, Instant::now());
+        let (mut holes, took, before) = (Holes::new(), RETRY_DELAY / 2, Instant::now());
         holes.check = Some(Box::pin(async move { HoleCheck { read: 3, seen: Ok(Seen::default()), took } }));
-        assert_eq!(holes.answer().await.read, 3);
+        assert_eq!(holes.response().await.read, 3);
         assert!(holes.check.is_none() && (before + took..=Instant::now() + took).contains(&holes.next_check));
     }
 
@@ -163,16 +164,16 @@ mod tests {
 
     #[tokio::test]
     async fn the_stream_is_asked_only_about_holes_one_request_at_a_time_and_after_the_pause() {
-        let (mut holes, mut reading) = (Holes::new(), Reading::new(Position::new(1, 0)));
+        let (mut holes, mut read_state) = (Holes::new(), Reading::new(Position::new(1, 0)));
         let (broker, pause_ends) =
-            (Broker::archived(Arc::new(Unknown), vec![">".into()]), Instant::now() + AFTER_FAILURE / 10);
+            (Broker::archived(Arc::new(Unknown), vec![">".into()]), Instant::now() + RETRY_DELAY / 10);
         holes.next_check = pause_ends;
         for (sequence, is_asked) in [(2, false), (4, true), (6, true)] {
-            reading.received(sequence);
-            holes.begin_check(&reading, &broker);
+            read_state.received(sequence);
+            holes.begin_check(&read_state, &broker);
             assert_eq!(holes.check.is_some(), is_asked);
         }
-        assert_eq!(holes.answer().await.read, 4);
+        assert_eq!(holes.response().await.read, 4);
         assert!(Instant::now() >= pause_ends);
     }
 }

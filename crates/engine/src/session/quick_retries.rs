@@ -1,4 +1,5 @@
-//! Ends the short pauses of stored events on time. The [search](super::search) finds them, too, but up to a second late.
+//! In-memory timers that retry stored events on time after a short backoff. The [periodic scan](super::due_scan) also
+//! finds these events, but up to a second late.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,31 +7,32 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::rules::{Command, LONGEST_PAUSE, Tried};
+use crate::rules::{MAX_QUICK_BACKOFF, RetryUpdate, StorageCommand};
 
-/// Has only the keys that have failed in the last seconds.
+/// The retry timers of the keys that have failed in the last few seconds.
 #[derive(Default)]
 pub(super) struct QuickRetries {
-    /// The pauses that the database is recording.
+    /// The backoffs that the database is still recording.
     unwritten: Vec<(Duration, Arc<str>)>,
     ends: BTreeSet<(Instant, Arc<str>)>,
 }
 
 impl QuickRetries {
-    /// The database gets this command.
-    pub(super) fn note<M>(&mut self, command: &Command<M>) {
-        for (key, Tried { record, next, .. }) in command.tries() {
-            let pause = next.filter(|pause| *pause <= LONGEST_PAUSE && record.attempts > 0 && !record.is_postponed);
+    /// Collects the short backoffs from a command that is being sent to the database.
+    pub(super) fn note<M>(&mut self, command: &StorageCommand<M>) {
+        for (key, RetryUpdate { record, next, .. }) in command.retry_updates() {
+            let pause = next.filter(|pause| *pause <= MAX_QUICK_BACKOFF && record.attempts > 0 && !record.is_postponed);
             self.unwritten.extend(pause.map(|pause| (pause, key.clone())));
         }
     }
 
-    /// The database has answered. It counts the pauses from an earlier moment, so they end there first.
+    /// Starts the timers after the database has replied. The database measures each backoff from an earlier moment, so
+    /// the row is due when its timer fires.
     pub(super) fn written(&mut self) {
         self.ends.extend(self.unwritten.drain(..).map(|(pause, key)| (Instant::now() + pause, key)));
     }
 
-    /// Waits for the end of the next pause, and returns its key. `None` if there is no pause.
+    /// Waits for the next timer, and returns its key. Returns `None` if there is no timer.
     ///
     /// # Cancel safety
     ///

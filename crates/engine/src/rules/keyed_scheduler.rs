@@ -1,19 +1,21 @@
-//! Which event may start, and what happens after it.
+//! A per-key FIFO scheduler: it decides which event may start, and what happens after a success or a failure.
 //!
-//! Each key has a [`Lane`], whose events start one after the other. An event that fails pauses its lane. If it keeps
-//! failing, it goes to the database with all later events of its key ([`storage`]), and the key is *held* until the
-//! database has none left. The stream's position moves on over the events that are done or stored ([`Window`]). Memory
-//! is limited, so lanes that are in the way are stored early ([`room`]). They keep their turn ([`backlog`]).
+//! Each key (an aggregate) has a [`Lane`], a queue whose events run one after another. A failed event pauses its lane.
+//! If the event keeps failing, it is moved to the database with all later events of its key ([`storage`]), and the key
+//! is *held* until the database has none left. The consumer's position advances over the events that are done or stored
+//! ([`Window`]). Memory is bounded: a full scheduler stops the reader, and spills lanes that block others to the
+//! database ([`backpressure`]). Spilled lanes keep their position in their queue ([`backlog`]).
 //!
-//! An event leaves the flow for good in four ways: [`Flow::succeeded`], [`Flow::pass_over`], [`Flow::discard_first`]
-//! and [`skipping`]. Code that only decides when events start gets a [`Schedule`], which has none of them.
+//! An event leaves the scheduler permanently in four ways: [`KeyedScheduler::record_success`],
+//! [`KeyedScheduler::pass_over`], [`KeyedScheduler::discard_first`] and [`skipping`]. Code that only decides when
+//! events start gets a [`SchedulerView`], which offers none of the four.
 
 mod backfill;
 mod backlog;
+mod backpressure;
 mod invariants;
 mod loading;
 mod passing;
-mod room;
 mod schedule;
 mod sharing;
 mod skipping;
@@ -26,51 +28,52 @@ use std::sync::Arc;
 
 use waljet_stream::EventKey;
 
-use self::backlog::Turns;
+use self::backlog::QueueOrder;
+use self::backpressure::MemoryUsage;
 use self::loading::Loads;
 use self::passing::passed_aggregate;
-use self::room::Amount;
-pub use self::schedule::Schedule;
-pub use self::storage::{Command, EarlyRetry};
-use super::lane::{Held, Item, Lane, State};
+pub use self::schedule::SchedulerView;
+pub use self::storage::{EarlyRetry, StorageCommand};
+use super::lane::{Item, Lane, LaneState, StoredKeyState};
 use super::marks::{IdHash, Marks, MovedMark};
 use super::queues::Queues;
 use super::recent::Recent;
-use super::retry::{Moment, Next};
+use super::retry::{FailureContext, RetryDecision};
 use super::window::Window;
-use super::{Arrived, AttemptCounts, EventLocation, FailedTry, OnDead, Position, Queue, Retries, Time, Waiting};
+use super::{Arrived, AttemptCounts, EventLocation, EventToStore, FailedTry, OnDead, Position, QueueId, Retries, Time};
 
-/// What limits a flow.
+/// The concurrency, retry and memory limits of a scheduler.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct SchedulerLimits {
     /// How many events are processed at the same time.
     pub lanes: usize,
     /// How often and for how long an event is tried.
     pub retries: Retries,
-    /// With so many events in memory that have not started, nothing more is read. Stored events are loaded up to half
-    /// of this, however many there are of the stream, so that neither kind can keep the other out.
+    /// Reading stops when this many events in memory have not started. Stored events are loaded up to half of this
+    /// limit, regardless of the events from the stream, so that neither kind can starve the other.
     pub queued: usize,
-    /// With so many bytes of events in memory, nothing more is read.
+    /// Reading stops when the events in memory have this many bytes.
     pub queued_bytes: usize,
-    /// The most messages after the first unfinished one. The database has a row for each that is finished.
+    /// The maximum number of messages after the first unfinished one. The database has a row for each of them that is
+    /// finished.
     pub window: usize,
 }
 
-impl Limits {
-    /// Has the usual limits of memory and tables.
+impl SchedulerLimits {
+    /// Returns the default limits for memory and tables.
     pub fn new(lanes: usize, retries: Retries) -> Self {
         Self { lanes, retries, queued: 2_000, queued_bytes: 32 << 20, window: 20_000 }
     }
 }
 
-/// What the database knows when a process becomes the owner.
+/// The state that a new owner reads from the database.
 #[derive(Debug, Default)]
 pub struct Opened {
     /// Everything up to here is finished.
     pub done_to: Position,
-    /// What is finished after it.
+    /// The finished events after `done_to`.
     pub done: HashSet<Position>,
-    /// Those of these marks that also count for their events at other sequences.
+    /// The entries of `done` that also apply if their events are republished at other sequences, by event id.
     pub done_ids: BTreeMap<IdHash, Position>,
     /// The keys that have stored events.
     pub held: Vec<Arc<str>>,
@@ -79,65 +82,67 @@ pub struct Opened {
 /// An event to process.
 #[derive(Debug)]
 pub struct Work<M> {
-    /// What keeps its order: aggregate type and id.
+    /// The ordering key: aggregate type and id.
     pub key: Arc<str>,
-    /// Where it is kept until it is done.
+    /// Where the event is kept until it is done.
     pub location: EventLocation,
-    /// Its type, such as `order.created`.
+    /// The event's type, such as `order.created`.
     pub kind: Arc<str>,
-    /// The first one is 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// Whether a failure of this try makes a dead letter.
+    /// Whether the event becomes a dead letter if this attempt fails.
     pub is_last_attempt: bool,
     /// The event itself. The rules do not look into it.
     pub message: Arc<M>,
 }
 
-/// What became of a message that was read.
+/// How the scheduler has classified a message from the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
-    /// It will be processed.
+    /// The event will be processed.
     New,
-    /// It was processed before.
+    /// The message is a duplicate, or its event was already processed.
     Known,
-    /// It is a copy by `waljet replay`.
+    /// The message is a marker, or a copy from a `waljet replay` that the consumer has not accepted.
     Ignored,
 }
 
-/// The events between the stream and the handlers.
+/// Queues the events between the stream and the handlers, in order for each key.
 #[derive(Debug)]
-pub struct Flow<M> {
-    /// Its limits. A dispatcher changes the attempts when the declaration changes.
-    pub limits: Limits,
+pub struct KeyedScheduler<M> {
+    /// The scheduler's limits. A dispatcher updates the number of attempts when the declaration changes.
+    pub limits: SchedulerLimits,
     window: Window,
     recent: Recent,
     /// What an earlier owner has finished and this one has not read yet.
     done: Marks,
     lanes: HashMap<Arc<str>, Lane<M>>,
-    held: HashMap<Arc<str>, Held>,
+    /// The keys that have events in the database.
+    held: HashMap<Arc<str>, StoredKeyState>,
     /// The aggregates of the [passed](passing) dead letters that are running.
     retrying_aggregates: HashSet<String>,
-    /// The keys whose first event could start, and those of them that have it in memory.
+    /// The keys whose first event could start. `ready` is the subset that has this event in memory.
     waiting: Queues,
     ready: Queues,
-    /// The queues in which a lane has become ready, or has stopped being so. `None` until somebody asks for them.
-    changed_queues: Option<BTreeSet<Queue>>,
-    turns: Turns,
+    /// The queues in which a lane has become ready, or has stopped being ready. `None` until a caller first asks for
+    /// them.
+    changed_queues: Option<BTreeSet<QueueId>>,
+    queue_order: QueueOrder,
     /// The lanes whose first event is tried again later.
     paused: BTreeSet<(Time, Arc<str>)>,
-    /// What has to be stored, in order, and what is being stored. A skipped event holds no key.
-    to_store: VecDeque<Waiting<M>>,
+    /// The events to store, in order, and the batch that is being stored. A skipped event does not block its key.
+    to_store: VecDeque<EventToStore<M>>,
     storing: Vec<(u64, Option<Arc<str>>)>,
-    commands: VecDeque<Command<M>>,
+    commands: VecDeque<StorageCommand<M>>,
     has_stored_last: bool,
-    /// About how many events the database has, with those that are on their way there.
+    /// The approximate number of stored events, including those that are still being written.
     stored_events: usize,
     loads: Loads,
     /// The stored events in memory that have not started.
-    loaded: Amount,
-    /// Whether events were stored or loaded since [`Schedule::take_change`].
+    loaded: MemoryUsage,
+    /// Whether events were stored or loaded since [`SchedulerView::take_change`].
     has_changed: bool,
-    /// When [`Flow::make_room`] next looks for events that are in the way.
+    /// When [`KeyedScheduler::try_free_capacity`] next looks for lanes to evict.
     next_eviction: Time,
     /// The events in memory, and how many of them are with handlers.
     events: usize,
@@ -147,9 +152,9 @@ pub struct Flow<M> {
     attempts: AttemptCounts,
 }
 
-impl<M> Flow<M> {
-    /// Begins with what the database knows.
-    pub fn new(opened: Opened, limits: Limits) -> Self {
+impl<M> KeyedScheduler<M> {
+    /// Creates a scheduler from the state in the database.
+    pub fn new(opened: Opened, limits: SchedulerLimits) -> Self {
         Self {
             limits,
             window: Window::new(opened.done_to),
@@ -157,19 +162,19 @@ impl<M> Flow<M> {
             done: Marks::new(opened.done, opened.done_ids),
             lanes: HashMap::new(),
             stored_events: opened.held.len(),
-            held: opened.held.into_iter().map(|key| (key, Held::default())).collect(),
+            held: opened.held.into_iter().map(|key| (key, StoredKeyState::default())).collect(),
             retrying_aggregates: HashSet::new(),
             waiting: Queues::default(),
             ready: Queues::default(),
             changed_queues: None,
-            turns: Turns::default(),
+            queue_order: QueueOrder::default(),
             paused: BTreeSet::new(),
             to_store: VecDeque::new(),
             storing: Vec::new(),
             commands: VecDeque::new(),
             has_stored_last: false,
             loads: Loads::default(),
-            loaded: Amount::default(),
+            loaded: MemoryUsage::default(),
             has_changed: false,
             next_eviction: Time::ZERO,
             events: 0,
@@ -180,9 +185,9 @@ impl<M> Flow<M> {
         }
     }
 
-    /// Returns the flow for code that decides only when events start.
-    pub fn schedule(&mut self) -> Schedule<'_, M> {
-        Schedule { flow: self }
+    /// Returns a restricted view for code that only decides when events start.
+    pub fn schedule(&mut self) -> SchedulerView<'_, M> {
+        SchedulerView { scheduler: self }
     }
 
     /// Returns the last position up to which everything is finished.
@@ -195,7 +200,7 @@ impl<M> Flow<M> {
         self.done.take_moved(position)
     }
 
-    /// Moves the position on to where nothing more has to be read, if everything is finished.
+    /// Advances the position over messages that are not for this consumer, if all messages that were read are finished.
     pub fn skip_to(&mut self, position: Position) {
         self.window.skip_to(position);
     }
@@ -205,7 +210,7 @@ impl<M> Flow<M> {
         self.window.last()
     }
 
-    /// Returns whether a key has events without an effect, so that a further one would have to wait for them.
+    /// Returns whether a key has unfinished events, for which a new event would have to wait.
     pub fn has_events_of(&self, key: &str) -> bool {
         self.lanes.contains_key(key) || self.held.contains_key(key)
     }
@@ -230,12 +235,13 @@ impl<M> Flow<M> {
         !self.held.is_empty()
     }
 
-    /// Returns whether nothing more can be read.
+    /// Returns whether a limit is reached, so that reading must stop (backpressure).
     pub fn is_full(&self) -> bool {
         self.has_used_quarters(4)
     }
 
-    /// Returns whether that will be so in a moment. A full flow has room again whenever an event starts.
+    /// Returns whether three quarters of a limit are used. This is steadier than [`Self::is_full`], which turns false
+    /// whenever an event starts.
     pub fn is_nearly_full(&self) -> bool {
         self.has_used_quarters(3)
     }
@@ -250,8 +256,8 @@ impl<M> Flow<M> {
         limits.iter().any(|(used, limit)| 4 * used >= quarters * limit)
     }
 
-    /// Takes a message from the stream.
-    pub fn read(&mut self, arrived: Arrived<M>) -> Read {
+    /// Accepts a message from the stream, and enqueues its event if it is new.
+    pub fn accept_message(&mut self, arrived: Arrived<M>) -> Read {
         let read = self.admit(&arrived);
         if read == Read::New {
             self.enqueue(arrived);
@@ -259,7 +265,8 @@ impl<M> Flow<M> {
         read
     }
 
-    /// Puts a message into the window. A new one holds back the position until it is enqueued or passed over.
+    /// Deduplicates a message and adds it to the window. A new message holds back the position until its event is
+    /// finished or passed over.
     pub fn admit(&mut self, arrived: &Arrived<M>) -> Read {
         let is_first = self.recent.insert(&arrived.id);
         if !self.window.push(arrived.position) {
@@ -272,7 +279,7 @@ impl<M> Flow<M> {
         Read::New
     }
 
-    /// A message needs no handler.
+    /// Marks a message as finished without running a handler.
     pub fn pass_over(&mut self, position: Position) {
         self.window.finish(position.sequence);
     }
@@ -286,18 +293,18 @@ impl<M> Flow<M> {
         if let Some(held) = self.held.get_mut(&key) {
             held.unstored += 1;
             self.stored_events += 1;
-            self.to_store.push_back(Waiting { position, key, size, message, tried: None, skipped: None });
+            self.to_store.push_back(EventToStore { position, key, size, message, tried: None, skipped: None });
             return;
         }
-        let lane = self.lanes.entry(key.clone()).or_insert_with(|| Lane::new(self.turns.last()));
+        let lane = self.lanes.entry(key.clone()).or_insert_with(|| Lane::new(self.queue_order.last()));
         lane.events.push_back(Item::new(EventLocation::Stream(position), kind, tenant, size, message));
-        if lane.state == State::Idle {
+        if lane.state == LaneState::Idle {
             self.make_ready(&key);
         }
     }
 
-    /// Returns the key under which the earlier events of an aggregate wait. They may have come without its type, or
-    /// were stored by a program that cut long keys off.
+    /// Returns the key under which the earlier events of an aggregate wait. They may have arrived without the aggregate
+    /// type, or may have been stored by a version that truncated long keys.
     pub fn key_in_use(&self, key: Arc<str>, short_key: Option<&Arc<str>>) -> Arc<str> {
         if let Some(short) = short_key.filter(|short| self.has_events_of(short)) {
             return short.clone();
@@ -308,7 +315,8 @@ impl<M> Flow<M> {
         cut.unwrap_or(key)
     }
 
-    /// Returns when the next event can start: at once, later, or when something else has happened.
+    /// Returns when the next event can start: zero for now, a later time, or `None` if something else must happen
+    /// first.
     pub fn next_start(&self) -> Option<Time> {
         let next = if self.startable_lanes().next().is_none() { self.next_resumption() } else { Some(Time::ZERO) };
         next.filter(|_| self.running < self.limits.lanes)
@@ -319,8 +327,8 @@ impl<M> Flow<M> {
         self.paused.first().map(|(at, _)| *at)
     }
 
-    /// Returns the next event to process. Never two of one key at once.
-    pub fn start(&mut self, now: Time) -> Option<Work<M>> {
+    /// Starts the next event, and returns it. Two events of one key never run at once.
+    pub fn start_next(&mut self, now: Time) -> Option<Work<M>> {
         self.schedule().resume(now);
         let (_, key) =
             self.startable_lanes().min_by_key(|(turn, _)| *turn).filter(|_| self.running < self.limits.lanes)?;
@@ -328,7 +336,7 @@ impl<M> Flow<M> {
         self.schedule().start_run(&key, 1).pop()
     }
 
-    /// Returns the first lane of each queue that can start, with its turn.
+    /// Returns the first startable lane of each queue, with its rank (`turn`).
     fn startable_lanes(&self) -> impl Iterator<Item = (u64, &Arc<str>)> {
         let first = |queue| self.ready.all(queue).find(|(_, key)| !self.is_aggregate_busy(key));
         self.ready.names().filter_map(first).map(|(position, key)| (position.turn, key))
@@ -349,9 +357,9 @@ impl<M> Flow<M> {
         self.events_of(key).next()
     }
 
-    /// The effects of so many of the running events of a lane are committed. The others start again, without an
-    /// attempt.
-    pub fn succeeded(&mut self, key: &Arc<str>, events: usize) {
+    /// Records that the first `events` running events of a lane have committed. The other running events start again,
+    /// without counting an attempt.
+    pub fn record_success(&mut self, key: &Arc<str>, events: usize) {
         self.succeeded += events as u64;
         for item in self.lanes.get(key).into_iter().flat_map(|lane| &lane.events).take(events) {
             self.attempts.add(item.tries.record.attempts + 1);
@@ -359,43 +367,43 @@ impl<M> Flow<M> {
         self.remove_first(key, events);
     }
 
-    /// Returns how many attempts the events have needed that have succeeded.
+    /// Returns a histogram of the attempts that successful events have needed.
     pub fn attempts(&self) -> AttemptCounts {
         self.attempts
     }
 
-    /// The running events of a lane have had no effect. They start again, without an attempt.
+    /// Requeues the running events of a lane after a rollback, without counting an attempt.
     pub fn start_again(&mut self, key: &Arc<str>) {
         self.remove_first(key, 0);
     }
 
-    /// The first event of a lane has no effect yet. Returns whether it is a dead letter now.
-    pub fn failed(&mut self, key: &Arc<str>, failed_try: FailedTry, now: Time) -> bool {
-        self.failed_under(self.limits.retries, key, failed_try, now)
+    /// Records a failure of the first event of a lane. Returns whether the event is now a dead letter.
+    pub fn record_failure(&mut self, key: &Arc<str>, failed_try: FailedTry, now: Time) -> bool {
+        self.record_failure_with(self.limits.retries, key, failed_try, now)
     }
 
-    /// The same for an event whose handler has rules of its own.
-    pub fn failed_under(&mut self, retries: Retries, key: &Arc<str>, failed_try: FailedTry, now: Time) -> bool {
+    /// Like [`KeyedScheduler::record_failure`], for an event whose handler has its own retry rules.
+    pub fn record_failure_with(&mut self, retries: Retries, key: &Arc<str>, failed_try: FailedTry, now: Time) -> bool {
         // A hash is random enough for jitter, and a simulation can repeat it.
         let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((key, now)) as u16;
-        let moment = Moment { now, succeeded: self.succeeded, random };
+        let moment = FailureContext { now, succeeded: self.succeeded, random };
         let Some(lane) = self.make_idle(key) else { return false };
         let Some(item) = lane.events.front_mut() else { return false };
         let attempt = item.tries.record.attempts + 1;
         let location = item.location;
         item.last_tries.get_or_insert_default().add(attempt, now, &failed_try.reason, failed_try.stack.as_deref());
-        let next = item.tries.failed(&failed_try, moment, retries);
+        let next = item.tries.on_failure(&failed_try, moment, retries);
         item.reason = Some(failed_try.reason);
         match next {
-            Next::Again(pause) => {
-                lane.state = State::Paused(now + pause);
+            RetryDecision::Again(pause) => {
+                lane.state = LaneState::Paused(now + pause);
                 self.paused.insert((now + pause, key.clone()));
             }
-            Next::Store(pause) => self.set_aside(key, Some(pause)),
-            Next::Dead if retries.on_dead == OnDead::Pass => self.pass_dead_letter(key, location),
-            Next::Dead => self.set_aside(key, None),
+            RetryDecision::Store(pause) => self.spill_lane(key, Some(pause)),
+            RetryDecision::Dead if retries.on_dead == OnDead::Pass => self.pass_dead_letter(key, location),
+            RetryDecision::Dead => self.spill_lane(key, None),
         }
-        next == Next::Dead
+        next == RetryDecision::Dead
     }
 
     fn first_mut(&mut self, key: &str) -> Option<&mut Item<M>> {
@@ -405,7 +413,7 @@ impl<M> Flow<M> {
     fn remove_first(&mut self, key: &Arc<str>, events: usize) {
         self.make_idle(key);
         let Some(lane) = self.lanes.get_mut(key) else { return };
-        let stored = Amount::of_stored(lane.events.iter().take(events));
+        let stored = MemoryUsage::of_stored(lane.events.iter().take(events));
         self.loaded -= stored;
         self.stored_events = self.stored_events.saturating_sub(stored.events);
         for item in lane.events.drain(..events.min(lane.events.len())) {
@@ -420,21 +428,22 @@ impl<M> Flow<M> {
             return self.load_next(key);
         }
         if events > 0 {
-            lane.turn = self.turns.last();
+            lane.turn = self.queue_order.last();
         }
-        let is_in_the_way = take(&mut lane.is_in_the_way);
+        let must_spill = take(&mut lane.must_spill);
         self.make_ready(key);
-        if is_in_the_way {
+        if must_spill {
             self.move_to_backlog(key);
         }
     }
 
-    /// Lets a paused lane wait for its turn, behind all others.
+    /// Requeues a paused lane behind all others.
     ///
-    /// An event that was only interrupted, as by the death of its worker, keeps its turn: behind a rate, the others can
-    /// take hours. It does so only once, or events that are always interrupted would use up that rate.
+    /// An event that was only interrupted, for example by the death of its worker, keeps its rank: under a rate limit,
+    /// the others can take hours. It keeps the rank only once, or events that are always interrupted would use up the
+    /// rate.
     fn end_pause(&mut self, key: &Arc<str>) {
-        let turn = self.turns.last();
+        let turn = self.queue_order.last();
         if let Some(lane) = self.make_idle(key) {
             if !lane.events.front().is_some_and(|first| first.tries.was_interrupted_once()) {
                 lane.turn = turn;
@@ -443,36 +452,36 @@ impl<M> Flow<M> {
         }
     }
 
-    /// Ends whatever happens in a lane. The caller decides what happens next.
+    /// Removes a lane from the indexes of its current state, and makes it idle. The caller sets the next state.
     fn make_idle(&mut self, key: &Arc<str>) -> Option<&mut Lane<M>> {
         let lane = self.lanes.get_mut(key)?;
         match take(&mut lane.state) {
-            State::Idle => {}
-            State::Ready => {
-                let (queue, position) = self.turns.position_of(lane)?;
+            LaneState::Idle => {}
+            LaneState::Ready => {
+                let (queue, position) = self.queue_order.position_of(lane)?;
                 self.waiting.remove(&queue, &position);
                 self.ready.remove(&queue, &position);
                 if let Some(changed) = &mut self.changed_queues {
                     changed.insert(queue);
                 }
             }
-            State::Running(events) => {
+            LaneState::Running(events) => {
                 self.running -= events;
                 if let Some(aggregate) = passed_aggregate(key) {
                     self.retrying_aggregates.remove(aggregate);
                 }
-                self.loaded += Amount::of_stored(lane.events.iter().take(events));
+                self.loaded += MemoryUsage::of_stored(lane.events.iter().take(events));
             }
-            State::Paused(at) => drop(self.paused.remove(&(at, key.clone()))),
+            LaneState::Paused(at) => drop(self.paused.remove(&(at, key.clone()))),
         }
         Some(lane)
     }
 
-    /// Lets an idle lane wait for its turn.
+    /// Puts an idle lane into its queue.
     fn make_ready(&mut self, key: &Arc<str>) {
         let Some(lane) = self.lanes.get_mut(key) else { return };
-        let Some((queue, position)) = self.turns.position_of(lane) else { return };
-        lane.state = State::Ready;
+        let Some((queue, position)) = self.queue_order.position_of(lane) else { return };
+        lane.state = LaneState::Ready;
         if let Some(changed) = &mut self.changed_queues {
             changed.insert(queue.clone());
         }

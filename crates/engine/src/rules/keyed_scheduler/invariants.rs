@@ -1,18 +1,19 @@
-//! What holds between any two calls of a flow. Only simulations and fuzzing check it, since that visits every event.
+//! The invariants that hold between any two calls to the scheduler. Only simulations and fuzzing check them, because
+//! the check visits every event.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::super::EventLocation;
-use super::super::lane::{Lane, State};
-use super::{Amount, Flow};
+use super::super::lane::{Lane, LaneState};
+use super::{KeyedScheduler, MemoryUsage};
 
-impl<M> Flow<M> {
+impl<M> KeyedScheduler<M> {
     /// Checks that each counter and each index agrees with what it counts or lists.
     ///
     /// # Panics
     ///
-    /// One of them does not.
+    /// An invariant is violated.
     pub fn check_invariants(&self) {
         self.check_lanes();
         self.check_counters();
@@ -23,7 +24,7 @@ impl<M> Flow<M> {
 
     fn check_lanes(&self) {
         for (key, lane) in &self.lanes {
-            assert!(!lane.events.is_empty() && lane.state != State::Idle, "nothing will happen in lane {key}");
+            assert!(!lane.events.is_empty() && lane.state != LaneState::Idle, "nothing will happen in lane {key}");
             // Otherwise, an event of the stream could overtake a stored one.
             let is_held = self.held.contains_key(key);
             assert!(lane.events.iter().all(|event| event.is_stored() == is_held), "lane {key} has a wrong source");
@@ -32,11 +33,11 @@ impl<M> Flow<M> {
     }
 
     fn check_counters(&self) {
-        let running = |lane: &Lane<M>| if let State::Running(events) = lane.state { events } else { 0 };
+        let running = |lane: &Lane<M>| if let LaneState::Running(events) = lane.state { events } else { 0 };
         let lanes = || self.lanes.values();
         let in_lanes = lanes().flat_map(|lane| &lane.events).map(|event| event.size);
         let sizes = in_lanes.chain(self.to_store.iter().map(|event| event.size));
-        let loaded = Amount::of_stored(lanes().flat_map(|lane| lane.events.iter().skip(running(lane))));
+        let loaded = MemoryUsage::of_stored(lanes().flat_map(|lane| lane.events.iter().skip(running(lane))));
         assert_eq!(self.events, sizes.clone().count(), "the events in memory");
         assert_eq!(self.bytes, sizes.sum::<usize>(), "the bytes in memory");
         assert_eq!(self.running, lanes().map(running).sum::<usize>(), "the running events");
@@ -47,10 +48,11 @@ impl<M> Flow<M> {
         let mut ready = 0;
         let mut paused = 0;
         for (key, lane) in &self.lanes {
-            if let State::Paused(until) = lane.state {
+            if let LaneState::Paused(until) = lane.state {
                 assert!(self.paused.contains(&(until, key.clone())), "the pause of lane {key} will not end");
                 paused += 1;
-            } else if let (State::Ready, Some((queue, position))) = (lane.state, self.turns.position_of(lane)) {
+            } else if let (LaneState::Ready, Some((queue, position))) = (lane.state, self.queue_order.position_of(lane))
+            {
                 assert_eq!(self.ready.get(&queue, &position), Some(key), "a ready lane is not in its queue");
                 assert_eq!(self.waiting.get(&queue, &position), Some(key), "a ready lane is not a waiting one");
                 ready += 1;

@@ -1,32 +1,34 @@
-//! Dead letters that the later events of their aggregate pass.
+//! Implements `on_dead = "pass"`: the later events of an aggregate continue past its dead letter.
 //!
-//! Such a dead letter is stored under a key of its own. Every statement and every version of the program finds the order
-//! of rows by their keys, so they all agree that nothing waits for it. If an operator retries it, it also gets a lane of
-//! its own, which takes turns with the other lanes of its aggregate.
+//! The dead letter is stored under a key of its own. Every statement and every version orders rows by key, so they all
+//! agree that nothing waits for it. If an operator retries the dead letter, it also gets its own lane, which never runs
+//! at the same time as another lane of its aggregate.
 
 use std::sync::Arc;
 
 use super::super::EventLocation;
-use super::super::lane::State;
-use super::Flow;
+use super::super::lane::LaneState;
+use super::KeyedScheduler;
 
-/// **Stored data**: what follows the aggregate in such a key. The key of an aggregate has no control character.
+/// **Stored data**: the separator after the aggregate in a dead letter's own key. An aggregate's key never contains a
+/// control character.
 const SEPARATOR: char = '\t';
 
-impl<M> Flow<M> {
+impl<M> KeyedScheduler<M> {
     /// Makes a dead letter of the first event of a lane, and lets the later events continue.
     ///
-    /// They continue from the database, and so only when the dead letter is stored. Otherwise, the next owner could try
-    /// the failed event again after them.
+    /// The later events continue from the database, and therefore only after the dead letter is stored. Otherwise, the
+    /// next owner could retry the failed event after them.
     pub(super) fn pass_dead_letter(&mut self, key: &Arc<str>, location: EventLocation) {
         let aggregate = passed_aggregate(key).unwrap_or(key);
         let own_key: Arc<str> = match location {
             EventLocation::Stream(at) => format!("{aggregate}{SEPARATOR}{}-{}", at.sequence, at.stored_at).into(),
             EventLocation::Stored(row) => format!("{aggregate}{SEPARATOR}{row}").into(),
         };
-        // Without any held key, nobody would search for an operator's retry.
+        // The session polls for due events only while a key is held. Without this entry, it would miss an operator's
+        // retry.
         self.held.entry(own_key.clone()).or_default();
-        self.set_aside_under(Some(own_key), key, None);
+        self.spill_lane_with_key(Some(own_key), key, None);
         self.load_next(key);
     }
 
@@ -34,7 +36,7 @@ impl<M> Flow<M> {
     pub fn is_aggregate_busy(&self, key: &str) -> bool {
         let Some(aggregate) = passed_aggregate(key) else { return self.retrying_aggregates.contains(key) };
         self.retrying_aggregates.contains(aggregate)
-            || self.lanes.get(aggregate).is_some_and(|lane| matches!(lane.state, State::Running(_)))
+            || self.lanes.get(aggregate).is_some_and(|lane| matches!(lane.state, LaneState::Running(_)))
     }
 }
 

@@ -1,19 +1,19 @@
-//! Events that a backfill has put into the database, without the flow.
+//! Lets the scheduler adopt events that a backfill has written directly to the database.
 
 use std::sync::Arc;
 
-use super::super::lane::State;
-use super::Flow;
+use super::super::lane::LaneState;
+use super::KeyedScheduler;
 
-impl<M> Flow<M> {
-    /// Lets the stored events of a key take their turn, before its events in memory that have not started.
+impl<M> KeyedScheduler<M> {
+    /// Schedules the stored events of a key before the key's events in memory that have not started.
     ///
-    /// Returns false while an event of that key from the stream runs or pauses. Call it again later.
+    /// Returns false while an event of the key from the stream is running or paused. Call it again later.
     pub fn adopt(&mut self, key: &Arc<str>) -> bool {
         match self.lanes.get_mut(key).filter(|lane| !lane.is_loaded()) {
-            Some(lane) if lane.state == State::Ready => self.move_to_backlog(key),
+            Some(lane) if lane.state == LaneState::Ready => self.move_to_backlog(key),
             Some(lane) => {
-                lane.is_in_the_way = true;
+                lane.must_spill = true;
                 return false;
             }
             None => {
@@ -29,7 +29,7 @@ impl<M> Flow<M> {
         self.held.keys()
     }
 
-    /// Returns whether an event of a key runs, or waits only for its turn.
+    /// Returns whether an event of a key is running or queued.
     pub fn is_working_on(&self, key: &str) -> bool {
         self.lanes.contains_key(key) || self.held.get(key).is_some_and(|held| held.loading || held.is_in_backlog)
     }

@@ -1,28 +1,35 @@
-//! Events that an operator has given up with `waljet consumers skip`.
+//! Applies `waljet consumers skip`, with which an operator discards events without processing them.
 //!
-//! Those of the stream leave the flow here, and are stored as discarded events. The command discards those that wait in
-//! the database, and the flow then reads again what it has loaded.
+//! Skipped events from the stream leave the scheduler here, and are stored as discarded. The command itself discards
+//! the events that wait in the database, and the scheduler then reloads the affected keys.
 
 use std::sync::Arc;
 
-use super::super::lane::{Item, Lane, State};
-use super::super::{Arrived, EventLocation, Waiting};
-use super::{Amount, Flow};
+use super::super::lane::{Item, Lane, LaneState};
+use super::super::{Arrived, EventLocation, EventToStore};
+use super::{KeyedScheduler, MemoryUsage};
 
-impl<M> Flow<M> {
-    /// Gives up a new event instead of putting it into its lane.
+impl<M> KeyedScheduler<M> {
+    /// Discards a new event instead of putting it into its lane.
     pub fn skip(&mut self, arrived: Arrived<M>, history: &str) {
         let Arrived { position, key, size, message, .. } = arrived;
         self.events += 1;
         self.bytes += size;
-        self.to_store.push_back(Waiting { position, key, size, message, tried: None, skipped: Some(history.into()) });
+        self.to_store.push_back(EventToStore {
+            position,
+            key,
+            size,
+            message,
+            tried: None,
+            skipped: Some(history.into()),
+        });
     }
 
-    /// Gives up the events of the stream that are in memory, do not run, and are meant by their sequence and their
-    /// item.
-    pub fn skip_waiting(&mut self, history: &str, is_meant: impl Fn(u64, &Item<M>) -> bool) {
+    /// Discards the events from the stream that are in memory, are not running, and match `is_skipped`, which receives
+    /// the sequence and the item.
+    pub fn skip_waiting(&mut self, history: &str, is_skipped: impl Fn(u64, &Item<M>) -> bool) {
         let position = |item: &Item<M>| match item.location {
-            EventLocation::Stream(position) => Some(position).filter(|position| is_meant(position.sequence, item)),
+            EventLocation::Stream(position) => Some(position).filter(|position| is_skipped(position.sequence, item)),
             EventLocation::Stored(_) => None,
         };
         let history = Arc::<str>::from(history);
@@ -38,7 +45,14 @@ impl<M> Flow<M> {
                     continue;
                 };
                 let (Item { size, message, .. }, skipped) = (item, Some(history.clone()));
-                self.to_store.push_back(Waiting { position, key: key.clone(), size, message, tried: None, skipped });
+                self.to_store.push_back(EventToStore {
+                    position,
+                    key: key.clone(),
+                    size,
+                    message,
+                    tried: None,
+                    skipped,
+                });
             }
             if lane.events.is_empty() {
                 self.lanes.remove(&key);
@@ -53,8 +67,8 @@ impl<M> Flow<M> {
         self.to_store.iter().any(|event| event.skipped.is_none()) || self.storing.iter().any(|(_, key)| key.is_some())
     }
 
-    /// Rows of these types are gone. Their keys are read again, since they would otherwise keep waiting in the queue of
-    /// that type, with the later events of their aggregates.
+    /// Reloads the keys that had stored events of these types, after the rows were deleted. The keys would otherwise
+    /// keep waiting in the queue of the skipped type, with the later events of their aggregates.
     pub fn reload(&mut self, has_type: impl Fn(&str) -> bool) {
         for queue in self.waiting.names().filter(|queue| has_type(&queue.kind)).cloned().collect::<Vec<_>>() {
             let waits = |key: &Arc<str>| self.held.get(key).is_some_and(|held| held.is_in_backlog && !held.loading);
@@ -62,7 +76,7 @@ impl<M> Flow<M> {
             for (position, key) in backlog.map(|(at, key)| (at.clone(), key.clone())).collect::<Vec<_>>() {
                 self.waiting.remove(&queue, &position);
                 self.held.entry(key.clone()).or_default().is_in_backlog = false;
-                self.due(&key);
+                self.mark_due(&key);
             }
         }
         for key in self.keys_where(|lane| lane.is_loaded() && lane.events.iter().any(|item| has_type(&item.kind))) {
@@ -71,18 +85,18 @@ impl<M> Flow<M> {
                 self.make_idle(&key);
             }
             let forgotten = self.lanes.get_mut(&key).map(|lane| lane.events.split_off(running)).unwrap_or_default();
-            let amount = Amount::of_stored(&forgotten);
+            let amount = MemoryUsage::of_stored(&forgotten);
             self.loaded -= amount;
             self.events -= amount.events;
             self.bytes -= amount.bytes;
             if running == 0 {
                 self.lanes.remove(&key);
-                self.due(&key);
+                self.mark_due(&key);
             }
         }
     }
 
-    /// Returns the keys of some lanes, in the order of their turns.
+    /// Returns the keys of the lanes that match a predicate, in queue order.
     pub(super) fn keys_where(&self, is_wanted: impl Fn(&Lane<M>) -> bool) -> Vec<Arc<str>> {
         let mut lanes: Vec<_> = self.lanes.iter().filter(|(_, lane)| is_wanted(lane)).collect();
         lanes.sort_unstable_by_key(|(_, lane)| lane.turn);
@@ -92,6 +106,6 @@ impl<M> Flow<M> {
 
 impl<M> Lane<M> {
     fn running(&self) -> usize {
-        if let State::Running(events) = self.state { events } else { 0 }
+        if let LaneState::Running(events) = self.state { events } else { 0 }
     }
 }

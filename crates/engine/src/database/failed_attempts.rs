@@ -1,67 +1,67 @@
-//! The last failed tries of an event, as lines of the column `history` in `waljet.consumer_event`.
+//! Stores the last failed attempts of an event as JSON lines in the `history` column of `waljet.consumer_event`.
 //!
-//! That column also has a line of JSON for each decision of an operator, and every version of the tables has it. Older
-//! programs read all of its lines as such decisions. So these lines have `by` and `did`, too, and have the error under a
-//! name that those programs ignore: they would show it without hiding its secrets.
+//! The column also has a line for each decision of an operator, and exists in every version of the tables. Older
+//! binaries read every line as a decision. So the lines for attempts also have `by` and `did`, and keep the error under
+//! a name that older binaries ignore: they would print the error without redacting its secrets.
 
 use serde::{Deserialize, Serialize};
 use waljet_event::Timestamp;
 use waljet_event::headers::commit_time;
 
-use crate::rules::{KEPT_TRIES, LastTries};
+use crate::rules::{AttemptHistory, KEPT_ATTEMPTS};
 
-/// **Stored data**: how the line of a failed try begins, and no other line.
-const BEGINNING: &str = r#"{"attempt":"#;
+/// **Stored data**: the prefix that distinguishes the line of a failed attempt from all other lines.
+const LINE_PREFIX: &str = r#"{"attempt":"#;
 
-/// One line. Other versions read it, so members are only added.
+/// The history line of one failed attempt. Other versions read it, so fields may only be added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredTry {
-    /// The number that the handler was told. It has to be the first member.
+    /// The attempt number that the handler was given. This must be the first field.
     pub attempt: u32,
-    /// When it has failed: RFC 3339, UTC.
+    /// When the attempt failed: RFC 3339, UTC.
     pub at: String,
     by: String,
     did: String,
     /// The error.
     pub error: String,
-    /// Only the last try keeps its stack trace. It has to be the last member.
+    /// The stack trace, which only the last attempt keeps. This must be the last field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stack: Option<String>,
 }
 
 impl StoredTry {
-    /// Returns whether a line of a history is a failed try, and no decision of an operator.
+    /// Returns whether a history line describes a failed attempt rather than an operator's decision.
     pub fn is_line(line: &str) -> bool {
-        line.starts_with(BEGINNING)
+        line.starts_with(LINE_PREFIX)
     }
 
-    /// Reads those of a history, the oldest first.
+    /// Parses the failed attempts in a history, oldest first.
     pub fn among(history: &str) -> Vec<Self> {
         history.lines().filter(|line| Self::is_line(line)).filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 }
 
-/// Writes the lines for some tries.
-pub(super) fn lines(LastTries { tries, stack, epoch }: &LastTries) -> String {
+/// Formats failed attempts as history lines.
+pub(super) fn lines(AttemptHistory { entries, stack, epoch }: &AttemptHistory) -> String {
     let mut text = String::new();
-    for (index, one) in tries.iter().enumerate() {
+    for (index, one) in entries.iter().enumerate() {
         let line = StoredTry {
             attempt: one.attempt,
             at: commit_time(Timestamp(epoch.0 + one.at.as_micros() as i64)).unwrap_or_default(),
             by: "the handler".to_owned(),
             did: "failed".to_owned(),
             error: one.reason.clone(),
-            stack: stack.clone().filter(|_| index + 1 == tries.len()),
+            stack: stack.clone().filter(|_| index + 1 == entries.len()),
         };
-        // Texts and numbers have no values that JSON cannot hold.
+        // Serializing strings and numbers cannot fail.
         text += &serde_json::to_string(&line).unwrap_or_default();
         text.push('\n');
     }
     text
 }
 
-/// Returns the expression for a history without its older tries, and without the stack traces of all but the last one.
+/// Returns an SQL expression that trims a history: it drops the older attempts, and all stack traces but the last.
 ///
 /// The format `escape` leaves line breaks and quotation marks as they are, and works in a database of any encoding.
 pub(super) fn shortened(history: &str) -> String {
@@ -71,9 +71,9 @@ pub(super) fn shortened(history: &str) -> String {
             FROM (
                 SELECT line, place, is_try, count(*) FILTER (WHERE is_try) OVER (ORDER BY place DESC) AS from_end
                 FROM unnest(string_to_array(encode({history}, 'escape'), chr(10))) WITH ORDINALITY kept (line, place),
-                    starts_with(line, '{BEGINNING}') AS is_try
+                    starts_with(line, '{LINE_PREFIX}') AS is_try
                 WHERE line <> ''
-            ) numbered WHERE NOT is_try OR from_end <= {KEPT_TRIES})"#
+            ) numbered WHERE NOT is_try OR from_end <= {KEPT_ATTEMPTS})"#
     )
 }
 
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn tries_are_read_back_from_among_the_decisions_of_operators() {
-        let mut kept = LastTries::default();
+        let mut kept = AttemptHistory::default();
         kept.add(1, Time::ZERO, "first\nline", Some("a.py"));
         kept.add(2, Time::from_secs(61), "second", Some("b.py\nc.py"));
         let history = format!("{{\"at\":\"\",\"by\":\"anna\",\"did\":\"retry\"}}\n{}", lines(&kept));

@@ -1,0 +1,104 @@
+//! Decides whether a consumer receives an event. The dispatcher acts on the result, and commands only count or print
+//! it.
+
+use waljet_event::filter::covers;
+use waljet_event::matches_pattern;
+use waljet_stream::Event;
+
+use super::facts::{CommitTime, EventFacts, RelativePosition};
+use super::skip::Skip;
+use super::subscription::{Subscription, TypeState};
+use super::type_range::TypeRange;
+use crate::rules::{Arrived, Position};
+
+/// What a consumer does, or has done, with an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventDisposition<'a> {
+    /// A handler receives the event. If the consumer has passed the event and it has no row, it was processed.
+    Wanted,
+    /// A handler receives the event when a backfill reaches it.
+    AwaitsBackfill {
+        /// `false` while that backfill is only a request.
+        has_started: bool,
+    },
+    /// An operator has skipped the event. When the consumer reaches it, it is stored as discarded.
+    Skipped(&'a Skip),
+    /// The event was committed before this type was declared. A backfill can deliver it.
+    TooOld(&'a TypeState),
+    /// This range covered the event, and was dropped. There is no record of whether the event was processed before the
+    /// drop.
+    Dropped(&'a TypeRange),
+    /// The event matches none of the consumer's types.
+    OtherType,
+    /// The event matches none of the consumer's subjects.
+    OtherSubject,
+    /// The message matches a type, but is a marker, or a copy from a replay that the consumer has not accepted.
+    Ignored,
+}
+
+impl EventDisposition<'_> {
+    /// Returns whether a handler gets the event, now or later.
+    pub fn is_for_handler(self) -> bool {
+        matches!(self, Self::Wanted | Self::AwaitsBackfill { .. })
+    }
+}
+
+impl Subscription {
+    /// Classifies any message of the stream.
+    pub fn disposition_of(&self, event: &Event, position: Position, place: RelativePosition) -> EventDisposition<'_> {
+        if !self.subjects.is_empty() && !self.subjects.iter().any(|filter| covers(filter, event.subject())) {
+            return EventDisposition::OtherSubject;
+        }
+        self.disposition(&EventFacts {
+            sequence: position.sequence,
+            kind: &event.full_type(),
+            tenant: event.tenant_id().as_deref(),
+            time: CommitTime::of(event, position.stored_at),
+            is_ignored: Arrived::is_ignored(event, &self.replays),
+            place,
+        })
+    }
+
+    /// Classifies a message that is known to match one of the consumer's subjects.
+    pub fn disposition(&self, event: &EventFacts<'_>) -> EventDisposition<'_> {
+        self.disposition_among(
+            || self.types.iter().filter(|own| matches_pattern(&own.range.pattern, event.kind)),
+            event,
+        )
+    }
+
+    /// Like [`Self::disposition`], for a caller that has an index of the types. `matching` yields the types whose
+    /// patterns match the event's type.
+    pub fn disposition_among<'a, I: Iterator<Item = &'a TypeState>>(
+        &'a self,
+        matching: impl Fn() -> I,
+        event: &EventFacts<'_>,
+    ) -> EventDisposition<'a> {
+        let counts = matching().any(|own| own.range.counts_from(own.range.since, event));
+        let dropped = || self.former_types.iter().find(|range| range.covers(event)).map(EventDisposition::Dropped);
+        if !counts && !matching().any(|own| self.is_requested(own, event)) {
+            let first = || matching().min_by_key(|own| own.range.since);
+            return dropped().or_else(|| first().map(EventDisposition::TooOld)).unwrap_or(EventDisposition::OtherType);
+        }
+        let given =
+            if counts { EventDisposition::Wanted } else { EventDisposition::AwaitsBackfill { has_started: false } };
+        if event.is_ignored {
+            EventDisposition::Ignored
+        } else if event.place == RelativePosition::Ahead {
+            self.skips.iter().find(|skip| skip.covers(event)).map_or(given, EventDisposition::Skipped)
+        } else if matching().flat_map(|own| &own.backfill).any(|backfill| backfill.will_give(event)) {
+            EventDisposition::AwaitsBackfill { has_started: true }
+        } else if matching().any(|own| own.range.counts_from(own.declared_at(), event)) {
+            EventDisposition::Wanted
+        } else {
+            // A backfill leaves out what a former type has covered.
+            dropped().unwrap_or(given)
+        }
+    }
+
+    /// Returns whether a type has a backfill that has not started yet, and reaches back to an event.
+    fn is_requested(&self, own: &TypeState, event: &EventFacts<'_>) -> bool {
+        let request = own.backfill.as_ref().filter(|backfill| backfill.to.is_none());
+        request.is_some_and(|request| own.range.counts_from(self.earliest(request.wanted.since), event))
+    }
+}
