@@ -1,8 +1,8 @@
-//! The log of attempts, in a stream of its own. Nothing waits for it, and losing it changes no delivery.
-//! With the built-in NATS server, [the database](Targets::attempts) has the attempts instead.
+//! The log of delivery attempts, kept in its own JetStream stream. Nothing waits for the log, and losing it affects no
+//! delivery. With the built-in NATS server, [the database](TargetStore::attempts) stores the attempts instead.
 //!
-//! A message is a JSON array of one target's attempts, since a message for each would cost as much as the request.
-//! The server keeps 100 messages of each subject. To make that 1,000 attempts of a quiet and of a busy target, its
+//! A message is a JSON array of one target's attempts, because one message per attempt would cost as much as the
+//! request. NATS keeps 100 messages per subject. To retain 1,000 attempts for both quiet and busy targets, a target's
 //! attempts are counted in groups of 11:
 //!
 //! ```text
@@ -11,8 +11,8 @@
 //! subject    T     T.3 T.5            T                        T
 //! ```
 //!
-//! A message ends with its group, and its subject is the place where it begins. So each subject gets at most one
-//! message from each group, and the last 99 groups are always whole.
+//! A message never spans two groups, and its subject is the offset in the group at which it begins. So each subject
+//! gets at most one message from each group, and the last 99 groups are always complete.
 
 mod page;
 mod unsaved;
@@ -33,9 +33,9 @@ pub use self::page::{AttemptPage, AttemptQuery, Cursor};
 pub(crate) use self::unsaved::{Logged, RING, Unsaved};
 use crate::error::ATTEMPTS;
 use crate::message::is_named;
-use crate::rules::{Reason, TargetId, Time};
-use crate::store::{TargetRow, Targets};
-use crate::stream::Source;
+use crate::rules::{FailureReason, TargetId, Time};
+use crate::store::{TargetRow, TargetStore};
+use crate::stream::EventSource;
 
 /// The name of the stream.
 pub const ATTEMPTS_STREAM: &str = "WALJET_ATTEMPTS";
@@ -43,51 +43,53 @@ pub const ATTEMPTS_STREAM: &str = "WALJET_ATTEMPTS";
 pub const KEPT_ATTEMPTS: usize = 1000;
 /// How long an attempt is kept at most.
 pub const ATTEMPTS_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The first token of its subjects.
+/// The first token of the stream's subjects.
 pub const ATTEMPTS_PREFIX: &str = "_WALJET_ATTEMPTS";
 const MESSAGES_OF_A_SUBJECT: i64 = 100;
-const GROUP: usize = 11;
-/// The bytes of an attempt without a response.
+const GROUP_SIZE: usize = 11;
+/// The typical size in bytes of an attempt's JSON, without a response body.
 const USUAL_JSON: usize = 224;
-/// The stream's first limit. It is doubled before the attempts of one target would displace those of another.
-const FIRST_BYTES: i64 = 256 << 20;
-const MOST_BYTES: i64 = 4 << 30;
-/// Its limit if it has only the marks of saves. NATS reserves that room, which a temporary folder may not have.
+/// The stream's initial `max_bytes`. It is doubled before the attempts of one target would displace those of another.
+const INITIAL_STREAM_BYTES: i64 = 256 << 20;
+const MAX_STREAM_BYTES: i64 = 4 << 30;
+/// The stream's `max_bytes` if it holds only save markers. NATS reserves that space, which a temporary directory may
+/// not have.
 const MARKS_BYTES: i64 = 256 << 10;
-/// With this much in memory, attempts are published early. With four times as much, a new one replaces an old one.
+/// With this many bytes buffered, attempts are published early. With four times as many, a new attempt replaces an old
+/// one.
 const UNPUBLISHED_BYTES: usize = 2 << 20;
 
 /// One request and its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// When it began.
+    /// When the request began.
     pub at: Time,
     /// The id of the event.
     pub event_id: Box<str>,
-    /// Its type.
+    /// The type of the event.
     pub event_type: Box<str>,
-    /// Its sequence in the stream, if that is known.
+    /// The event's sequence in the stream, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
-    /// The number of the try, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// The status of the answer, if there was one.
+    /// The HTTP status of the response, if there was one.
     pub status: Option<u16>,
-    /// Why it has failed; `None` for a success.
-    pub reason: Option<Reason>,
-    /// How long it took.
+    /// Why the attempt failed; `None` for a success.
+    pub reason: Option<FailureReason>,
+    /// How long the request took.
     pub latency_ms: f64,
-    /// The beginning of the answer, or why there was none.
+    /// The beginning of the response body, or why there was no response.
     pub response: Option<Box<str>>,
 }
 
 impl Attempt {
-    /// Returns whether its event has this id, as it is or as the log has it.
+    /// Returns whether the attempt's event has this id, either in full or in the log's shortened form.
     pub fn is_of(&self, event_id: &str) -> bool {
         is_named(&self.event_id, event_id)
     }
 
-    /// Returns the id and the type of its event for a person. The fields have them in ASCII, as they are stored.
+    /// Returns the event's id and type, decoded for display. The fields hold the stored ASCII encoding.
     pub fn id_and_type(&self) -> [Cow<'_, str>; 2] {
         [&self.event_id, &self.event_type].map(|stored| headers::decoded_start(stored))
     }
@@ -132,31 +134,32 @@ pub struct AttemptLog {
     context: Context,
     installation: String,
     first_bytes: i64,
-    /// The place of each target's next attempt in its group.
-    places: HashMap<TargetId, usize>,
+    /// For each target, the offset of its next attempt within the current group.
+    offsets: HashMap<TargetId, usize>,
 }
 
 impl AttemptLog {
-    pub(crate) fn new(source: &Source, installation: &str) -> Self {
+    pub(crate) fn new(source: &EventSource, installation: &str) -> Self {
         Self {
             context: source.context.clone(),
             installation: installation.to_owned(),
-            first_bytes: FIRST_BYTES,
-            places: HashMap::new(),
+            first_bytes: INITIAL_STREAM_BYTES,
+            offsets: HashMap::new(),
         }
     }
 
-    /// Lets it create a small stream, since the database gets the attempts.
+    /// Makes the log create only a small stream for save markers, because the attempts go to the database.
     pub(crate) fn only_for_marks(self) -> Self {
         Self { first_bytes: MARKS_BYTES, ..self }
     }
 
     /// Reads the last attempts of a target, the oldest one first.
-    pub async fn of(targets: &Targets, source: &Source, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
+    pub async fn of(targets: &TargetStore, source: &EventSource, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
         let Some(installation) = targets.overview().await?.installation else { return Ok(Vec::new()) };
         let log = Self::new(source, &installation);
         let stream = log.context.get_stream(ATTEMPTS_STREAM).await.map_err(|error| failed("read").cause(error))?;
-        let subjects = try_join_all((0..GROUP).map(|place| read(&stream, log.subject(target.id, place)))).await?;
+        let subjects =
+            try_join_all((0..GROUP_SIZE).map(|offset| read(&stream, log.subject(target.id, offset)))).await?;
         let mut messages: Vec<_> = subjects.into_iter().flatten().collect();
         messages.sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
         let parsed = messages.iter().filter_map(|(_, json)| serde_json::from_slice::<Vec<Attempt>>(json).ok());
@@ -167,12 +170,12 @@ impl AttemptLog {
 
     /// Returns one of a target's subjects. The first one has no number, because logs that older versions have written
     /// have only this subject, and must still be read.
-    fn subject(&self, target: TargetId, place: usize) -> String {
+    fn subject(&self, target: TargetId, offset: usize) -> String {
         let first = format!("{ATTEMPTS_PREFIX}.{}.{target}", self.installation);
-        if place == 0 { first } else { format!("{first}.{place}") }
+        if offset == 0 { first } else { format!("{first}.{offset}") }
     }
 
-    /// Creates the stream unless it exists, and gives it more room when it is half full.
+    /// Creates the stream unless it exists, and doubles its `max_bytes` when it is half full.
     pub(crate) async fn maintain(&self) -> Result<(), Fault> {
         let config = Config {
             name: ATTEMPTS_STREAM.to_owned(),
@@ -184,8 +187,9 @@ impl AttemptLog {
         };
         let stream = self.context.get_or_create_stream(config).await.map_err(|error| failed("create").cause(error))?;
         let (config, used) = (&stream.cached_info().config, stream.cached_info().state.bytes.cast_signed());
-        // Any other limit is an operator's.
-        let is_ours = (FIRST_BYTES..MOST_BYTES).contains(&config.max_bytes) && config.max_bytes.count_ones() == 1;
+        // Any other limit was set by an operator, and is left alone.
+        let is_ours =
+            (INITIAL_STREAM_BYTES..MAX_STREAM_BYTES).contains(&config.max_bytes) && config.max_bytes.count_ones() == 1;
         if is_ours && used > config.max_bytes / 2 {
             let larger = Config { max_bytes: 2 * config.max_bytes, ..config.clone() };
             self.context.update_stream(larger).await.map_err(|error| failed("enlarge").cause(error))?;
@@ -197,29 +201,29 @@ impl AttemptLog {
         let client = self.context.client();
         for (target, attempts) in attempts.by_target {
             let attempts = Vec::from(attempts);
-            for (place, part) in messages(self.places.entry(target).or_default(), attempts.len()) {
+            for (offset, part) in messages(self.offsets.entry(target).or_default(), attempts.len()) {
                 let mut json = Vec::with_capacity(part.len() * USUAL_JSON);
                 serde_json::to_writer(&mut json, &attempts[part]).expect("attempts have only numbers and texts");
                 // It fails if the message is too large for the server. Then these attempts are not logged.
-                let _ = client.publish(self.subject(target, place), json.into()).await;
+                let _ = client.publish(self.subject(target, offset), json.into()).await;
             }
         }
         let _ = client.flush().await;
     }
 }
 
-/// Divides a number of attempts into messages, each with the place where it begins, and moves `place` on.
-fn messages(place: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
+/// Splits `count` attempts into messages, each with the offset at which it begins, and advances `offset`.
+fn messages(offset: &mut usize, count: usize) -> Vec<(usize, Range<usize>)> {
     let (mut messages, mut done) = (Vec::new(), 0);
     while done < count {
-        let length = (GROUP - *place).min(count - done);
-        messages.push((*place, done..done + length));
-        (*place, done) = ((*place + length) % GROUP, done + length);
+        let length = (GROUP_SIZE - *offset).min(count - done);
+        messages.push((*offset, done..done + length));
+        (*offset, done) = ((*offset + length) % GROUP_SIZE, done + length);
     }
     messages
 }
 
-/// Reads the messages of a subject with their sequences. Those that arrive meanwhile cannot keep it going.
+/// Reads the messages of a subject with their sequences. The loop is bounded even if new messages keep arriving.
 async fn read(stream: &Stream, subject: String) -> Result<Vec<(u64, bytes::Bytes)>, Fault> {
     let (mut messages, mut next) = (Vec::new(), 1);
     while next <= stream.cached_info().state.last_sequence || messages.len() < MESSAGES_OF_A_SUBJECT as usize {
@@ -235,7 +239,7 @@ async fn read(stream: &Stream, subject: String) -> Result<Vec<(u64, bytes::Bytes
 }
 
 fn failed(verb: &str) -> Fault {
-    Fault::new(ATTEMPTS, format!("could not {verb} stream {ATTEMPTS_STREAM:?}, the log of attempts"))
+    Fault::new(ATTEMPTS, format!("could not {verb} stream {ATTEMPTS_STREAM:?}, the log of webhook attempts"))
 }
 
 #[cfg(test)]
@@ -259,11 +263,11 @@ mod tests {
     #[test]
     fn the_server_keeps_the_last_attempts_however_many_come_in_a_second() {
         for seed in 0..200 {
-            let (mut random, mut place, mut count) = (fastrand::Rng::with_seed(seed), 0, 0);
-            let mut subjects = vec![Vec::new(); GROUP];
+            let (mut random, mut offset, mut count) = (fastrand::Rng::with_seed(seed), 0, 0);
+            let mut subjects = vec![Vec::new(); GROUP_SIZE];
             while count < 5 * KEPT_ATTEMPTS {
                 let new = random.usize(1..=1 + seed as usize % 40);
-                for (subject, part) in messages(&mut place, new) {
+                for (subject, part) in messages(&mut offset, new) {
                     subjects[subject].push(count + part.start..count + part.end);
                 }
                 count += new;

@@ -1,7 +1,8 @@
-//! What a customer gives us: headers for its endpoint, and a secret that it already has from another sender.
+//! The credentials that a customer supplies: headers for the endpoint, and a signing secret imported from another
+//! sender.
 //!
-//! They are stored in the target's row, encrypted with the master key and bound to its id. So whoever can write the
-//! table can neither read them nor give them to another target.
+//! They are stored in the target's row, encrypted with the master key and bound to the target's id. So someone who can
+//! write the table can neither read them nor move them to another target.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -18,22 +19,22 @@ use crate::http::{check_header, header_in_message, without_blanks};
 use crate::signing::{MasterKey, Signature, Signer};
 use crate::store::TargetRow;
 
-/// The most headers, and the most bytes of their names and values together.
-const HEADERS: usize = 16;
-const HEADER_BYTES: usize = 8 << 10;
-/// The bytes of a secret. Standard Webhooks says 24 to 64, and some senders differ.
+/// The maximum number of headers, and the maximum total size of their names and values.
+const MAX_HEADERS: usize = 16;
+const MAX_HEADER_BYTES: usize = 8 << 10;
+/// The allowed sizes of a secret, in bytes. Standard Webhooks specifies 24 to 64, but some senders differ.
 const SECRET_BYTES: std::ops::RangeInclusive<usize> = 16..=128;
-/// The operator may set these for an endpoint of its own. A customer could reach another site of the same server with
-/// them, or change what a request means.
+/// Headers that only the operator may set. With them, a customer could reach another site on the same server, or change
+/// the meaning of a request.
 const OPERATORS_HEADERS: [&str; 7] =
     ["host", "content-type", "idempotency-key", "keep-alive", "proxy-authorization", "te", "trailer"];
 
-/// A change of a target's credentials. What is missing stays as it is.
+/// A change to a target's credentials. An omitted field is left unchanged.
 #[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewCredentials {
     secret: Option<String>,
-    /// They replace all earlier ones.
+    /// The new headers, which replace all earlier ones.
     headers: Option<BTreeMap<String, String>>,
 }
 
@@ -52,8 +53,11 @@ impl NewCredentials {
     pub fn from_json(json: &[u8]) -> Result<Self, Fault> {
         let is_object = json.trim_ascii_start().starts_with(b"{");
         serde_json::from_slice(json).ok().filter(|_| is_object).ok_or_else(|| {
-            Fault::new(CREDENTIALS, "expected a JSON object with the text \"secret\", the object \"headers\", or both")
-                .hint(r#"for example: {"secret": "whsec_…", "headers": {"Authorization": "Bearer …"}}"#)
+            Fault::new(
+                CREDENTIALS,
+                "expected a JSON object with the string \"secret\", the object \"headers\", or both",
+            )
+            .hint(r#"for example: {"secret": "whsec_…", "headers": {"Authorization": "Bearer …"}}"#)
         })
     }
 }
@@ -63,9 +67,9 @@ impl NewCredentials {
 pub struct CredentialStatus {
     /// Whether the current secret is the customer's own.
     pub imported_secret: bool,
-    /// The names of its headers.
+    /// The names of the target's custom headers.
     pub headers: Vec<String>,
-    /// Whether its events wait for new credentials.
+    /// Whether the stored credentials are unusable, so that the target's events wait for new ones.
     pub outdated: bool,
 }
 
@@ -77,10 +81,11 @@ pub(crate) struct SealedCredentials {
     pub(crate) secret_version: i32,
 }
 
-/// The content of the column `credentials`. Later versions have to read it.
+/// The plaintext of the `credentials` column. Later versions must be able to read it.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Credentials {
-    /// Imported secrets by the `secret_version` that they stand for. So a rotation replaces them like any other.
+    /// Imported secrets by the `secret_version` that they replace. A rotation therefore supersedes them like derived
+    /// secrets.
     secrets: BTreeMap<i32, Vec<u8>>,
     headers: BTreeMap<String, String>,
     /// The only origin that gets the headers.
@@ -88,31 +93,31 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Decrypts those of a row. `None` if they belong to another target or master key.
+    /// Decrypts the credentials in a row. Returns `None` if they belong to another target or master key.
     pub(crate) fn of(row: &TargetRow, key: &MasterKey) -> Option<Self> {
         let Some(sealed) = row.credentials.as_deref().filter(|_| !row.configured) else { return Some(Self::default()) };
         serde_json::from_slice(&key.open(row.id, sealed)?).ok()
     }
 
-    /// Returns what a change begins with. Credentials that cannot be decrypted are replaced, but not if they may have
-    /// an imported secret and the change has none: the receiver would refuse the derived one.
+    /// Returns the credentials to which a change is applied. Credentials that cannot be decrypted are replaced, unless
+    /// they may contain an imported secret and the change has none: the receiver would reject the derived secret.
     pub(crate) fn to_change(row: &TargetRow, key: &MasterKey, new: &NewCredentials) -> Result<Self, Fault> {
         // An import changes the version of the secret.
         let loses_no_secret = new.secret.is_some() || row.previous_version.is_none();
         Self::of(row, key).or_else(|| loses_no_secret.then(Self::default)).ok_or_else(|| {
             let what = format!(
-                "the credentials of target {:?} belong to another master key or target, and may have an imported secret",
+                "the credentials of target {:?} were encrypted for another master key or target, and may contain an imported secret",
                 row.name
             );
             Fault::new(MASTER_KEY, what).hint(format!(
-                "put the earlier key back, or send the secret together with the headers; to use the derived secret, \
-                 first run: UPDATE waljet.target SET credentials = NULL WHERE name = {}",
+                "restore the earlier master key, or send the secret together with the headers; to use the derived \
+                 secret, first run: UPDATE waljet.target SET credentials = NULL WHERE name = {}",
                 quote_literal(&row.name)
             ))
         })
     }
 
-    /// Returns the headers, unless the URL has another origin now.
+    /// Returns the headers, or `None` if the URL's origin has changed since they were set.
     pub(crate) fn headers_for(&self, row: &TargetRow) -> Option<HeaderMap> {
         if !self.headers.is_empty() && self.origin != origin(row) {
             return None;
@@ -131,7 +136,7 @@ impl Credentials {
         }
     }
 
-    /// Returns the customer's own secrets as it knows them, also the previous one.
+    /// Returns the imported secrets in their `whsec_` form, including the previous one.
     pub(crate) fn imported_secrets(&self) -> Box<[String]> {
         self.secrets.values().map(|secret| secret_text(secret)).collect()
     }
@@ -157,14 +162,15 @@ impl Credentials {
         key: &MasterKey,
         new: &NewCredentials,
     ) -> Result<SealedCredentials, Fault> {
-        let refused = |what: &str| Fault::new(CREDENTIALS, format!("credentials of target {:?}: {what}", row.name));
+        let rejected = |what: &str| Fault::new(CREDENTIALS, format!("credentials of target {:?}: {what}", row.name));
         if row.configured {
-            return Err(refused("expected a target of waljet.target").hint("set its headers in [[targets]]"));
+            return Err(rejected("this target is defined in the configuration file, not in waljet.target")
+                .hint("set its headers in [[targets]]"));
         }
         let mut secret_version = row.secret_version;
         if let Some(text) = &new.secret {
-            let secret = secret(text, row.options.signature).map_err(refused)?;
-            // A request that is repeated must not end the time of the previous secret.
+            let secret = secret(text, row.options.signature).map_err(rejected)?;
+            // Repeating the same import must not end the previous secret's overlap period.
             if self.secrets.get(&secret_version) != Some(&secret) {
                 secret_version = secret_version.wrapping_add(1);
                 self.secrets.retain(|version, _| *version == row.secret_version);
@@ -172,7 +178,7 @@ impl Credentials {
             }
         }
         if let Some(headers) = &new.headers {
-            check_headers(headers).map_err(|what| refused(&what))?;
+            check_headers(headers).map_err(|what| rejected(&what))?;
             (self.headers, self.origin) = (headers.clone(), origin(row));
         }
         let is_empty = self.secrets.is_empty() && self.headers.is_empty();
@@ -191,7 +197,7 @@ fn origin(row: &TargetRow) -> Option<String> {
 
 fn secret(text: &str, signature: Signature) -> Result<Vec<u8>, &'static str> {
     if signature != Signature::Hmac {
-        return Err("expected signature = 'hmac' in its row, since a secret is imported");
+        return Err("expected signature = 'hmac' in the target's row, because only an HMAC secret can be imported");
     }
     let text = without_blanks(text);
     let bytes = BASE64_STANDARD_NO_PAD.decode(text.strip_prefix("whsec_").unwrap_or(text).trim_end_matches('='));
@@ -200,20 +206,20 @@ fn secret(text: &str, signature: Signature) -> Result<Vec<u8>, &'static str> {
 }
 
 fn check_headers(headers: &BTreeMap<String, String>) -> Result<(), String> {
-    let refused = |name: &str, expected: &str| format!("{}: {expected}", header_in_message(name));
-    if headers.len() > HEADERS {
-        return Err(format!("expected at most {HEADERS} headers, found {}", headers.len()));
+    let rejected = |name: &str, expected: &str| format!("{}: {expected}", header_in_message(name));
+    if headers.len() > MAX_HEADERS {
+        return Err(format!("expected at most {MAX_HEADERS} headers, found {}", headers.len()));
     }
     let sizes = headers.iter().map(|(name, value)| (name.len() + value.len(), name));
     let bytes: usize = sizes.clone().map(|(bytes, _)| bytes).sum();
-    if let Some((_, largest)) = sizes.max().filter(|_| bytes > HEADER_BYTES) {
-        return Err(refused(largest, "expected headers with at most 8 KiB together, and this is the largest"));
+    if let Some((_, largest)) = sizes.max().filter(|_| bytes > MAX_HEADER_BYTES) {
+        return Err(rejected(largest, "expected headers with at most 8 KiB in total, and this header is the largest"));
     }
     let mut names = HashSet::new();
     for (name, value) in headers {
-        let (parsed, _) = header(name, value).map_err(|expected| refused(name, expected))?;
+        let (parsed, _) = header(name, value).map_err(|expected| rejected(name, expected))?;
         if !names.insert(parsed.as_str().to_owned()) {
-            return Err(refused(name, "expected each header once"));
+            return Err(rejected(name, "expected each header once"));
         }
     }
     Ok(())

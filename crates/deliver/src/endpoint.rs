@@ -1,4 +1,4 @@
-//! A target with everything that a request to it needs.
+//! Builds, signs and sends the requests to one target, and describes each result as an attempt.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use waljet_stream::StoredHead;
 use crate::attempts::Attempt;
 use crate::credentials::Credentials;
 use crate::error::CLOCK;
-use crate::http::{Answer, Client, Header, Request, check_url, replaced, without_blanks};
+use crate::http::{Client, Header, HttpRequest, HttpResponse, check_url, replaced, without_blanks};
 use crate::mask::masked;
-use crate::message::{Memory, Message};
-use crate::rules::{Failure, Reason, Time};
+use crate::message::{MemoryGauge, WebhookMessage};
+use crate::rules::{FailureReason, RequestFailure, Time};
 use crate::signing::{MasterKey, Signer};
 use crate::store::TargetRow;
 
-/// For how long the previous secret signs, too.
-const OVERLAP: Duration = Duration::from_secs(24 * 3600);
-/// A difference of the clocks that is worth a warning. Receivers accept 5 minutes.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
+/// How long after a rotation requests are also signed with the previous secret.
+const SECRET_OVERLAP_PERIOD: Duration = Duration::from_secs(24 * 3600);
+/// The clock skew above which a warning is logged. Receivers accept 5 minutes.
+const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// A target that can get requests.
+/// A target, with the URL, client, headers and signing keys for its requests.
 pub struct Endpoint {
     pub(crate) row: TargetRow,
-    /// The URL, or what was expected of it.
+    /// The parsed URL, or why it is invalid.
     address: Result<Uri, &'static str>,
     client: Arc<Client>,
-    /// The customer's headers; `None` while it waits for new credentials.
+    /// The customer's headers; `None` while the target waits for new credentials.
     headers: Option<HeaderMap>,
-    /// Only to mask them in answers.
+    /// Kept only to redact them from responses.
     imported_secrets: Box<[String]>,
     signer: Signer,
     previous: Option<Box<(Signer, Time)>>,
@@ -47,13 +47,13 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// What differs between the requests for one event.
+/// The parameters that differ between the attempts for one event.
 #[derive(Debug)]
-pub(crate) struct Try {
+pub(crate) struct AttemptParams {
     pub(crate) number: u32,
-    /// Replaces that of the event.
+    /// Overrides the event's `traceparent` header.
     pub(crate) traceparent: Option<HeaderValue>,
-    /// Whether it gets a connection of its own.
+    /// Whether this is a test request, which gets its own connection.
     pub(crate) is_test: bool,
 }
 
@@ -65,8 +65,10 @@ impl Endpoint {
         let headers = credentials.as_ref().and_then(|credentials| credentials.headers_for(&row));
         let credentials = credentials.unwrap_or_default();
         let signer = |version| credentials.signer(&row, key, version);
-        let previous =
-            row.previous_version.zip(row.rotated_at).map(|(version, at)| Box::new((signer(version), at + OVERLAP)));
+        let previous = row
+            .previous_version
+            .zip(row.rotated_at)
+            .map(|(version, at)| Box::new((signer(version), at + SECRET_OVERLAP_PERIOD)));
         let signer = signer(row.secret_version);
         let imported_secrets = credentials.imported_secrets();
         Self { address, client, headers, imported_secrets, signer, previous, has_warned_of_clock: false.into(), row }
@@ -77,48 +79,52 @@ impl Endpoint {
         let id = format!("test_{:032x}", fastrand::u128(..));
         let head = StoredHead { id, subject: "test.waljet.test".to_owned(), headers: Vec::new() };
         let event = head.with_payload(json!({ "target": self.row.name }).to_string());
-        let message = Message::new(&event, (0, SystemTime::now().into()), &Memory::default());
-        self.send(&message, Try { number: 1, traceparent: None, is_test: true }).await.0
+        let message = WebhookMessage::new(&event, (0, SystemTime::now().into()), &MemoryGauge::default());
+        self.send(&message, AttemptParams { number: 1, traceparent: None, is_test: true }).await.0
     }
 
-    pub(crate) async fn send(&self, message: &Message, this: Try) -> (Attempt, Option<Failure>) {
+    pub(crate) async fn send(
+        &self,
+        message: &WebhookMessage,
+        params: AttemptParams,
+    ) -> (Attempt, Option<RequestFailure>) {
         let (now, started) = (SystemTime::now(), Instant::now());
-        let answer = match (&self.address, &self.headers) {
-            (Err(expected), _) => Answer::explained(Reason::UrlNotAllowed, *expected),
-            (Ok(_), None) => Reason::Credentials.into(),
-            (Ok(uri), Some(further)) => {
-                let request = self.request((uri, further), message, this.traceparent.as_ref(), now);
-                if this.is_test { self.client.send_alone(request).await } else { self.client.send(request).await }
+        let response = match (&self.address, &self.headers) {
+            (Err(expected), _) => HttpResponse::explained(FailureReason::UrlNotAllowed, *expected),
+            (Ok(_), None) => FailureReason::Credentials.into(),
+            (Ok(uri), Some(custom)) => {
+                let request = self.signed_request((uri, custom), message, params.traceparent.as_ref(), now);
+                if params.is_test { self.client.send_alone(request).await } else { self.client.send(request).await }
             }
         };
-        if let Some(difference) = answer.clock_difference.filter(|difference| *difference >= CLOCKS_DIFFER)
+        if let Some(difference) = response.clock_difference.filter(|difference| *difference >= CLOCK_SKEW_THRESHOLD)
             && !self.has_warned_of_clock.swap(true, Ordering::Relaxed)
         {
             let (name, seconds) = (&self.row.name, difference.as_secs());
-            tracing::warn!(code = %CLOCK, name, seconds, "the clock of a target differs from ours; it may refuse signatures");
+            tracing::warn!(code = %CLOCK, name, seconds, "a target's clock differs from this machine's; the target may reject signatures");
         }
         let attempt = Attempt {
             at: now.into(),
             event_id: message.summary.event_id.clone(),
             event_type: message.summary.event_type.clone(),
-            sequence: message.summary.sequence.try_into().ok().filter(|_| !this.is_test),
-            attempt: this.number,
-            status: answer.status,
-            reason: answer.failure.map(|failure| failure.reason),
+            sequence: message.summary.sequence.try_into().ok().filter(|_| !params.is_test),
+            attempt: params.number,
+            status: response.status,
+            reason: response.failure.map(|failure| failure.reason),
             latency_ms: started.elapsed().as_micros() as f64 / 1000.0,
-            response: answer.explanation.or_else(|| self.without_secrets(&answer.body)),
+            response: response.explanation.or_else(|| self.without_secrets(&response.body)),
         };
-        (attempt, answer.failure)
+        (attempt, response.failure)
     }
 
-    /// Each try is signed anew: receivers refuse an old timestamp.
-    fn request<'a>(
+    /// Builds and signs a request. Each attempt is signed again, because receivers reject an old timestamp.
+    fn signed_request<'a>(
         &self,
-        (uri, further): (&'a Uri, &HeaderMap),
-        message: &'a Message,
+        (uri, custom): (&'a Uri, &HeaderMap),
+        message: &'a WebhookMessage,
         traceparent: Option<&HeaderValue>,
         now: SystemTime,
-    ) -> Request<'a> {
+    ) -> HttpRequest<'a> {
         let (body, content_type) = message.body(self.row.options.body);
         let (mut seconds, mut length) = (itoa::Buffer::new(), itoa::Buffer::new());
         let timestamp = seconds.format(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
@@ -130,7 +136,7 @@ impl Endpoint {
         let always: [Header<'_>; 9] = [
             ("host", uri.authority().map_or("", Authority::as_str).as_bytes()),
             ("user-agent", concat!("waljet/", env!("CARGO_PKG_VERSION")).as_bytes()),
-            // Some firewalls refuse a request without it.
+            // Some firewalls reject a request without `Accept`.
             ("accept", b"*/*"),
             ("content-type", content_type),
             ("content-length", length.format(body.len()).as_bytes()),
@@ -139,7 +145,7 @@ impl Endpoint {
             ("webhook-signature", signature.as_bytes()),
             ("idempotency-key", message.id.as_bytes()),
         ];
-        self.client.request(uri, replaced(always.into_iter().chain(message.headers(traceparent)), further), body)
+        self.client.request(uri, replaced(always.into_iter().chain(message.headers(traceparent)), custom), body)
     }
 
     fn without_secrets(&self, body: &[u8]) -> Option<Box<str>> {
@@ -152,7 +158,7 @@ impl Endpoint {
 }
 
 impl TargetRow {
-    /// Returns the only part of its URL that may be shown.
+    /// Returns the URL's host, which is the only part that is safe to display.
     #[must_use]
     pub fn host(&self) -> Option<String> {
         Url::parse(without_blanks(self.options.url.as_deref()?)).ok()?.host_str().map(str::to_owned)

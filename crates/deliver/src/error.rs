@@ -1,4 +1,4 @@
-//! The codes of the deliverer's faults.
+//! The stable error codes of the deliverer, and their explanations.
 
 use waljet_fault::Code;
 
@@ -12,123 +12,130 @@ pub const STREAM: Code = Code::retry("deliver-stream");
 pub const GAP: Code = Code::gap("deliver-gap");
 /// The log of attempts cannot be used.
 pub const ATTEMPTS: Code = Code::retry("deliver-attempt-log");
-/// A command about a target cannot be done.
+/// A command about a target was rejected.
 pub const TARGET: Code = Code::halt("target");
-/// The credentials of a target are refused, or cannot be read.
+/// A target's credentials are invalid, or cannot be decrypted.
 pub const CREDENTIALS: Code = Code::halt("target-credentials");
-/// The master key is not the one that targets have their secrets from.
+/// The master key is not the one from which the targets' secrets were derived.
 pub const MASTER_KEY: Code = Code::halt("deliver-master-key");
 /// A target has no event with this id.
 pub const EVENT: Code = Code::halt("target-event");
-/// Nothing arrives at a target.
+/// A target accepts no requests, so its circuit breaker is open.
 pub const UNHEALTHY: Code = Code::retry("target-unhealthy");
 /// The deliverer has paused a target.
 pub const PAUSED: Code = Code::halt("target-paused");
-/// A target does not accept one event.
+/// An event has become a dead letter of a target.
 pub const REFUSED: Code = Code::dead_letter("target-refused");
-/// Events of a target have left the stream.
+/// Events were removed from the stream before a target received them.
 pub const EXPIRED: Code = Code::halt("target-events-expired");
 /// The clocks of the deliverer and of a target differ.
 pub const CLOCK: Code = Code::retry("target-clock");
 
-/// All codes of this crate, each with what it means and what to do.
+/// All error codes of this crate, each with what happened, the usual cause, and what to do.
 pub const CODES: &[(Code, &str)] = &[
     (
         SETTINGS,
-        "A file or a value of `[deliver]` or `[[targets]]` cannot be used. The message names it. A running deliverer \
-         keeps its earlier settings.",
+        "A setting in `[deliver]` or `[[targets]]` is invalid. Usually a file that it names is missing, unreadable or \
+         malformed. Correct the setting or the file that the message names. Until then, a running deliverer keeps its \
+         earlier settings.",
     ),
     (
         TABLES,
-        "The tables for webhooks do not exist, or they have a row that this version of waljet cannot read. `waljet \
-         init --deliver` creates the tables.",
+        "The webhook tables are missing or outdated, or contain a row that this version of waljet cannot read. Usually \
+         the tables were never created or upgraded in this database. Run `waljet init --deliver` to do that.",
     ),
     (
         STREAM,
-        "The deliverer cannot read the stream. If NATS is unavailable, the deliverer retries. It sends nothing while \
-         the stream does not exist, or while the stream removes messages that other readers have consumed. The stream \
-         needs `retention: limits`.",
+        "The deliverer cannot read the stream, so it sends no webhooks. Usually NATS is unavailable; the deliverer \
+         then retries and resumes automatically. Otherwise, the stream does not exist, or it deletes messages once \
+         they are consumed. Check that NATS is reachable, and that the stream exists and has `retention: limits`.",
     ),
     (
         GAP,
-        "The deliverer has stopped for one of two reasons. Either the stream was created again, lost its newest \
-         messages, or lost messages that the deliverer had not read. Or the database was restored. A restore undoes \
-         the changes since the backup. So if you have replaced secrets or deleted targets since the backup, first \
-         replace or delete them again. Then run `waljet repair --yes --accept-gap` to \
+        "The deliverer has stopped, because targets may miss events or changes to targets may be lost. Either the \
+         stream was created again, lost its newest messages, or lost messages that the deliverer had not read; or the \
+         database was restored from a backup. After a restore, first replace any secrets and delete any targets that \
+         you had replaced or deleted since the backup. Then run `waljet repair --yes --accept-gap` to \
          [continue](../run/recovery.md#dispatcher-and-deliverer) with the events that the stream has. Until then, \
-         `waljet deliver` exits with 4, and a deliverer inside `waljet run` waits. If you publish the missing \
+         `waljet deliver` exits with code 4, and a deliverer inside `waljet run` waits. If you republish the missing \
          events with `waljet replay`, add the name of that replay to `deliver.replays` before you start the replay.",
     ),
     (
         ATTEMPTS,
-        "The deliverer cannot create or read the stream `WALJET_ATTEMPTS`, in which it logs its requests. Webhooks are \
-         still delivered, but `waljet targets show` lists no attempts. Give the NATS user the permissions for that \
-         stream, or raise the account's limits so that one more stream fits. With the built-in NATS server of \
-         `waljet serve`, the log is the table `waljet.target_attempt`, which `waljet init --deliver` creates.",
+        "The deliverer cannot create or read the `WALJET_ATTEMPTS` stream, in which it logs its requests. Webhooks are \
+         still delivered, but `waljet targets show` lists no attempts. Usually the NATS user lacks permissions, or the \
+         account has reached its limits. Give the user the permissions for that stream, or raise the limits so that \
+         one more stream fits. With the built-in NATS server of `waljet serve`, the log is the \
+         `waljet.target_attempt` table instead; create it with `waljet init --deliver`.",
     ),
     (
         TARGET,
-        "A command about a webhook target was refused, and nothing was changed. The message says why. `waljet targets` \
-         lists the names of all targets.",
+        "A command about a webhook target was rejected, and nothing was changed. Usually no target has that name, or \
+         your role may not change the target. The message gives the reason. Run `waljet targets` to list the names \
+         of all targets.",
     ),
     (
         CREDENTIALS,
-        "Either the new credentials for a target are not valid; then nothing was changed. Or the target's stored \
-         credentials were encrypted with another master key. In that case, use that master key, or store the \
-         credentials again with `waljet targets credentials NAME`.",
+        "A target's credentials are invalid or cannot be decrypted. If you were setting new credentials, a header or \
+         the secret is invalid, and nothing was changed: correct what the message names. Otherwise, the stored \
+         credentials were encrypted with another master key: use that master key, or store the credentials again with \
+         `waljet targets credentials NAME`.",
     ),
     (
         MASTER_KEY,
-        "The key in `deliver.master_key_file` is not the key from which the secrets of the targets were derived. The \
-         deliverer signs with the new secrets, so receivers refuse its requests. Targets with stored credentials get \
-         no requests at all. Put the earlier key back, or [accept the new \
-         key](../advanced/webhooks-operation.md#the-master-key). New headers for a target are refused with this code, \
-         too, if the master key does not decrypt its stored credentials. These credentials may contain a secret that \
-         you have imported, and replacing them would lose that secret. In that case, send the secret together with the \
-         headers.",
+        "The key in `deliver.master_key_file` is not the key from which the targets' secrets were derived. The \
+         deliverer signs with new secrets, so receivers reject its requests, and targets with stored credentials get \
+         no requests at all. Usually the key file was replaced or generated again. Restore the earlier key, or \
+         [accept the new key](../advanced/webhooks-operation.md#the-master-key). New headers for a target are also \
+         rejected with this code if the master key cannot decrypt the target's stored credentials, because replacing \
+         them could lose a secret that you imported. In that case, send the secret together with the headers.",
     ),
     (
         EVENT,
-        "You tried to discard an event that is not a dead letter of the target. Or you tried to send an event again \
-         that was not found, or that is not meant for the target: it has another tenant or type, or is from before the \
-         target's start. If an event is too old to be found by its id, use `waljet targets resend NAME --since TIME`.",
+        "The event that you tried to discard or resend was not found for this target. Only a dead letter (an event \
+         that is no longer retried) can be discarded. For a resend, usually the id is wrong, or the event has another \
+         tenant or type, or is older than the target. Check the id and the target's settings. If the event is too old \
+         to be found by its id, use `waljet targets resend NAME --since TIME`.",
     ),
     (
         UNHEALTHY,
-        "Five requests in a row to a target have failed, or the target has refused 100 requests without accepting any. \
-         In the second case, check that the receiver has the right secret. The target's events wait, and the deliverer \
-         tests the target with single requests until a request succeeds. `waljet targets show NAME` lists the last \
-         attempts.",
+        "Five requests in a row to a target have failed, or the target has rejected 100 requests without accepting \
+         any. In the first case, the endpoint is usually down; in the second, the receiver usually has the wrong \
+         secret. Run `waljet targets show NAME` to see the last attempts, and fix the endpoint or its secret. The \
+         target's events wait, and the deliverer probes it with single requests until one succeeds.",
     ),
     (
         PAUSED,
-        "The deliverer has paused a target, because the target answered with status 410, or failed for as long as \
-         `deliver.max_outage`. The target's events wait for as long as the stream keeps them, or \
-         [as copies](../advanced/webhooks-operation.md#waiting-events-and-the-cleanup). `waljet targets resume \
-         NAME` sends these events. `waljet targets remove NAME` removes the target and drops them. `waljet \
-         dead-letters list` shows this code for the parked events of any paused target.",
+        "The deliverer has paused a target. The target either responded with status 410, or failed for as long as \
+         `deliver.max_outage`. Its events wait for as long as the stream keeps them, or \
+         [as copies](../advanced/webhooks-operation.md#waiting-events-and-the-cleanup) in the database. Fix the \
+         endpoint and run `waljet targets resume NAME` to send the events, or run `waljet targets remove NAME` to drop \
+         the target and its events. `waljet dead-letters list` also shows this code for the parked events of any \
+         paused target.",
     ),
     (
         REFUSED,
-        "An event has become a dead letter of a target, for one of five reasons. The target \
-         [refused](../build/webhooks.md#one-event-fails) the event five times while it accepted other events. Or you \
-         had the event [sent again](../build/webhooks.md#send-events-again), and the target refused this repeat with \
-         another status than 409. Or the event failed for as long as `deliver.retry_for`. Or the target answered with \
-         a status in its `final_statuses`. Or the deliverer crashed three times in a row while it was sending only \
-         this event. `waljet dead-letters list --target NAME` lists such events. You can retry, edit or discard them.",
+        "An event has become a dead letter of a target: the deliverer no longer retries it. Usually the target \
+         [rejected](../build/webhooks.md#one-event-fails) the event five times while it accepted other events. There \
+         are four other causes: the target rejected a [resent event](../build/webhooks.md#send-events-again) with a \
+         status other than 409; the event failed for as long as `deliver.retry_for`; the target responded with a \
+         status in its `final_statuses`; or the deliverer crashed three times in a row while sending only this event. \
+         Run `waljet dead-letters list --target NAME` to see these events, and then retry, edit or discard them.",
     ),
     (
         EXPIRED,
-        "Events were removed before a target got them: from the stream, or with the built-in NATS server from the \
-         outbox. Later events are still delivered. If the outbox has their rows, choose a name for a replay, add it to \
-         `deliver.replays`, and run `waljet replay` with `--run` and that name. Otherwise, your service has to publish \
-         them again. `waljet status` reports the loss until you run `waljet targets accept-gap --yes`. To prevent \
-         this, keep events for longer than `deliver.max_outage`.",
+        "Events were removed before a target received them: from the stream or, with the built-in NATS server, from \
+         the outbox. Later events are still delivered. Usually the target was down or paused for longer than events \
+         are kept. If the outbox still has the rows, choose a name for a replay, add it to `deliver.replays`, and run \
+         `waljet replay` with `--run` and that name. Otherwise, your service must publish the events again. \
+         `waljet status` reports the loss until you run `waljet targets accept-gap --yes`. To prevent this, keep \
+         events for longer than `deliver.max_outage`.",
     ),
     (
         CLOCK,
-        "The header `Date` in a target's answer differs from the deliverer's clock by a minute or more. Receivers \
-         refuse signatures if the clocks differ by 5 minutes or more. If this is logged for many targets, correct the \
-         clock of the deliverer's machine.",
+        "The `Date` header in a target's response differs from the deliverer's clock by a minute or more. Receivers \
+         reject signatures if the clocks differ by 5 minutes or more. Usually one of the two machines does not \
+         synchronize its clock. If this is logged for many targets, correct the clock of the deliverer's machine. \
+         Otherwise, ask the target's owner to correct theirs.",
     ),
 ];

@@ -1,19 +1,21 @@
-//! Webhooks: delivers the events of the stream to HTTP endpoints, signed and in order.
+//! The deliverer sends the events of the stream to HTTP endpoints (*targets*) as signed webhooks, in order.
 //!
 //! This is a separate crate because the relay must not depend on anything that a customer's endpoint does. The path of
 //! an event:
 //!
 //! 1. `stream` reads it, with the reader of `waljet-stream`.
 //! 2. `registry` finds the targets that want it, and `message` makes the body of the request, once for all of them.
-//! 3. `rules` decides when it is sent to each. It has no I/O, and runs in a simulation.
+//! 3. `rules` decides when it is sent to each target, with retries, a circuit breaker, rate limits and backpressure.
+//!    This module has no I/O, and also runs in a simulation.
 //! 4. `endpoint` makes the request, `signing` signs it, and `http` sends it to an address that is allowed.
 //! 5. `store` saves what is unfinished, five times a second. `attempts` keeps a log in JetStream.
 //!
-//! [`Deliverer`] connects these parts. [`Targets`] is what operators and customers can do.
+//! [`Deliverer`] connects these parts. [`TargetStore`] has the operations for operators and customers.
 
 #![forbid(unsafe_code)]
 
 mod attempts;
+mod compat;
 mod credentials;
 mod endpoint;
 pub mod error;
@@ -33,17 +35,19 @@ pub use attempts::{
     ATTEMPTS_AGE, ATTEMPTS_PREFIX, ATTEMPTS_STREAM, Attempt, AttemptLog, AttemptPage, AttemptQuery, Cursor,
     KEPT_ATTEMPTS,
 };
+#[doc(hidden)]
+pub use compat::root::*;
 pub use credentials::{CredentialStatus, NewCredentials};
 pub use endpoint::Endpoint;
 pub use ipnet::IpNet;
-pub use options::{Access, BodyForm, ConfiguredTarget, HeaderSource, Options, Rate, TargetOptions};
-pub use registry::{Mismatch, Prepared};
+pub use options::{BodyForm, ConfiguredTarget, DelivererOptions, HeaderSource, NetworkAccess, Rate, TargetOptions};
+pub use registry::{Mismatch, PreparedSettings};
 pub use resend::EventResend;
-pub use rules::{AfterDeadLetter, Limits, Ordering, PauseCause, Reason, Time};
-pub use service::{Company, Deliverer, Ended, Observer, OnGap, State, WebhookRepair};
+pub use rules::{AfterDeadLetter, DeliveryLimits, FailureReason, Ordering, PauseCause, Time};
+pub use service::{ColocatedComponents, Deliverer, DelivererState, EndedRequest, Observer, OnGap, WebhookRepair};
 pub use signing::{KeySource, Signature};
-pub use store::{Overview, TargetRow, TargetStatus, Targets, Totals};
-pub use stream::Source;
+pub use store::{DeliveryTotals, Overview, TargetRow, TargetStatus, TargetStore};
+pub use stream::EventSource;
 pub use waljet_stream::Event;
 
 pub use crate::http::{check_header, check_proxy, check_url, header_in_message};

@@ -1,15 +1,16 @@
-//! What is kept of an answer. Error pages often repeat the path of the request, and some repeat its headers.
+//! Truncates a response body and redacts secrets from it before it is stored. Error pages often repeat the path of the
+//! request, and some repeat its headers.
 
-/// The most bytes that are kept.
+/// The maximum number of bytes that are stored.
 const KEPT: usize = 1024;
 /// Any run of this many bytes of a secret is masked: a page may escape some characters, or cut the secret.
 const RUN: usize = 8;
 /// A shorter part of a secret is masked, too, if it has at least this many bytes and stands between separators.
 const SHORTEST_PART: usize = 6;
-/// How much of an answer is needed to recognise a secret that begins in its last bytes.
-pub(crate) const READ_OF_ANSWER: usize = KEPT + RUN;
+/// How much of a body must be read to recognize a secret that begins in the last stored bytes.
+pub(crate) const BODY_PREFIX_BYTES: usize = KEPT + RUN;
 
-/// Returns the beginning of a body as text, with `***` in the place of secrets.
+/// Returns the beginning of a body as text, with secrets replaced by `***`.
 pub(crate) fn masked<'a>(body: &[u8], secrets: impl Iterator<Item = &'a [u8]>) -> Box<str> {
     let mut is_secret = vec![false; body.len()];
     let mut runs = Vec::new();
@@ -51,7 +52,7 @@ mod tests {
 
     fn kept(body: &[u8]) -> Box<str> {
         let secrets = ["/hooks/T0123/aBcDeFgH12?key=s3cret", "Bearer tok/en+0123456789", "pin", "/"];
-        masked(&body[..body.len().min(READ_OF_ANSWER)], secrets.map(str::as_bytes).into_iter())
+        masked(&body[..body.len().min(BODY_PREFIX_BYTES)], secrets.map(str::as_bytes).into_iter())
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The parts of a request that come from the event. They are made once, so the bytes that are signed are the bytes that
-//! are sent.
+//! The body and headers of a webhook that come from its event. They are built once for all targets, so the bytes that
+//! are signed are the bytes that are sent.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -20,26 +20,27 @@ use crate::rules::{Sequence, Summary, Time};
 /// What is percent-encoded in `webhook-id`. With a dot in the id, two different requests could have the same signed
 /// bytes.
 const NOT_IN_ID: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b':');
-/// The most bytes of an id or a type in the database and in the log of attempts.
-pub(crate) const LONGEST_TEXT: usize = 200;
-/// A longer value is not sent as a header: servers refuse requests with large headers.
-const LONGEST_HEADER: usize = 1000;
+/// The maximum length in bytes of an id or a type in the database and in the log of attempts.
+pub(crate) const MAX_STORED_TEXT_BYTES: usize = 200;
+/// The maximum length of a header value. A longer value is omitted, because servers reject requests with large headers.
+const MAX_HEADER_VALUE_BYTES: usize = 1000;
 /// The memory of a message besides its body, roughly.
 const OVERHEAD: usize = 512;
 const JSON: &str = "application/json";
 
-/// Counts the bytes of the messages that exist.
+/// Tracks the total memory of all messages that currently exist.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memory(Arc<AtomicUsize>);
+pub(crate) struct MemoryGauge(Arc<AtomicUsize>);
 
-impl Memory {
+impl MemoryGauge {
     pub(crate) fn used(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
+/// An event, prepared for sending.
 #[derive(Debug)]
-pub(crate) struct Message {
+pub(crate) struct WebhookMessage {
     pub(crate) summary: Arc<Summary>,
     pub(crate) id: HeaderValue,
     pub(crate) traceparent: Option<HeaderValue>,
@@ -50,7 +51,7 @@ pub(crate) struct Message {
     envelope: Bytes,
     payload: Bytes,
     payload_type: HeaderValue,
-    memory: (Memory, usize),
+    memory: (MemoryGauge, usize),
 }
 
 /// Returns the version of an event's schema.
@@ -58,8 +59,8 @@ pub(crate) fn version_of(event: &Event) -> Cow<'_, str> {
     event.header(headers::SCHEMA_VERSION).unwrap_or(Cow::Borrowed("1"))
 }
 
-impl Message {
-    pub(crate) fn new(event: &Event, (sequence, stored_at): (Sequence, Time), memory: &Memory) -> Self {
+impl WebhookMessage {
+    pub(crate) fn new(event: &Event, (sequence, stored_at): (Sequence, Time), memory: &MemoryGauge) -> Self {
         let id = event.original_id();
         let event_type = event.full_type();
         let time = event.header(headers::COMMIT_TIME).unwrap_or_else(|| stored_at.to_string().into());
@@ -115,26 +116,26 @@ impl Message {
     }
 }
 
-impl Drop for Message {
+impl Drop for WebhookMessage {
     fn drop(&mut self) {
-        let (Memory(used), size) = &self.memory;
+        let (MemoryGauge(used), size) = &self.memory;
         used.fetch_sub(*size, Ordering::Relaxed);
     }
 }
 
-/// Writes a text in ASCII, as the message in the stream has it.
+/// Encodes a string as an ASCII header value, in the same way as in the stream's message.
 fn header_value(text: &str) -> Option<HeaderValue> {
-    HeaderValue::from_str(&headers::encoded(text)).ok().filter(|value| value.len() <= LONGEST_HEADER)
+    HeaderValue::from_str(&headers::encoded(text)).ok().filter(|value| value.len() <= MAX_HEADER_VALUE_BYTES)
 }
 
-/// Returns an id or a type as the tables and the log of attempts have it.
+/// Encodes and truncates an id or a type for the tables and the log of attempts.
 pub(crate) fn short(text: &str) -> Box<str> {
     let ascii = headers::encoded(text);
-    ascii.get(..LONGEST_TEXT).unwrap_or(&ascii).into()
+    ascii.get(..MAX_STORED_TEXT_BYTES).unwrap_or(&ascii).into()
 }
 
-/// Returns whether an id that [`short`] has made is the one that somebody names: whole, as it is stored, or as it is
-/// shown.
+/// Returns whether `stored`, a result of [`short`], matches the `id` that a user gave: in full, as stored, or as
+/// displayed.
 pub(crate) fn is_named(stored: &str, id: &str) -> bool {
     pasted::is_id(id, stored) || *stored == *short(id) || headers::decoded_start(stored) == id
 }
@@ -216,7 +217,7 @@ mod tests {
     #[test]
     fn headers_name_aggregate_tenant_and_version_unless_a_value_is_too_long() {
         let sent = |headers: &[(&str, &str)]| -> Vec<String> {
-            let message = Message::new(&event("1", headers), (1, Time(0)), &Memory::default());
+            let message = WebhookMessage::new(&event("1", headers), (1, Time(0)), &MemoryGauge::default());
             message.headers(None).map(|(name, value)| format!("{name}: {}", str::from_utf8(value).unwrap())).collect()
         };
         assert_eq!(
@@ -228,8 +229,8 @@ mod tests {
 
     #[test]
     fn the_id_has_no_dot_and_a_replayed_copy_has_that_of_its_event() {
-        let memory = Memory::default();
-        let id = |event| Message::new(&event, (1, Time(0)), &memory).id.clone();
+        let memory = MemoryGauge::default();
+        let id = |event| WebhookMessage::new(&event, (1, Time(0)), &memory).id.clone();
         assert_eq!(id(event("a.1 %2E\u{eb}", &[])), "a%2E1%20%252E%C3%AB");
         assert_eq!(id(event("orders:7:replay:x", &[("Waljet-Replay", "x")])), "orders:7");
         assert_eq!(id(event("7:replay:1:replay:x", &[("Waljet-Replay", "x")])), "7:replay:1");

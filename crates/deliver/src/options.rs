@@ -9,24 +9,24 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 pub use waljet_event::Rate;
 
-use crate::rules::{Limits, Ordering};
+use crate::rules::{DeliveryLimits, Ordering};
 use crate::signing::{KeySource, Signature};
 
 /// `[deliver]` and `[[targets]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct DelivererOptions {
     /// The key from which all secrets are derived.
     pub master_key: Option<KeySource>,
-    /// How the targets in the table are reached.
-    pub access: Access,
-    /// The highest concurrency that a row can have.
+    /// The network settings for the targets in the `waljet.target` table.
+    pub access: NetworkAccess,
+    /// The highest concurrency that a target in the table can have.
     pub max_concurrency: u32,
-    /// The highest rate that a row can have.
+    /// The highest rate that a target in the table can have.
     pub max_rate: Option<Rate>,
     /// The runs of `waljet replay` whose copies are delivered.
     pub replays: Vec<String>,
-    /// What all targets share.
-    pub limits: Limits,
+    /// The limits that apply to all targets.
+    pub limits: DeliveryLimits,
     /// How long a discarded dead letter is kept.
     pub keep_discarded: Duration,
     /// How long the database keeps the attempts; `None` if NATS keeps them.
@@ -39,9 +39,10 @@ pub struct Options {
     pub targets: Vec<ConfiguredTarget>,
 }
 
-impl Options {
-    /// Returns how long a paused target may hold the cleanup back before it gets copies of its events. The cleanup
-    /// needs a recent checkpoint that all readers have passed, so the copies cannot wait until the events expire.
+impl DelivererOptions {
+    /// Returns how long a paused target may hold back the cleanup before its events are copied to the database. The
+    /// cleanup needs a recent checkpoint that all readers have passed, so the copying cannot wait until the events
+    /// expire.
     pub(crate) fn copy_after(&self) -> Option<Duration> {
         self.keep_events.map(|keep| (keep / 2).min(Duration::from_secs(3600)))
     }
@@ -68,37 +69,37 @@ impl Options {
 /// One of `[[targets]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfiguredTarget {
-    /// Its name.
+    /// The target's name.
     pub name: String,
-    /// What a row could set, too.
+    /// The settings that a target in the table has too.
     pub options: TargetOptions,
     /// What only the configuration can set.
-    pub access: Access,
+    pub access: NetworkAccess,
 }
 
 /// Which events a target gets, and how.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetOptions {
-    /// Where they are sent. Never printed: for many services, the path is the password.
+    /// The URL to which events are sent. It is never printed, because for many services the path is the password.
     #[serde(skip_serializing)]
     pub url: Option<String>,
-    /// Patterns for their types.
+    /// The patterns for the event types.
     pub events: Vec<String>,
-    /// Their tenant; `None` for all.
+    /// The tenant of the events; `None` for all tenants.
     pub tenant_id: Option<String>,
-    /// The versions of their schema; `None` for all.
+    /// The schema versions of the events; `None` for all versions.
     pub schema_versions: Option<Vec<i32>>,
     /// The statuses that make an event a dead letter at once.
     pub final_statuses: Option<Vec<u16>>,
-    /// Which of them wait for each other.
+    /// Which events are delivered in order.
     pub order: Ordering,
-    /// The most requests in a time.
+    /// The rate limit for requests.
     pub rate: Option<Rate>,
-    /// The most requests in flight.
+    /// The maximum number of requests in flight.
     pub concurrency: u32,
     /// What the body of a request is.
     pub body: BodyForm,
-    /// How it is signed.
+    /// How requests are signed.
     pub signature: Signature,
 }
 
@@ -120,7 +121,7 @@ pub enum BodyForm {
 
 /// Where requests may go, and how they get there.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct NetworkAccess {
     /// Addresses that are allowed besides the public ones.
     pub allow_networks: Vec<IpNet>,
     /// Whether requests may be unencrypted.
@@ -129,7 +130,7 @@ pub struct Access {
     pub allow_low_ports: bool,
     /// The deadline of a whole request.
     pub timeout: Duration,
-    /// The authorities of servers' certificates, instead of the machine's.
+    /// A file of certificate authorities to trust instead of the system's.
     pub authorities: Option<PathBuf>,
     /// The client's certificate and key.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -139,11 +140,11 @@ pub struct Access {
     pub trusts_proxy: bool,
     /// Whether header names are sent as `Webhook-Id`.
     pub title_case_headers: bool,
-    /// Further headers.
+    /// Custom headers for each request.
     pub headers: Vec<(HeaderName, HeaderSource)>,
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for NetworkAccess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Access").field("allow_networks", &self.allow_networks).finish_non_exhaustive()
     }

@@ -1,4 +1,5 @@
-//! The targets, from their rows and the configuration, and which of them want an event.
+//! The in-memory registry of targets, built from their rows and the configuration. It routes each event to the targets
+//! that subscribe to it.
 
 mod audience;
 mod filter;
@@ -21,27 +22,27 @@ use crate::credentials::{CredentialStatus, Credentials, NewCredentials, SealedCr
 use crate::endpoint::Endpoint;
 use crate::error::CREDENTIALS;
 use crate::http::{Client, Resolver, TlsSettings};
-use crate::options::{Options, Rate};
+use crate::options::{DelivererOptions, Rate};
 use crate::rules::{Policy, TargetId, Time};
 use crate::signing::MasterKey;
 use crate::store::TargetRow;
 
-/// The most bytes for remembering which targets want which types.
+/// The size limit for the caches of which targets match which event types.
 const REMEMBERED_BYTES: usize = 2 << 20;
 
 /// The settings, with the content of the files that they name.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct PreparedSettings {
     /// The settings.
-    pub options: Options,
+    pub options: DelivererOptions,
     key: MasterKey,
     of_rows: Arc<Client>,
     of_configured: HashMap<String, Arc<Client>>,
 }
 
-impl Prepared {
+impl PreparedSettings {
     /// Reads the files.
-    pub fn new(options: Options) -> Result<Self, Fault> {
+    pub fn new(options: DelivererOptions) -> Result<Self, Fault> {
         let key = MasterKey::of(options.master_key.as_ref())?;
         let (mut of_configured, mut tls) = (HashMap::new(), TlsSettings::default());
         for target in &options.targets {
@@ -69,7 +70,8 @@ impl Prepared {
     pub fn secret(&self, row: TargetRow) -> Result<String, Fault> {
         let row = row.with(&self.options);
         let credentials = Credentials::of(&row, &self.key).ok_or_else(|| {
-            let what = format!("the credentials of target {:?} belong to another master key or target", row.name);
+            let what =
+                format!("the credentials of target {:?} were encrypted for another master key or target", row.name);
             let name = waljet_fault::shell_operand(&row.name);
             Fault::new(CREDENTIALS, what)
                 .hint(hint!("set them again: {}", command(format!("targets credentials {name}"))))
@@ -101,7 +103,7 @@ impl Prepared {
         let (max_concurrency, max_rate) =
             if *configured { (u32::MAX, None) } else { (self.options.max_concurrency, self.options.max_rate) };
         let client = self.of_configured.get(name).filter(|_| *configured).unwrap_or(&self.of_rows);
-        // The versions are left out if there are none, so that the digests that are stored stay valid.
+        // Omit the versions if there are none, so that the stored digests stay valid.
         let mut conditions = vec![json!(options.events), json!(options.tenant_id), json!(self.options.replays)];
         conditions.extend(options.schema_versions.iter().map(|versions| json!(versions)));
         let filter = digest(&SHA256, json!(conditions).to_string().as_bytes());
@@ -114,7 +116,7 @@ impl Prepared {
             // If a target is missing in this process's configuration, its events wait in the stream for a process that
             // knows it.
             paused: *paused || options.url.is_none(),
-            // Without its settings, it would get a copy of every event.
+            // A target without settings matches every event, and would get a copy of each.
             copy_after: self.options.copy_after().filter(|_| options.url.is_some()),
             filter: filter.as_ref().first_chunk().copied().map_or(0, i64::from_be_bytes),
         }
@@ -123,7 +125,7 @@ impl Prepared {
 
 #[derive(Debug)]
 pub(crate) struct Registry {
-    pub(crate) prepared: Arc<Prepared>,
+    pub(crate) prepared: Arc<PreparedSettings>,
     by_id: HashMap<TargetId, Arc<Endpoint>>,
     by_tenant: HashMap<String, Audience>,
     of_all_tenants: Audience,
@@ -133,7 +135,7 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub(crate) fn new(prepared: Arc<Prepared>) -> Self {
+    pub(crate) fn new(prepared: Arc<PreparedSettings>) -> Self {
         let (by_id, by_tenant, of_all_tenants) = Default::default();
         Self { prepared, by_id, by_tenant, of_all_tenants, remembered_bytes: 0, has_ignored: false }
     }
@@ -196,7 +198,7 @@ impl Registry {
         let of_tenant = event.tenant_id().and_then(|tenant| self.by_tenant.get_mut(&*tenant));
         let mut targets = Vec::new();
         for audience in [&mut self.of_all_tenants].into_iter().chain(of_tenant) {
-            self.remembered_bytes += audience.wanting(&event_type, |endpoint| {
+            self.remembered_bytes += audience.for_each_matching(&event_type, |endpoint| {
                 if endpoint.row.wants_version(event) && endpoint.row.precedes(&commit) {
                     targets.push(endpoint.row.id);
                 }

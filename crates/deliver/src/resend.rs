@@ -1,10 +1,10 @@
 //! Finds one event by its id, so that a target gets it again.
 //!
-//! The stream has no index of ids. So the target's unfinished events and its last attempts are asked first, and then
-//! the stream is read backwards for a limited time.
+//! The stream has no index of ids. So the target's unfinished events and its last attempts are checked first, and then
+//! the stream is scanned backwards for a limited time.
 
+mod permit;
 mod search;
-mod turn;
 
 use std::sync::Arc;
 
@@ -12,51 +12,52 @@ use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{Decision, HistoryEntry};
 use waljet_stream::reader::{Position, Stream};
 
-use self::search::Search;
+use self::search::EventSearch;
 use crate::attempts::Attempt;
-use crate::options::Options;
+use crate::options::DelivererOptions;
 use crate::rules::Summary;
-use crate::store::{TargetRow, Targets};
+use crate::store::{TargetRow, TargetStore};
 use crate::stream::stream_fault;
 
-/// The wish to send one event to one target again.
+/// A request to send one event to one target again.
 #[derive(Debug)]
 pub struct EventResend<'a> {
     /// The target.
     pub target: &'a TargetRow,
-    /// The id of the event, as it is or as the log of attempts has it.
+    /// The id of the event, in full or as shortened in the log of attempts.
     pub event_id: &'a str,
     /// The settings.
-    pub options: &'a Options,
+    pub options: &'a DelivererOptions,
     /// What is added to the history of a dead letter.
     pub entry: &'a HistoryEntry,
 }
 
 impl EventResend<'_> {
-    /// Asks the deliverer for it. An event that was never sent keeps its place in the order. `attempts` reads the
-    /// target's log, and `connect` opens the stream on another connection. Each runs only if it is needed.
+    /// Finds the event, and asks the deliverer to resend it. An event that was never sent keeps its position in the
+    /// order. `attempts` reads the target's log, and `connect` opens the stream on another connection. Each runs only
+    /// if it is needed.
     ///
     /// # Errors
     ///
-    /// The target has no such event, or any fault of a server. An event of another tenant is like one that does not
+    /// The target has no such event, or a server has failed. An event of another tenant is reported as if it did not
     /// exist.
     pub async fn run(
         &self,
-        targets: &Targets,
+        targets: &TargetStore,
         stream: &Stream,
         attempts: impl Future<Output = Result<Vec<Attempt>, Fault>>,
         connect: impl Future<Output = Result<Stream, Fault>> + Send + 'static,
     ) -> Result<(), Fault> {
-        let search = Search::new(self.target, self.event_id, self.options);
+        let search = EventSearch::new(self.target, self.event_id, self.options);
         let mut known = self.among_unfinished(&search, targets, stream).await?;
         if known.is_none()
             && let Some(sequence) = self.logged_sequence(stream, &attempts.await.unwrap_or_default()).await?
         {
-            known = search.among(stream, sequence..sequence + 1).await?;
+            known = search.search_range(stream, sequence..sequence + 1).await?;
         }
         let found = match known {
             Some(found) => found,
-            None => search.apart(connect).await?,
+            None => search.search_on_own_thread(connect).await?,
         };
         if targets.decide_dead(self.target, Some(self.event_id), (Decision::Retry, self.entry)).await? == 0 {
             targets.resend_one(self.target, &found).await?;
@@ -64,11 +65,12 @@ impl EventResend<'_> {
         Ok(())
     }
 
-    /// These may have a copy, and so outlive the stream's message.
+    /// Looks for the event among the target's unfinished events. These may have a copy in the database, which outlives
+    /// the stream's message.
     async fn among_unfinished(
         &self,
-        search: &Search,
-        targets: &Targets,
+        search: &EventSearch,
+        targets: &TargetStore,
         stream: &Stream,
     ) -> Result<Option<Arc<Summary>>, Fault> {
         let Some((sequence, stored_at)) = targets.unfinished(self.target, self.event_id).await? else {

@@ -5,7 +5,7 @@
 //! signature = "v1," + base64(HMAC-SHA256(secret, id + "." + timestamp + "." + body))      or "v1a," and Ed25519 with the secret as seed
 //! ```
 //!
-//! Customers have stored their secrets, so the first line can never change.
+//! Customers have stored their secrets, so the derivation in the first line must never change.
 //!
 //! The master key also encrypts credentials: base64 of a random nonce and ChaCha20-Poly1305, with the key
 //! HMAC-SHA256(master key, "credentials") and the target's id as associated data.
@@ -24,8 +24,8 @@ use waljet_fault::Fault;
 use crate::error::SETTINGS;
 use crate::rules::TargetId;
 
-/// The fewest bytes of a master key. Each customer could try to guess it from their own secret.
-const SHORTEST: usize = 24;
+/// The minimum length of a master key in bytes. Each customer could try to guess the key from their own secret.
+const MIN_KEY_BYTES: usize = 24;
 
 /// How requests are signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,13 +60,15 @@ impl fmt::Debug for KeySource {
 pub(crate) struct MasterKey(hmac::Key);
 
 impl MasterKey {
-    /// Takes the key from where the configuration has it. The same text gives the same secrets in both places.
+    /// Loads the key from its configured source. The same text gives the same secrets, whether it is in a file or a
+    /// value.
     pub(crate) fn of(source: Option<&KeySource>) -> Result<Self, Fault> {
         match source {
             Some(KeySource::File(file)) => Self::read(file),
-            Some(KeySource::Value(text)) if text.trim().len() >= SHORTEST => Ok(Self::new(text.trim().as_bytes())),
+            Some(KeySource::Value(text)) if text.trim().len() >= MIN_KEY_BYTES => Ok(Self::new(text.trim().as_bytes())),
             Some(KeySource::Value(text)) => {
-                let what = format!("deliver.master_key has {} bytes, expected at least {SHORTEST}", text.trim().len());
+                let what =
+                    format!("deliver.master_key has {} bytes, expected at least {MIN_KEY_BYTES}", text.trim().len());
                 Err(Fault::new(SETTINGS, what)
                     .hint("if no target has its secret yet, create a key: openssl rand -hex 32"))
             }
@@ -80,8 +82,8 @@ impl MasterKey {
         }
     }
 
-    /// Reads a text without the white space around it, or else any bytes. So an editor that saves the file does not
-    /// change all secrets.
+    /// Reads a key file. Text is trimmed, so that an editor that saves the file does not change all secrets. Binary
+    /// data is used as it is.
     fn read(file: &Path) -> Result<Self, Fault> {
         let fault = |what: &str| {
             let path = waljet_fault::shell_word(&file.to_string_lossy());
@@ -92,12 +94,12 @@ impl MasterKey {
         let key = waljet_tls::as_text(&bytes).map_or(bytes.as_slice(), |text| text.trim().as_bytes());
         let utf16 = utf16_text(key);
         let length = utf16.as_ref().map_or(key.len(), |text| text.trim().len());
-        if length < SHORTEST {
+        if length < MIN_KEY_BYTES {
             let unit = if utf16.is_some() { "characters in UTF-16" } else { "bytes" };
-            return Err(fault(&format!("has {length} {unit}, expected at least {SHORTEST}")));
+            return Err(fault(&format!("has {length} {unit}, expected at least {MIN_KEY_BYTES}")));
         }
-        // Receivers may have secrets from these bytes already. To decode the file, or to refuse it, would stop their
-        // webhooks.
+        // Receivers may already have secrets that were derived from these bytes. Decoding or rejecting the file would
+        // break their webhooks.
         if utf16.is_some() {
             // Commands such as `targets secret` show only errors of the log.
             tracing::error!(
@@ -128,7 +130,7 @@ impl MasterKey {
         Ok(BASE64_STANDARD.encode([&nonce[..], &bytes].concat()))
     }
 
-    /// Decrypts them. `None` if they were changed, or are from another target or key.
+    /// Decrypts the credentials of a target. Returns `None` if they were altered, or belong to another target or key.
     pub(crate) fn open(&self, target: TargetId, sealed: &str) -> Option<Vec<u8>> {
         let mut bytes = BASE64_STANDARD.decode(sealed).ok()?;
         let (nonce, rest) = bytes.split_first_chunk_mut()?;

@@ -1,6 +1,7 @@
-//! The tables of `schema/webhooks.sql`. A database with an older version of them lacks some columns.
+//! The SQL for the tables of `schema/webhooks.sql`. A database with an older version of the tables lacks some columns.
 //!
-//! Each change is one statement in one message. So a process that freezes never holds a lock that its successor needs.
+//! Each change is one statement in one protocol message. So a process that freezes never holds a lock that its
+//! successor needs.
 
 mod attempts;
 mod credentials;
@@ -10,9 +11,9 @@ mod decisions;
 mod history;
 mod journaled;
 mod lease;
+mod lock_wait;
 mod losses;
 mod master_key;
-mod patience;
 mod progress;
 mod recent;
 mod resends;
@@ -20,12 +21,12 @@ mod rows;
 mod save;
 mod targets;
 
-pub(crate) use database::Database;
-pub(crate) use dead_letters::Waiting;
-pub(crate) use lease::{LEASE, Lease, Progress};
-pub use progress::Totals;
+pub(crate) use database::WebhookDatabase;
+pub(crate) use dead_letters::CopyCandidates;
+pub(crate) use lease::{DeliveryLease, LEASE, SavedProgress};
+pub use progress::DeliveryTotals;
 pub(crate) use recent::Recent;
 pub use rows::TargetRow;
-pub(crate) use rows::{Change, ChangeId, NewChanges, PAGE};
+pub(crate) use rows::{ChangeId, NewChanges, PAGE, TargetChange};
 pub(crate) use save::{Next, Save};
-pub use targets::{Overview, TargetStatus, Targets};
+pub use targets::{Overview, TargetStatus, TargetStore};

@@ -1,4 +1,4 @@
-//! Reading the stream: once for all targets that keep up, and in scans for those that are behind.
+//! Reads the stream: one main reader for all targets that keep up, and catch-up scans for the targets that are behind.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,30 +16,31 @@ use waljet_stream::reader::{Gap, Page, Pages, Position, Requests, Stream};
 
 use crate::error::{EXPIRED, GAP, STREAM};
 
-/// How often the stream is looked at while no event arrives.
-const IDLE: Duration = Duration::from_secs(2);
-/// The same for a scan. It waits only if the last messages have other subjects, and other scans wait for it.
-const SCAN_IDLE: Duration = Duration::from_millis(100);
-/// How many pages are read in advance. The main reader shares its thread with thousands of requests, so it seldom has a
-/// turn. If it did not stay ahead, connections would become idle, and be closed and opened again.
+/// How often the main reader inspects the stream while no event arrives.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often an idle scan inspects the stream. A scan is idle only if the last messages have other subjects, and other
+/// scans wait for it.
+const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How many pages are prefetched. The main reader shares its thread with thousands of requests, so it is rarely
+/// scheduled. If it did not stay ahead, connections would become idle, and be closed and reopened.
 const AHEAD: usize = 16;
 pub(crate) const SCAN_AHEAD: usize = 4;
 /// How many scans stay open, and for how long. Each has a consumer on the server.
 const OPEN_SCANS: usize = 4;
-const SCAN_LIFE: Duration = Duration::from_secs(5);
+const SCAN_TTL: Duration = Duration::from_secs(5);
 /// Reading over this many messages is faster than opening a scan.
-const SKIPPED: u64 = 1000;
+const MAX_SKIPPED_MESSAGES: u64 = 1000;
 
-/// Where the events are.
+/// The NATS stream from which the deliverer reads events.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct EventSource {
     pub(crate) context: Context,
     requests: Requests<async_nats::Client>,
     pub(crate) stream: String,
     subjects: SubjectSpace,
 }
 
-impl Source {
+impl EventSource {
     /// Names a stream and the subjects of events. `api_prefix` is usually `$JS.API`.
     #[must_use]
     pub fn new(client: async_nats::Client, api_prefix: &str, (stream, subjects): (&str, &SubjectSpace)) -> Self {
@@ -51,13 +52,13 @@ impl Source {
         }
     }
 
-    /// Lets its readers ask the relay's journal why a sequence is empty.
+    /// Lets readers ask the relay's journal why a sequence has no message.
     #[must_use]
     pub fn with_journal(self, journal: Option<Arc<dyn waljet_stream::Journal>>) -> Self {
         Self { requests: self.requests.with_journal(journal), ..self }
     }
 
-    /// Lets its readers take from an archive what the store has evicted.
+    /// Lets readers fetch from an archive the messages that the built-in NATS server has evicted.
     #[must_use]
     pub fn with_archive(self, archive: Option<Arc<dyn waljet_stream::Archive>>) -> Self {
         Self { requests: self.requests.with_archive(archive), ..self }
@@ -108,10 +109,10 @@ impl Source {
         let what = match gap {
             Gap::Recreated => "was deleted, or is not the one that the deliverer has read".to_owned(),
             Gap::WentBack => "has lost its newest messages".to_owned(),
-            Gap::Expired { from, to } => format!("has lost messages {from} to {to} before the deliverer has read them"),
+            Gap::Expired { from, to } => format!("has lost messages {from} to {to} before the deliverer read them"),
         };
         Fault::new(GAP, format!("stream {:?} {what}: targets may miss events", self.stream))
-            .hint(hint!("to continue with what the stream has: {}", AcceptWebhookGap))
+            .hint(hint!("to accept the loss and continue with the events that the stream has: {}", AcceptWebhookGap))
             .asking_for(AcceptWebhookGap)
     }
 }
@@ -124,8 +125,10 @@ pub(crate) fn stream_fault(fault: Fault) -> Fault {
 
 /// Returns the pages of the main reader. Waiting for the next one is cancel safe.
 pub(crate) async fn follow(stream: &Stream, after: Position) -> BoxStream<'static, Result<Page, Gap>> {
-    unfold(stream.pages(after, AHEAD, IDLE).await, |mut pages| async move { Some((next(&mut pages).await, pages)) })
-        .boxed()
+    unfold(stream.pages(after, AHEAD, IDLE_POLL_INTERVAL).await, |mut pages| async move {
+        Some((next(&mut pages).await, pages))
+    })
+    .boxed()
 }
 
 /// Reads a page, and reports the messages that were removed from it. One erased message must not stop all targets.
@@ -133,7 +136,7 @@ async fn next(pages: &mut Pages) -> Result<Page, Gap> {
     let page = pages.next().await?;
     if let Some((from, to)) = page.removed {
         let hint = hint!(
-            "nothing brings back an event whose outbox row was deleted; if the rows still exist, add a name to \
+            "an event whose outbox row was deleted cannot be recovered; if the rows still exist, add a name to \
              deliver.replays, and run {} with that name",
             command("replay")
         );
@@ -148,14 +151,14 @@ async fn next(pages: &mut Pages) -> Result<Page, Gap> {
     Ok(page)
 }
 
-/// The open scans, the last one that was used at the end.
+/// The open scans, with the most recently used one last.
 #[derive(Debug, Default)]
 pub(crate) struct Scans(Vec<Scan>);
 
 #[derive(Debug)]
 struct Scan {
     pages: Pages,
-    /// Kept, since a target often has room for only a part of it.
+    /// The last page, kept because a target often has capacity for only a part of it.
     page: Arc<Page>,
     used: Instant,
 }
@@ -167,13 +170,13 @@ impl Scans {
             .0
             .iter()
             .enumerate()
-            .filter(|(_, scan)| (scan.page.after..scan.page.to.sequence + SKIPPED).contains(&after));
+            .filter(|(_, scan)| (scan.page.after..scan.page.to.sequence + MAX_SKIPPED_MESSAGES).contains(&after));
         let mut scan = match near.max_by_key(|(_, scan)| scan.page.after) {
             Some((index, _)) => self.0.remove(index),
             None => {
                 self.0.drain(..self.0.len().saturating_sub(OPEN_SCANS - 1));
                 let page = empty_page(after);
-                Scan { pages: stream.pages(page.to, SCAN_AHEAD, SCAN_IDLE).await, page, used: Instant::now() }
+                Scan { pages: stream.pages(page.to, SCAN_AHEAD, SCAN_POLL_INTERVAL).await, page, used: Instant::now() }
             }
         };
         let mut page = Ok(scan.page.clone());
@@ -190,7 +193,7 @@ impl Scans {
     }
 
     pub(crate) fn close_unused(&mut self) {
-        self.0.retain(|scan| scan.used.elapsed() < SCAN_LIFE);
+        self.0.retain(|scan| scan.used.elapsed() < SCAN_TTL);
     }
 }
 

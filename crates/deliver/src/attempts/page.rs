@@ -1,4 +1,4 @@
-//! A part of a target's attempts, the newest one first.
+//! Cursor-based pagination over a target's attempts, newest first.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,25 +9,25 @@ use crate::rules::Time;
 /// Which attempts are wanted.
 #[derive(Clone, Debug)]
 pub struct AttemptQuery {
-    /// Only those of the event with this id.
+    /// Selects only the attempts for the event with this id.
     pub event: Option<String>,
-    /// At most this many.
+    /// The maximum number of attempts on the page.
     pub limit: usize,
-    /// Only those after an earlier page.
+    /// The cursor of the previous page, after which this page begins.
     pub cursor: Option<Cursor>,
 }
 
 /// What a query has found.
 #[derive(Clone, Debug)]
 pub struct AttemptPage {
-    /// The newest one is first.
+    /// The attempts, newest first.
     pub attempts: Vec<Attempt>,
     /// Where the next page begins, if there is one.
     pub cursor: Option<Cursor>,
 }
 
 impl AttemptQuery {
-    /// Selects among attempts of which the oldest one is first.
+    /// Selects a page from `all`, which is sorted oldest first.
     #[must_use]
     pub fn select(&self, all: Vec<Attempt>) -> AttemptPage {
         let mut wanted = all.into_iter().rev().filter(|attempt| {
@@ -39,7 +39,7 @@ impl AttemptQuery {
     }
 }
 
-/// The place of an attempt among those of its target. New attempts do not move it.
+/// The position of an attempt among its target's attempts. It stays valid when new attempts are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor(Time, u64);
 

@@ -1,4 +1,5 @@
-//! The attempts that wait for their place in the database. Their memory and their cost are limited, whatever the load.
+//! A bounded buffer of the attempts that wait to be written to the database. Memory and write cost are limited under
+//! any load.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,18 +7,19 @@ use std::sync::Arc;
 use super::Attempt;
 use crate::rules::TargetId;
 
-/// How many successes of a target the database keeps, and how many failures.
+/// The size of the ring buffers in the database: each target has one for successes and one for failures.
 pub(crate) const RING: usize = 100;
 /// A batch ends with the target that brings it to this many attempts.
 const BATCH: usize = 500;
-/// With this many successes in memory, or failures, a new one replaces an older one of its target.
-const MOST: usize = 4000;
+/// The maximum number of buffered successes, and of buffered failures. Beyond it, a new attempt replaces an older one
+/// of the same target.
+const MAX_BUFFERED: usize = 4000;
 
-/// An attempt, with what finds it in the database.
+/// An attempt, with the keys under which it is stored.
 #[derive(Debug)]
 pub(crate) struct Logged {
     pub(crate) target: TargetId,
-    /// The aggregate of its event, by which it is erased.
+    /// The aggregate of the attempt's event, by which the attempt can be erased.
     pub(crate) key: Arc<str>,
     pub(crate) attempt: Attempt,
 }
@@ -25,15 +27,15 @@ pub(crate) struct Logged {
 /// Attempts that are not written yet.
 #[derive(Debug, Default)]
 pub(crate) struct Unsaved {
-    failures: Queue,
-    successes: Queue,
+    failures: AttemptBuffer,
+    successes: AttemptBuffer,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct AttemptBuffer {
     by_target: BTreeMap<TargetId, VecDeque<Logged>>,
     count: usize,
-    /// The targets take turns. The next batch begins here.
+    /// The target with which the next batch begins. Targets are served round-robin.
     next: TargetId,
 }
 
@@ -41,15 +43,15 @@ impl Unsaved {
     pub(crate) fn push(&mut self, logged: Logged) {
         let queue = if logged.attempt.reason.is_some() { &mut self.failures } else { &mut self.successes };
         let own = queue.by_target.entry(logged.target).or_insert_with(|| VecDeque::with_capacity(1));
-        let has_replaced = (own.len() == RING || queue.count >= MOST) && own.pop_front().is_some();
+        let has_replaced = (own.len() == RING || queue.count >= MAX_BUFFERED) && own.pop_front().is_some();
         own.push_back(logged);
         queue.count += usize::from(!has_replaced);
     }
 
-    /// Takes the next batch, failures first. It has at most one round of each ring, the oldest attempt first.
+    /// Removes and returns the next batch, failures first. For each ring, it has at most `RING` attempts, oldest first.
     pub(crate) fn take(&mut self) -> Vec<Logged> {
         let mut batch = Vec::new();
-        for Queue { by_target, count, next } in [&mut self.failures, &mut self.successes] {
+        for AttemptBuffer { by_target, count, next } in [&mut self.failures, &mut self.successes] {
             while batch.len() < BATCH
                 && let Some(target) = by_target.range(*next..).chain(&*by_target).map(|(target, _)| *target).next()
             {
@@ -66,20 +68,20 @@ impl Unsaved {
 mod tests {
     use super::super::tests::attempt;
     use super::*;
-    use crate::rules::Reason;
+    use crate::rules::FailureReason;
 
     #[test]
     fn under_load_failures_come_first_and_each_target_keeps_its_newest_attempts() {
         let mut unsaved = Unsaved::default();
         for number in 0..20_000 {
-            let reason = (number == 99).then_some(Reason::Timeout);
+            let reason = (number == 99).then_some(FailureReason::Timeout);
             let attempt = Attempt { reason, ..attempt(number, "") };
             unsaved.push(Logged { target: (number % 100).into(), key: "".into(), attempt });
         }
         let batches: Vec<_> = std::iter::repeat_with(|| unsaved.take()).take_while(|batch| !batch.is_empty()).collect();
         assert!(batches.iter().all(|batch| batch.len() < BATCH + RING));
         let numbers: Vec<u32> = batches.iter().flatten().map(|logged| logged.attempt.attempt).collect();
-        assert_eq!((numbers[0], numbers.len()), (99, MOST + 1));
+        assert_eq!((numbers[0], numbers.len()), (99, MAX_BUFFERED + 1));
         assert!((19_900..20_000).all(|newest| numbers.contains(&newest)));
     }
 }

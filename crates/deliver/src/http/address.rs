@@ -1,4 +1,5 @@
-//! Which addresses may get a request: public unicast addresses, and the networks that the operator allows.
+//! The address filter against server-side request forgery (SSRF). Requests may go only to public unicast addresses, and
+//! to the networks that the operator allows.
 //!
 //! The tables follow IANA's registries of special-purpose addresses. The standard library's `is_global` is not stable
 //! yet.

@@ -1,4 +1,4 @@
-//! Sends a request and reads its answer to the end, within one deadline.
+//! The HTTP client: sends a request and reads the whole response, within one deadline.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::path::Path;
@@ -13,18 +13,18 @@ use tokio::time::{Instant, timeout_at};
 use waljet_fault::Fault;
 use waljet_tls::{Names, Session, Verify};
 
-use super::answer::Answer;
-use super::connection::Connection;
+use super::connection::HttpConnection;
 use super::connector::{Connector, Tls};
-use super::names::Resolver;
+use super::dns::Resolver;
 use super::pool::Pool;
-use super::reading::read_answer;
+use super::response::HttpResponse;
+use super::response_reader::read_response;
 use super::sessions::Sessions;
 use super::syntax::check_proxy;
-use super::wire::{Header, Request, Spelling};
+use super::wire::{Header, HttpRequest, Spelling};
 use crate::error::SETTINGS;
-use crate::options::{Access, HeaderSource};
-use crate::rules::Reason;
+use crate::options::{HeaderSource, NetworkAccess};
+use crate::rules::FailureReason;
 
 const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert", "key"), any_name: None };
 
@@ -33,12 +33,12 @@ const NAMES: Names = Names { code: SETTINGS, authorities: "ca", identity: ("cert
 pub(crate) struct Client {
     connector: Connector,
     pool: Pool,
-    pub(crate) access: Access,
-    /// The further headers of each request.
+    pub(crate) access: NetworkAccess,
+    /// The configured headers that are added to each request.
     pub(crate) headers: HeaderMap,
 }
 
-/// The settings of TLS for each set of files. Thousands of targets may name the same large file of authorities.
+/// A cache of TLS settings by their files. Thousands of targets may name the same large CA bundle.
 #[derive(Debug, Default)]
 pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, Tls>);
 
@@ -46,14 +46,14 @@ pub(crate) struct TlsSettings<'a>(HashMap<TlsFiles<'a>, Tls>);
 type TlsFiles<'a> = (Option<&'a Path>, Option<(&'a Path, &'a Path)>);
 
 impl Client {
-    /// Reads the files that the settings name.
-    pub(crate) fn new(access: &Access, resolver: Resolver) -> Result<Self, Fault> {
+    /// Creates a client, and reads the files that the settings name.
+    pub(crate) fn new(access: &NetworkAccess, resolver: Resolver) -> Result<Self, Fault> {
         Self::sharing(access, resolver, &mut TlsSettings::default())
     }
 
-    /// The same, without reading certificates again that another client has read.
+    /// Like [`Self::new`], but reuses the certificates that another client has already read.
     pub(crate) fn sharing<'a>(
-        access: &'a Access,
+        access: &'a NetworkAccess,
         resolver: Resolver,
         known: &mut TlsSettings<'a>,
     ) -> Result<Self, Fault> {
@@ -71,7 +71,7 @@ impl Client {
         let headers = access
             .headers
             .iter()
-            .map(|(name, source)| Ok((name.clone(), value(name, source)?)))
+            .map(|(name, source)| Ok((name.clone(), header_value(name, source)?)))
             .collect::<Result<_, Fault>>()?;
         let connector = Connector::new(access, proxy, resolver, tls);
         Ok(Self { connector, pool: Pool::default(), access: access.clone(), headers })
@@ -83,28 +83,28 @@ impl Client {
         uri: &'a Uri,
         headers: impl Iterator<Item = Header<'h>>,
         body: &'a [u8],
-    ) -> Request<'a> {
+    ) -> HttpRequest<'a> {
         let spelling = if self.access.title_case_headers { Spelling::Title } else { Spelling::Lower };
-        Request::new(uri, replaced(headers, &self.headers), spelling, body)
+        HttpRequest::new(uri, replaced(headers, &self.headers), spelling, body)
     }
 
     /// Sends a request, over an idle connection if there is one.
     ///
-    /// A server may close such a connection at any time, and some do after each answer. So if it ends before the first
-    /// byte of an answer, the request goes over a new one. Receivers expect that an event can come twice.
-    pub(crate) async fn send(&self, request: Request<'_>) -> Answer {
+    /// A server may close an idle connection at any time, and some do after each response. So if a reused connection
+    /// closes before the first byte of a response, the request is repeated on a new one. Receivers expect duplicates.
+    pub(crate) async fn send(&self, request: HttpRequest<'_>) -> HttpResponse {
         self.send_with(Some(&self.pool), request).await
     }
 
     /// Sends a request over a connection of its own. This tests all steps, and works on any thread.
-    pub(crate) async fn send_alone(&self, request: Request<'_>) -> Answer {
+    pub(crate) async fn send_alone(&self, request: HttpRequest<'_>) -> HttpResponse {
         self.send_with(None, request).await
     }
 
-    async fn send_with(&self, pool: Option<&Pool>, request: Request<'_>) -> Answer {
+    async fn send_with(&self, pool: Option<&Pool>, request: HttpRequest<'_>) -> HttpResponse {
         let deadline = Instant::now() + self.access.timeout;
         let Some(origin) = request.uri.scheme().cloned().zip(request.uri.authority().cloned()) else {
-            return Reason::UrlNotAllowed.into();
+            return FailureReason::UrlNotAllowed.into();
         };
         let mut idle = pool.and_then(|pool| pool.take(&origin));
         loop {
@@ -114,23 +114,23 @@ impl Client {
                 // In a box, since most requests do not need the memory of a handshake.
                 None => match timeout_at(deadline, Box::pin(self.connector.connect(&origin))).await {
                     Ok(Ok(connection)) => connection,
-                    Ok(Err(answer)) => return answer,
-                    Err(_) => return Reason::Timeout.into(),
+                    Ok(Err(response)) => return response,
+                    Err(_) => return FailureReason::Timeout.into(),
                 },
             };
-            let (answer, keep_alive) = exchange(&mut connection, &request, deadline).await;
-            if is_reused && answer.is_unanswered {
+            let (response, keep_alive) = exchange(&mut connection, &request, deadline).await;
+            if is_reused && response.closed_without_response {
                 continue;
             }
             if let Some(pool) = pool.filter(|_| !keep_alive.is_zero()) {
                 pool.put(origin, connection, keep_alive);
             }
-            return answer;
+            return response;
         }
     }
 }
 
-/// Adds further headers. Each replaces an earlier one of its name.
+/// Appends the headers in `by`. Each replaces an earlier header with the same name.
 pub(crate) fn replaced<'a>(
     headers: impl Iterator<Item = Header<'a>>,
     by: &'a HeaderMap,
@@ -139,34 +139,38 @@ pub(crate) fn replaced<'a>(
     headers.filter(|(name, _)| by.is_empty() || !by.contains_key(*name)).chain(further)
 }
 
-/// Returns the answer, and for how long the connection can be used again.
+/// Returns the response, and how long the connection can be reused.
 ///
-/// It reads while it writes: a server may refuse a large request before it has read it.
-async fn exchange(over: &mut Connection, request: &Request<'_>, deadline: Instant) -> (Answer, Duration) {
-    let (reader, mut writer) = tokio::io::split(over.socket());
+/// Reading and writing are concurrent, because a server may reject a large request before it has read all of it.
+async fn exchange(
+    connection: &mut HttpConnection,
+    request: &HttpRequest<'_>,
+    deadline: Instant,
+) -> (HttpResponse, Duration) {
+    let (reader, mut writer) = tokio::io::split(connection.socket());
     let mut writing = pin!(request.write(&mut writer).fuse());
-    let (mut reading, mut is_written) = (pin!(read_answer(reader, deadline)), false);
-    let (answer, keep_alive) = loop {
+    let (mut receiving, mut is_written) = (pin!(read_response(reader, deadline)), false);
+    let (response, keep_alive) = loop {
         tokio::select! {
             biased;
             written = &mut writing => is_written = written.is_ok(),
-            read = &mut reading => break read,
+            read = &mut receiving => break read,
         }
     };
-    // A server may also accept it before it has read it.
-    if answer.failure.is_none() && !writing.is_terminated() {
+    // A server may also accept a request before it has read all of it.
+    if response.failure.is_none() && !writing.is_terminated() {
         is_written = matches!(timeout_at(deadline, writing).await, Ok(Ok(())));
     }
-    (answer, if is_written { keep_alive } else { Duration::ZERO })
+    (response, if is_written { keep_alive } else { Duration::ZERO })
 }
 
-fn value(name: &HeaderName, source: &HeaderSource) -> Result<HeaderValue, Fault> {
+fn header_value(name: &HeaderName, source: &HeaderSource) -> Result<HeaderValue, Fault> {
     let mut value = match source {
         HeaderSource::Value(value) => value.clone(),
         HeaderSource::File(file) => {
             let fault = |what| {
                 Fault::new(SETTINGS, format!("header {name}: file {file:?} {what}"))
-                    .hint("save the value there as one line of text")
+                    .hint("save the header's value in that file as one line of text")
             };
             let text = waljet_tls::read_text(file).map_err(|error| fault("cannot be read").cause(error))?;
             let value = HeaderValue::from_str(text.trim()).ok().filter(|value| !value.is_empty());

@@ -1,4 +1,4 @@
-//! A connection, with or without TLS, from which only a limited number of bytes is read.
+//! A TCP or TLS connection that enforces a limit on the bytes read for each handshake and each response.
 
 use std::fmt::Debug;
 use std::io;
@@ -14,45 +14,47 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::room::{FOR_ANSWERS, FOR_CERTIFICATES, LARGEST, Room};
-use super::wire::ANSWER_BYTES;
+use super::tls_budget::{FOR_CERTIFICATES, FOR_RESPONSES, LARGEST, TlsReservation};
+use super::wire::MAX_RESPONSE_BYTES;
 
 /// The memory of a connection with TLS besides its certificates, roughly.
 const OVERHEAD: usize = 8 << 10;
 
 /// An open connection.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(super) struct HttpConnection {
     socket: Box<dyn Socket>,
-    /// Certificates stay in memory with the connection: their bytes, and the room for them.
-    certificates: (usize, Room),
+    /// The size of the certificates, which stay in memory with the connection, and the memory reserved for them.
+    certificates: (usize, TlsReservation),
 }
 
-impl Connection {
+impl HttpConnection {
     pub(super) fn new(mut socket: impl Socket + 'static, certificates: usize) -> Self {
-        let (read, mut room) = socket.metered().next_answer();
-        room.shrink_to(read);
-        Self { socket: Box::new(socket), certificates: (certificates, room) }
+        let (read, mut reservation) = socket.metered().begin_next_response();
+        reservation.shrink_to(read);
+        Self { socket: Box::new(socket), certificates: (certificates, reservation) }
     }
 
     pub(super) fn socket(&mut self) -> &mut dyn Socket {
         &mut *self.socket
     }
 
-    /// Prepares it for the next request. Returns its memory until then; `None` if others need its room.
-    pub(super) fn rest(&mut self) -> Option<usize> {
-        let ((read, _), (certificates, room)) = (self.socket.metered().next_answer(), &self.certificates);
-        (!room.is_wanted()).then(|| OVERHEAD + certificates + read.min(LARGEST))
+    /// Prepares the connection for the idle pool. Returns its memory use while idle, or `None` if it should be closed
+    /// because others need its reservation.
+    pub(super) fn prepare_for_idle(&mut self) -> Option<usize> {
+        let ((read, _), (certificates, reservation)) =
+            (self.socket.metered().begin_next_response(), &self.certificates);
+        (!reservation.is_wanted()).then(|| OVERHEAD + certificates + read.min(LARGEST))
     }
 
-    /// Returns whether the server has neither closed it nor sent anything that nobody has asked for.
+    /// Returns whether the server has neither closed the connection nor sent unsolicited data.
     pub(super) fn is_idle(&mut self) -> bool {
         self.socket.read(&mut [0]).now_or_never().is_none()
     }
 }
 
-impl Drop for Connection {
-    /// Some servers do not resume a TLS session that has ended without notice.
+impl Drop for HttpConnection {
+    /// Sends `close_notify`, because some servers do not resume a TLS session that ended without it.
     fn drop(&mut self) {
         let _ = self.socket.shutdown().now_or_never();
     }
@@ -74,37 +76,37 @@ impl Socket for TlsStream<Metered> {
     }
 }
 
-/// Counts beneath TLS, so that no layer above it can be kept busy without end.
+/// A socket that counts the bytes read beneath TLS, so that a server cannot keep any higher layer busy indefinitely.
 #[derive(Debug)]
 pub(super) struct Metered {
     socket: TcpStream,
     /// All bytes that were read.
     pub(super) read: Arc<AtomicUsize>,
-    /// Those of them that belong to the current handshake or answer, at most.
+    /// The range of `read` that the current handshake or response may use.
     allowed: Range<usize>,
-    room: Room,
+    reservation: TlsReservation,
 }
 
 impl Metered {
     pub(super) fn new(socket: TcpStream) -> Self {
-        Self { socket, read: Arc::default(), allowed: 0..LARGEST, room: Room::new(&FOR_CERTIFICATES) }
+        Self { socket, read: Arc::default(), allowed: 0..LARGEST, reservation: TlsReservation::new(&FOR_CERTIFICATES) }
     }
 
-    /// Ends a handshake or an answer. Returns its bytes and its room.
-    fn next_answer(&mut self) -> (usize, Room) {
+    /// Ends a handshake or a response. Returns its size and its memory reservation.
+    fn begin_next_response(&mut self) -> (usize, TlsReservation) {
         let read = self.read.load(Relaxed);
-        let before = replace(&mut self.allowed, read..read + ANSWER_BYTES);
-        (read - before.start, replace(&mut self.room, Room::new(&FOR_ANSWERS)))
+        let before = replace(&mut self.allowed, read..read + MAX_RESPONSE_BYTES);
+        (read - before.start, replace(&mut self.reservation, TlsReservation::new(&FOR_RESPONSES)))
     }
 }
 
 impl AsyncRead for Metered {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, read, allowed, room } = self.get_mut();
+        let Self { socket, read, allowed, reservation } = self.get_mut();
         if read.load(Relaxed) >= allowed.end {
             return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
         }
-        ready!(room.poll_after(read.load(Relaxed) - allowed.start, cx));
+        ready!(reservation.poll_after(read.load(Relaxed) - allowed.start, cx));
         let before = buffer.filled().len();
         ready!(Pin::new(socket).poll_read(cx, buffer))?;
         read.fetch_add(buffer.filled().len() - before, Relaxed);

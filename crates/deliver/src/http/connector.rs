@@ -1,5 +1,5 @@
-//! Opens connections. Addresses are checked here, between resolving and connecting, so a name cannot change after its
-//! check.
+//! Opens connections. Addresses are checked between resolving and connecting, which prevents DNS rebinding: a name
+//! cannot resolve to another address after its check.
 
 use std::io;
 use std::net::IpAddr;
@@ -20,23 +20,23 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::address::is_allowed;
-use super::answer::Answer;
-use super::connection::{Connection, Metered};
-use super::names::{NameCache, Resolver, Unresolved};
-use super::pool::Origin;
+use super::connection::{HttpConnection, Metered};
+use super::dns::{NameCache, Resolver, Unresolved};
+use super::pool::UrlOrigin;
+use super::response::HttpResponse;
 use super::sessions::Sessions;
 use super::wire::Head;
-use crate::options::Access;
-use crate::rules::Reason;
+use crate::options::NetworkAccess;
+use crate::rules::FailureReason;
 
 /// The time for connecting and TLS: a host that is down must not keep a permit until the request's deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time, the next address is tried, too (RFC 8305).
-const NEXT_ADDRESS: Duration = Duration::from_millis(250);
-/// How long a name is waited for that the proxy will resolve anyway. Often only the proxy has a resolver.
-const LOOKUP_BESIDE_PROXY: Duration = Duration::from_secs(1);
-/// The most bytes of a request that TLS copies while the server does not read.
-const UNSENT: usize = 16 << 10;
+/// The delay after which the next address is tried in parallel (Happy Eyeballs, RFC 8305).
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+/// How long to wait for a name that the proxy will resolve anyway. Often only the proxy has a resolver.
+const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of request bytes that TLS buffers while the server is not reading.
+const MAX_UNSENT_BYTES: usize = 16 << 10;
 
 /// The address of a proxy, and the value of `Proxy-Authorization`.
 pub(super) type Proxy = (Uri, Option<HeaderValue>);
@@ -47,8 +47,9 @@ pub(super) type Tls = (Arc<ClientConfig>, Sessions);
 #[derive(Debug)]
 pub(super) struct Connector {
     names: NameCache,
-    /// The rest of the deadline belongs to the endpoint, so that a slow resolver never looks like its timeout.
-    lookup_time: Duration,
+    /// The DNS timeout. The rest of the deadline belongs to the endpoint, so that a slow resolver never looks like a
+    /// slow endpoint.
+    lookup_timeout: Duration,
     allowed: Vec<IpNet>,
     proxy: Option<Proxy>,
     trusts_proxy: bool,
@@ -56,10 +57,10 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    pub(super) fn new(access: &Access, proxy: Option<Proxy>, resolver: Resolver, tls: Tls) -> Self {
+    pub(super) fn new(access: &NetworkAccess, proxy: Option<Proxy>, resolver: Resolver, tls: Tls) -> Self {
         Self {
             names: NameCache::new(resolver),
-            lookup_time: access.timeout / 2,
+            lookup_timeout: access.timeout / 2,
             allowed: access.allow_networks.clone(),
             proxy,
             trusts_proxy: access.trusts_proxy,
@@ -67,7 +68,7 @@ impl Connector {
         }
     }
 
-    pub(super) async fn connect(&self, (scheme, authority): &Origin) -> Result<Connection, Answer> {
+    pub(super) async fn connect(&self, (scheme, authority): &UrlOrigin) -> Result<HttpConnection, HttpResponse> {
         let is_plain = *scheme == Scheme::HTTP;
         let (host, port) = (authority.host(), authority.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
         let (next_host, next_port) = match &self.proxy {
@@ -75,9 +76,11 @@ impl Connector {
             None => (host, port),
         };
         let addresses = if self.proxy.is_some() {
-            self.check_beside_proxy(host).await?;
-            let found = self.addresses(next_host, self.lookup_time).await;
-            found.map_err(|_| Answer::explained(Reason::Proxy, "the name of the proxy could not be resolved"))?
+            self.check_proxied_host(host).await?;
+            let found = self.addresses(next_host, self.lookup_timeout).await;
+            found.map_err(|_| {
+                HttpResponse::explained(FailureReason::Proxy, "the name of the proxy could not be resolved")
+            })?
         } else {
             self.only_allowed(host).await?
         };
@@ -85,13 +88,13 @@ impl Connector {
             let socket = first_connection(&addresses, next_port).await;
             let socket = match &self.proxy {
                 Some((_, login)) => tunnel(socket, &format!("{host}:{port}"), login.as_ref()).await?,
-                None => socket.map_err(|error| Answer::of_error(&error, Reason::Unreachable))?,
+                None => socket.map_err(|error| HttpResponse::of_error(&error, FailureReason::Unreachable))?,
             };
-            if is_plain { Ok(Connection::new(socket, 0)) } else { self.handshake(host, socket).await }
+            if is_plain { Ok(HttpConnection::new(socket, 0)) } else { self.handshake(host, socket).await }
         };
-        let late = if self.proxy.is_some() { Reason::Proxy } else { Reason::ConnectTimeout };
+        let late = if self.proxy.is_some() { FailureReason::Proxy } else { FailureReason::ConnectTimeout };
         let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(late.into()));
-        connected.inspect_err(|_| self.names.doubt(next_host))
+        connected.inspect_err(|_| self.names.invalidate(next_host))
     }
 
     async fn addresses(&self, host: &str, limit: Duration) -> Result<Vec<IpAddr>, Unresolved> {
@@ -101,41 +104,45 @@ impl Connector {
         }
     }
 
-    async fn only_allowed(&self, host: &str) -> Result<Vec<IpAddr>, Answer> {
-        let mut addresses = self.addresses(host, self.lookup_time).await.map_err(|why| match why {
-            Unresolved::Unknown => Reason::Dns.into(),
-            Unresolved::Slow => Answer::explained(Reason::Dns, "the sender's resolver did not answer in time"),
+    async fn only_allowed(&self, host: &str) -> Result<Vec<IpAddr>, HttpResponse> {
+        let mut addresses = self.addresses(host, self.lookup_timeout).await.map_err(|why| match why {
+            Unresolved::Unknown => FailureReason::Dns.into(),
+            Unresolved::Slow => {
+                HttpResponse::explained(FailureReason::Dns, "the sender's resolver did not respond in time")
+            }
         })?;
         addresses.retain(|address| is_allowed(*address, &self.allowed));
         if addresses.is_empty() {
-            self.names.doubt(host);
-            return Err(Reason::AddressNotAllowed.into());
+            self.names.invalidate(host);
+            return Err(FailureReason::AddressNotAllowed.into());
         }
         Ok(addresses)
     }
 
-    /// Refuses a host that has a forbidden address, since the proxy may choose that one. The proxy resolves a name
-    /// again and may get other addresses, so it has to check them, too.
-    async fn check_beside_proxy(&self, host: &str) -> Result<(), Reason> {
+    /// Rejects a host that has any forbidden address, because the proxy may choose that one. The proxy resolves the
+    /// name again and may get other addresses, so it must check them too.
+    async fn check_proxied_host(&self, host: &str) -> Result<(), FailureReason> {
         if self.trusts_proxy {
             return Ok(());
         }
-        let addresses = self.addresses(host, self.lookup_time.min(LOOKUP_BESIDE_PROXY)).await.unwrap_or_default();
+        let addresses = self.addresses(host, self.lookup_timeout.min(PROXIED_LOOKUP_TIMEOUT)).await.unwrap_or_default();
         let are_allowed = addresses.iter().all(|address| is_allowed(*address, &self.allowed));
-        if are_allowed { Ok(()) } else { Err(Reason::AddressNotAllowed) }
+        if are_allowed { Ok(()) } else { Err(FailureReason::AddressNotAllowed) }
     }
 
-    async fn handshake(&self, host: &str, socket: Metered) -> Result<Connection, Answer> {
+    async fn handshake(&self, host: &str, socket: Metered) -> Result<HttpConnection, HttpResponse> {
         let name = ServerName::try_from(without_brackets(host).to_owned());
-        let name = name.map_err(|_| Answer::explained(Reason::Tls, "no certificate can have the name of this host"))?;
-        let limit = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(UNSENT));
+        let name = name.map_err(|_| {
+            HttpResponse::explained(FailureReason::Tls, "this host name is not valid in a TLS certificate")
+        })?;
+        let limit = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(MAX_UNSENT_BYTES));
         let (mut config, sessions) = (ClientConfig::clone(&self.tls.0), &self.tls.1);
         config.resumption = Resumption::store(sessions.of_connection(socket.read.clone()));
         let socket = TlsConnector::from(Arc::new(config)).connect_with(name, socket, limit).await;
-        let socket = socket.map_err(|error| Answer::of_error(&error, Reason::Tls))?;
+        let socket = socket.map_err(|error| HttpResponse::of_error(&error, FailureReason::Tls))?;
         let certificates = socket.get_ref().1.peer_certificates().unwrap_or_default();
         let bytes = certificates.iter().map(|certificate| size_of_val(certificate) + certificate.len()).sum();
-        Ok(Connection::new(socket, bytes))
+        Ok(HttpConnection::new(socket, bytes))
     }
 }
 
@@ -143,14 +150,14 @@ fn without_brackets(host: &str) -> &str {
     host.trim_matches(['[', ']'])
 }
 
-/// Connects to the first address that answers. One that drops packets does not hide the next.
+/// Connects to the first address that responds. An address that drops packets does not block the next.
 async fn first_connection(addresses: &[IpAddr], port: u16) -> io::Result<Metered> {
-    let (mut untried, mut under_way) = (families_in_turn(addresses).into_iter(), FuturesUnordered::new());
+    let (mut untried, mut under_way) = (interleave_families(addresses).into_iter(), FuturesUnordered::new());
     loop {
         under_way.extend(untried.next().map(|address| TcpStream::connect((address, port))));
         let connected = tokio::select! {
             connected = under_way.next() => connected.ok_or(io::ErrorKind::AddrNotAvailable)?,
-            () = sleep(NEXT_ADDRESS), if untried.len() > 0 => continue,
+            () = sleep(NEXT_ADDRESS_DELAY), if untried.len() > 0 => continue,
         };
         match connected {
             Ok(socket) => return socket.set_nodelay(true).map(|()| Metered::new(socket)),
@@ -161,14 +168,14 @@ async fn first_connection(addresses: &[IpAddr], port: u16) -> io::Result<Metered
 }
 
 /// Alternates IPv6 and IPv4, since often a whole family does not work.
-fn families_in_turn(addresses: &[IpAddr]) -> Vec<IpAddr> {
-    let mut in_turn: Vec<_> = addresses.iter().enumerate().collect();
+fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
+    let mut round_robin: Vec<_> = addresses.iter().enumerate().collect();
     let earlier = |index, of: &IpAddr| addresses[..index].iter().filter(|one| one.is_ipv4() == of.is_ipv4()).count();
-    in_turn.sort_by_key(|(index, address)| earlier(*index, address));
-    in_turn.into_iter().map(|(_, address)| *address).collect()
+    round_robin.sort_by_key(|(index, address)| earlier(*index, address));
+    round_robin.into_iter().map(|(_, address)| *address).collect()
 }
 
-async fn tunnel(socket: io::Result<Metered>, to: &str, login: Option<&HeaderValue>) -> Result<Metered, Answer> {
+async fn tunnel(socket: io::Result<Metered>, to: &str, login: Option<&HeaderValue>) -> Result<Metered, HttpResponse> {
     let login = login.and_then(|login| login.to_str().ok()).map(|login| format!("Proxy-Authorization: {login}\r\n"));
     let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
     let asked = async {
@@ -178,7 +185,11 @@ async fn tunnel(socket: io::Result<Metered>, to: &str, login: Option<&HeaderValu
     };
     match asked.await {
         Ok((200..300, socket)) => Ok(socket),
-        Ok((status, _)) => Err(Answer::explained(Reason::Proxy, format!("the proxy answered with status {status}"))),
-        Err(error) => Err(Answer::explained(Reason::Proxy, format!("the proxy did not answer: {}", error.kind()))),
+        Ok((status, _)) => {
+            Err(HttpResponse::explained(FailureReason::Proxy, format!("the proxy responded with status {status}")))
+        }
+        Err(error) => {
+            Err(HttpResponse::explained(FailureReason::Proxy, format!("the proxy did not respond: {}", error.kind())))
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Idle connections. They have no task and no buffer of ours, so thousands of them are cheap.
+//! The pool of idle keep-alive connections. An idle connection has no task and no read buffer, so thousands are cheap.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -8,29 +8,29 @@ use http::uri::{Authority, Scheme};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
-use super::connection::Connection;
-use super::files::most_requests;
+use super::connection::HttpConnection;
+use super::files::max_requests;
 
 /// How often old connections are closed.
-const SWEEP: Duration = Duration::from_millis(500);
-/// The memory of the idle connections of all pools. Beyond it, a new one is closed, not an old one: if more hosts take
-/// turns than there are places, the oldest connection is the one that is needed next.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// The memory limit for the idle connections of all pools. Beyond it, the new connection is closed rather than an old
+/// one: if requests cycle through more hosts than fit, the oldest connection is the one that is needed next.
 const IDLE_BYTES: usize = 24 << 20;
-static PLACES: Semaphore = Semaphore::const_new(IDLE_BYTES);
+static IDLE_BUDGET: Semaphore = Semaphore::const_new(IDLE_BYTES);
 
 /// Scheme, host and port.
-pub(super) type Origin = (Scheme, Authority);
+pub(super) type UrlOrigin = (Scheme, Authority);
 
 #[derive(Debug)]
 struct Idle {
-    connection: Connection,
+    connection: HttpConnection,
     until: Instant,
-    _place: SemaphorePermit<'static>,
+    _permit: SemaphorePermit<'static>,
 }
 
 #[derive(Debug, Default)]
 struct Connections {
-    by_origin: HashMap<Origin, Vec<Idle>>,
+    by_origin: HashMap<UrlOrigin, Vec<Idle>>,
     has_sweeper: bool,
 }
 
@@ -38,8 +38,8 @@ struct Connections {
 pub(super) struct Pool(Arc<Mutex<Connections>>);
 
 impl Pool {
-    /// Takes the connection that was used last, so that those which are not needed grow old.
-    pub(super) fn take(&self, origin: &Origin) -> Option<Connection> {
+    /// Takes the most recently used connection, so that surplus connections expire.
+    pub(super) fn take(&self, origin: &UrlOrigin) -> Option<HttpConnection> {
         let now = Instant::now();
         loop {
             let Idle { mut connection, until, .. } = lock(&self.0).by_origin.get_mut(origin)?.pop()?;
@@ -49,13 +49,13 @@ impl Pool {
         }
     }
 
-    /// Keeps a connection for a time, if there is a place.
-    pub(super) fn put(&self, origin: Origin, mut connection: Connection, time: Duration) {
-        let Some(bytes) = connection.rest() else { return };
-        // Where open files are scarcer than memory, each takes so much that they suffice.
-        let Ok(place) = PLACES.try_acquire_many(bytes.max(IDLE_BYTES / most_requests()) as u32) else { return };
+    /// Keeps a connection for `time`, if the memory limit allows.
+    pub(super) fn put(&self, origin: UrlOrigin, mut connection: HttpConnection, time: Duration) {
+        let Some(bytes) = connection.prepare_for_idle() else { return };
+        // If open files are scarcer than memory, each connection is charged enough to stay within the file limit.
+        let Ok(permit) = IDLE_BUDGET.try_acquire_many(bytes.max(IDLE_BYTES / max_requests()) as u32) else { return };
         let mut connections = lock(&self.0);
-        let idle = Idle { connection, until: Instant::now() + time, _place: place };
+        let idle = Idle { connection, until: Instant::now() + time, _permit: permit };
         connections.by_origin.entry(origin).or_default().push(idle);
         if !std::mem::replace(&mut connections.has_sweeper, true) {
             tokio::spawn(sweep(Arc::downgrade(&self.0)));
@@ -63,10 +63,10 @@ impl Pool {
     }
 }
 
-/// Ends when the pool is empty or gone.
+/// Closes expired connections periodically. Ends when the pool is empty or dropped.
 async fn sweep(pool: Weak<Mutex<Connections>>) {
     loop {
-        sleep(SWEEP).await;
+        sleep(SWEEP_INTERVAL).await;
         let Some(pool) = pool.upgrade() else { return };
         let (mut connections, now) = (lock(&pool), Instant::now());
         connections.by_origin.retain(|_, idle| {

@@ -1,9 +1,9 @@
-//! What holds for every URL of a target or a proxy. The fuzz target `urls` calls [`check`], too.
+//! A property test of the invariants for every URL of a target or a proxy. The `urls` fuzz target also calls [`check`].
 
 use url::Url;
 
 use super::syntax::{check_proxy, check_url, without_blanks};
-use crate::options::Access;
+use crate::options::NetworkAccess;
 
 /// A URL is checked with one parser and requested with another. Both must see the same server. Returns whether it is
 /// accepted.
@@ -11,7 +11,7 @@ pub(super) fn check(text: &str) -> bool {
     if let Ok((proxy, _)) = check_proxy(text) {
         assert!(proxy.scheme_str() == Some("http") && !proxy.to_string().contains('@'), "{text:?}");
     }
-    let Ok(uri) = check_url(text, &Access::default()) else { return false };
+    let Ok(uri) = check_url(text, &NetworkAccess::default()) else { return false };
     let url = Url::parse(without_blanks(text)).expect("it was accepted");
     assert_eq!((uri.scheme_str(), uri.host(), uri.port_u16()), (Some("https"), url.host_str(), url.port()), "{text:?}");
     assert!(uri.authority().is_some_and(|authority| !authority.as_str().contains('@')), "{text:?}");

@@ -1,4 +1,5 @@
-//! The TLS sessions that can be resumed, limited in bytes. Each has a copy of its server's certificates.
+//! The cache for TLS session resumption. It is limited in bytes, because each session holds a copy of its server's
+//! certificates.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -9,25 +10,25 @@ use rustls::NamedGroup;
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
 use rustls::pki_types::ServerName;
 
-use super::room::USUAL;
+use super::tls_budget::USUAL;
 
-/// The most bytes. Beyond half of them, a new session replaces one of its own host.
+/// The size limit of the cache. When more than half is used, a new session replaces an older one of the same host.
 const SESSION_BYTES: usize = 10 << 20;
-const OF_A_HOST: usize = 8;
+const MAX_SESSIONS_PER_HOST: usize = 8;
 /// The memory of an entry besides certificates and ticket, roughly.
 const OVERHEAD: usize = 256;
 
-enum Session {
+enum CachedSession {
     Tls12(Tls12ClientSessionValue),
-    /// It is used only once.
+    /// A TLS 1.3 ticket, which can be used only once.
     Tls13(Tls13ClientSessionValue),
 }
 
 #[derive(Default)]
 struct Host {
     group: Option<NamedGroup>,
-    /// With their bytes, the newest one last.
-    sessions: VecDeque<(Session, usize)>,
+    /// The host's sessions with their sizes, newest last.
+    sessions: VecDeque<(CachedSession, usize)>,
 }
 
 impl Host {
@@ -53,22 +54,24 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    /// Returns the store for one connection, which has read as many bytes as this counter says.
+    /// Returns the session store for one connection. `read` counts the bytes that the connection has read.
     pub(super) fn of_connection(&self, read: Arc<AtomicUsize>) -> Arc<dyn ClientSessionStore> {
-        Arc::new(OfConnection { sessions: self.clone(), read, resumed: AtomicUsize::new(0) })
+        Arc::new(ConnectionSessionStore { sessions: self.clone(), read, resumed: AtomicUsize::new(0) })
     }
 
     fn lock(&self) -> MutexGuard<'_, Hosts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes a host, which is told whether there is much room. Then others leave until all fit.
+    /// Updates a host's entry, and then evicts other hosts until the cache fits. The callback is told whether less than
+    /// half of the cache is used.
     fn change<T>(&self, name: &ServerName<'_>, change: impl FnOnce(&mut Host, bool) -> T) -> T {
         let (Hosts { by_name, bytes }, name) = (&mut *self.lock(), name.to_owned());
         let mut host = by_name.remove(&name).inspect(|host| *bytes -= host.bytes()).unwrap_or_default();
         let result = change(&mut host, *bytes < SESSION_BYTES / 2);
         *bytes += host.bytes();
-        // Not the oldest: if more hosts take turns than fit, that is the one that is needed next.
+        // Do not evict the oldest: if requests cycle through more hosts than fit, the oldest is the one that is needed
+        // next.
         while *bytes > SESSION_BYTES
             && let Some((_, other)) = by_name.extract_if(|_, _| true).next()
         {
@@ -79,32 +82,32 @@ impl Sessions {
     }
 }
 
-/// rustls does not say how large a session is. But all of it was read from its connection, or is from the session that
-/// this has resumed.
+/// The session store of one connection, which estimates the size of its sessions. rustls does not report the size. But
+/// all of a session's data was read from the connection, or comes from the session that the connection resumed.
 #[derive(Debug)]
-struct OfConnection {
+struct ConnectionSessionStore {
     sessions: Sessions,
     read: Arc<AtomicUsize>,
     resumed: AtomicUsize,
 }
 
-impl OfConnection {
-    fn keep(&self, name: &ServerName<'_>, session: Session) {
+impl ConnectionSessionStore {
+    fn keep(&self, name: &ServerName<'_>, session: CachedSession) {
         let bytes = self.read.load(Relaxed).max(self.resumed.load(Relaxed));
-        // Resuming a larger one would give a connection its certificates without room for them.
+        // Resuming a larger session would give a connection its certificates without a memory reservation.
         if bytes > USUAL {
             return;
         }
-        self.sessions.change(name, |host, has_room| {
-            let is_one_of_several = has_room && matches!(session, Session::Tls13(_));
-            let others = if is_one_of_several { OF_A_HOST - 1 } else { 0 };
+        self.sessions.change(name, |host, has_capacity| {
+            let is_one_of_several = has_capacity && matches!(session, CachedSession::Tls13(_));
+            let others = if is_one_of_several { MAX_SESSIONS_PER_HOST - 1 } else { 0 };
             host.sessions.drain(..host.sessions.len().saturating_sub(others));
             host.sessions.push_back((session, bytes));
         });
     }
 }
 
-impl ClientSessionStore for OfConnection {
+impl ClientSessionStore for ConnectionSessionStore {
     fn set_kx_hint(&self, name: ServerName<'static>, group: NamedGroup) {
         self.sessions.change(&name, |host, _| host.group = Some(group));
     }
@@ -114,28 +117,29 @@ impl ClientSessionStore for OfConnection {
     }
 
     fn set_tls12_session(&self, name: ServerName<'static>, session: Tls12ClientSessionValue) {
-        self.keep(&name, Session::Tls12(session));
+        self.keep(&name, CachedSession::Tls12(session));
     }
 
     fn tls12_session(&self, name: &ServerName<'_>) -> Option<Tls12ClientSessionValue> {
         self.sessions.change(name, |host, _| {
-            let (Session::Tls12(session), bytes) = host.sessions.back()? else { return None };
+            let (CachedSession::Tls12(session), bytes) = host.sessions.back()? else { return None };
             self.resumed.store(*bytes, Relaxed);
             Some(session.clone())
         })
     }
 
     fn remove_tls12_session(&self, name: &ServerName<'static>) {
-        self.sessions.change(name, |host, _| host.sessions.retain(|(session, _)| matches!(session, Session::Tls13(_))));
+        self.sessions
+            .change(name, |host, _| host.sessions.retain(|(session, _)| matches!(session, CachedSession::Tls13(_))));
     }
 
     fn insert_tls13_ticket(&self, name: ServerName<'static>, session: Tls13ClientSessionValue) {
-        self.keep(&name, Session::Tls13(session));
+        self.keep(&name, CachedSession::Tls13(session));
     }
 
     fn take_tls13_ticket(&self, name: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
         self.sessions.change(name, |host, _| match host.sessions.pop_back()? {
-            (Session::Tls13(session), bytes) => {
+            (CachedSession::Tls13(session), bytes) => {
                 self.resumed.store(bytes, Relaxed);
                 Some(session)
             }
@@ -153,11 +157,11 @@ mod tests {
 
     #[test]
     fn hosts_leave_when_the_bytes_are_used() {
-        let (sessions, most) = (Sessions::default(), SESSION_BYTES / OVERHEAD);
+        let (sessions, max) = (Sessions::default(), SESSION_BYTES / OVERHEAD);
         let store = sessions.of_connection(Arc::default());
         let name = |number| ServerName::try_from(format!("h{number}.test")).unwrap();
-        (0..most + 100).for_each(|number| store.set_kx_hint(name(number), NamedGroup::secp384r1));
-        assert_eq!(store.kx_hint(&name(most + 99)), Some(NamedGroup::secp384r1));
-        assert_eq!(sessions.lock().by_name.len(), most);
+        (0..max + 100).for_each(|number| store.set_kx_hint(name(number), NamedGroup::secp384r1));
+        assert_eq!(store.kx_hint(&name(max + 99)), Some(NamedGroup::secp384r1));
+        assert_eq!(sessions.lock().by_name.len(), max);
     }
 }

@@ -5,10 +5,10 @@ use http::{HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::options::Access;
+use crate::options::NetworkAccess;
 
 /// Returns a target's URL in its normal form, in which `0x7f.1` and `2130706433` are `127.0.0.1`.
-pub fn check_url(text: &str, access: &Access) -> Result<Uri, &'static str> {
+pub fn check_url(text: &str, access: &NetworkAccess) -> Result<Uri, &'static str> {
     const EXPECTED: &str = "expected a URL such as https://example.com/hooks";
     let url = Url::parse(without_blanks(text)).map_err(|_| EXPECTED)?;
     match url.scheme() {
@@ -25,7 +25,7 @@ pub fn check_url(text: &str, access: &Access) -> Result<Uri, &'static str> {
     url.as_str().parse().map_err(|_| EXPECTED)
 }
 
-/// Removes what people copy together with a text: all kinds of spaces, soft hyphens, and invisible marks.
+/// Trims the characters that people copy by accident: all kinds of spaces, soft hyphens, and invisible marks.
 pub(crate) fn without_blanks(text: &str) -> &str {
     let is_invisible = |c| matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}');
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}' || is_invisible(c))
@@ -42,7 +42,7 @@ pub fn check_proxy(text: &str) -> Result<(Uri, Option<HeaderValue>), &'static st
     Ok((url.origin().ascii_serialization().parse().map_err(|_| EXPECTED)?, header))
 }
 
-/// Returns the name of a further header.
+/// Validates the name of a custom header.
 ///
 /// # Errors
 ///
@@ -66,9 +66,9 @@ pub fn check_header(name: &str) -> Result<HeaderName, &'static str> {
 /// Names a header in a message. It shows only what can be a name, since people paste the secret value after it.
 #[must_use]
 pub fn header_in_message(name: &str) -> String {
-    const LONGEST: usize = 64;
+    const MAX_SHOWN_CHARS: usize = 64;
     let is_in_name = |c: &char| c.is_ascii_alphanumeric() || "-_".contains(*c);
-    let shown: String = name.trim_start().chars().take_while(is_in_name).take(LONGEST).collect();
+    let shown: String = name.trim_start().chars().take_while(is_in_name).take(MAX_SHOWN_CHARS).collect();
     if shown == name { format!("header {name:?}") } else { format!("the header that begins with {shown:?}") }
 }
 
@@ -78,9 +78,9 @@ mod tests {
 
     #[test]
     fn urls_work_as_people_paste_them() {
-        let url = check_url(" HTTPS://B\u{fc}cher.example:443/a b?x=\u{e9}#top\n", &Access::default()).unwrap();
+        let url = check_url(" HTTPS://B\u{fc}cher.example:443/a b?x=\u{e9}#top\n", &NetworkAccess::default()).unwrap();
         assert_eq!(url, "https://xn--bcher-kva.example/a%20b?x=%C3%A9");
-        let url = check_url("\u{feff}\u{a0}https://a.example/hooks\u{200b}\u{a0}", &Access::default()).unwrap();
+        let url = check_url("\u{feff}\u{a0}https://a.example/hooks\u{200b}\u{a0}", &NetworkAccess::default()).unwrap();
         assert_eq!(url, "https://a.example/hooks");
     }
 
@@ -95,7 +95,7 @@ mod tests {
             "https://[::1",
             "https://",
         ] {
-            assert!(check_url(url, &Access::default()).is_err(), "{url}");
+            assert!(check_url(url, &NetworkAccess::default()).is_err(), "{url}");
         }
     }
 }

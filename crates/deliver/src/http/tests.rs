@@ -1,7 +1,7 @@
-//! The address filter at the moment of connecting, and the client as a whole. All names come from these tests'
-//! resolver, and all addresses are loopback.
+//! Tests of the address filter at connection time, and of the client as a whole. All names come from a mock resolver,
+//! and all addresses are loopback.
 
-mod answers;
+mod responses;
 mod tls;
 
 use std::io;
@@ -15,8 +15,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
 use super::{Client, Resolver, check_url};
-use crate::options::Access;
-use crate::rules::Reason;
+use crate::options::NetworkAccess;
+use crate::rules::FailureReason;
 
 /// Plays the part of a public address: only this one is allowed.
 const GOOD: &str = "127.0.0.2";
@@ -57,11 +57,16 @@ impl Hosts {
         let port = bad.local_addr().unwrap().port();
         let accepted = [TcpListener::bind((GOOD, port)).await.unwrap(), bad].map(serve);
         let allow_networks = vec!["127.0.0.2/31".parse().unwrap()];
-        let access = Access { allow_networks, allow_http: true, timeout: Duration::from_secs(60), ..Access::default() };
+        let access = NetworkAccess {
+            allow_networks,
+            allow_http: true,
+            timeout: Duration::from_secs(60),
+            ..NetworkAccess::default()
+        };
         Self { port, client: Client::new(&access, Resolver { resolve, valid }).unwrap(), accepted }
     }
 
-    async fn failure(&self, host: &str) -> Option<Reason> {
+    async fn failure(&self, host: &str) -> Option<FailureReason> {
         let uri = check_url(&format!("http://{host}:{}/", self.port), &self.client.access).unwrap();
         self.client.send(self.client.request(&uri, [].into_iter(), b"")).await.failure.map(|failure| failure.reason)
     }
@@ -97,7 +102,7 @@ async fn the_address_that_was_checked_is_the_one_that_is_used() {
     let _stopped = stop_clock();
     let hosts = Hosts::start().await;
     assert_eq!(hosts.failure("changing.test").await, None);
-    assert_eq!(hosts.failure("changing.test").await, Some(Reason::AddressNotAllowed));
+    assert_eq!(hosts.failure("changing.test").await, Some(FailureReason::AddressNotAllowed));
     assert_eq!(hosts.accepted(), [1, 0]);
 }
 
@@ -116,7 +121,7 @@ async fn an_address_in_the_url_is_checked_in_every_spelling() {
         "0",
         "[::ffff:7f00:1]",
     ] {
-        assert_eq!(hosts.failure(host).await, Some(Reason::AddressNotAllowed), "{host}");
+        assert_eq!(hosts.failure(host).await, Some(FailureReason::AddressNotAllowed), "{host}");
     }
     assert_eq!((hosts.failure("0x7f.2").await, hosts.accepted()), (None, [1, 0]));
 }
@@ -129,13 +134,13 @@ async fn addresses_that_are_not_allowed_or_drop_packets_do_not_hide_a_good_one()
     socket.bind((DEAD.parse::<IpAddr>().unwrap(), hosts.port).into()).unwrap();
     let _full = (socket.listen(0).unwrap(), TcpStream::connect((DEAD, hosts.port)).await.unwrap());
     assert_eq!((hosts.failure("mixed.test").await, hosts.accepted()), (None, [1, 0]));
-    assert_eq!(hosts.failure(DEAD).await, Some(Reason::ConnectTimeout));
+    assert_eq!(hosts.failure(DEAD).await, Some(FailureReason::ConnectTimeout));
 }
 
 #[tokio::test]
 async fn a_name_that_is_unknown_is_resolved_again_at_the_next_try() {
     let hosts = Hosts::start().await;
-    assert_eq!([hosts.failure("late.test").await, hosts.failure("late.test").await], [Some(Reason::Dns), None]);
+    assert_eq!([hosts.failure("late.test").await, hosts.failure("late.test").await], [Some(FailureReason::Dns), None]);
 }
 
 #[tokio::test]
@@ -143,7 +148,7 @@ async fn an_address_that_is_remembered_is_checked_at_each_connection() {
     let hosts = Hosts::with(Duration::from_secs(3600)).await;
     for _ in 0..3 {
         assert_eq!(hosts.failure("mixed.test").await, None);
-        assert_eq!(hosts.failure("bad.test").await, Some(Reason::AddressNotAllowed));
+        assert_eq!(hosts.failure("bad.test").await, Some(FailureReason::AddressNotAllowed));
     }
     assert_eq!(hosts.accepted(), [3, 0]);
 }
@@ -153,14 +158,14 @@ async fn a_proxy_is_not_asked_for_a_host_that_is_known_to_be_forbidden() {
     let _stopped = stop_clock();
     let mut hosts = Hosts::start().await;
     // The proxy is the operator's, so its own address needs no permission. It opens a tunnel and closes it.
-    let access = Access { proxy: Some(format!("http://{BAD}:{}", hosts.port)), ..hosts.client.access.clone() };
+    let access = NetworkAccess { proxy: Some(format!("http://{BAD}:{}", hosts.port)), ..hosts.client.access.clone() };
     hosts.client = Client::new(&access, Resolver { resolve, valid: Duration::ZERO }).unwrap();
     for host in [BAD, "0x7f.1", "[::1]", "bad.test", "mixed.test"] {
-        assert_eq!(hosts.failure(host).await, Some(Reason::AddressNotAllowed), "{host}");
+        assert_eq!(hosts.failure(host).await, Some(FailureReason::AddressNotAllowed), "{host}");
     }
     assert_eq!(hosts.accepted(), [0, 0]);
     for host in [GOOD, "good.test", "known-only-to-the-proxy.test"] {
-        assert_eq!(hosts.failure(host).await, Some(Reason::ConnectionClosed), "{host}");
+        assert_eq!(hosts.failure(host).await, Some(FailureReason::ConnectionClosed), "{host}");
     }
     assert_eq!(hosts.accepted(), [0, 3]);
 }

@@ -1,8 +1,8 @@
-//! HTTP/1.1 as it is written and read.
+//! The HTTP/1.1 wire format: writes requests, and parses responses leniently.
 //!
-//! An endpoint that has answered with 200 has the event, however untidy a firewall or a framework leaves the rest. So
-//! only the status line has to be right, and other lines that make no sense are skipped. A connection is used again
-//! only if the end of its answer is certain. No answer needs more memory than one line and the beginning of the body.
+//! An endpoint that has responded with 200 has the event, even if a firewall or a framework has mangled the rest of the
+//! response. So only the status line must be valid, and other malformed lines are skipped. A connection is reused only
+//! if the end of its response is certain. No response needs more memory than one line and the beginning of the body.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -11,18 +11,18 @@ use bytes::Buf;
 use http::Uri;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::mask::READ_OF_ANSWER;
+use crate::mask::BODY_PREFIX_BYTES;
 
 /// The bytes of a request before its body, unless the target adds long headers.
 const USUAL_HEAD: usize = 768;
-/// The most bytes from the connection for one request: interim answers, headers, body, and what TLS adds.
-pub(super) const ANSWER_BYTES: usize = 256 << 10;
-/// The most lines before the body, with those of interim answers.
+/// The maximum number of bytes read for one request: interim responses, headers, body, and TLS overhead.
+pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 10;
+/// The maximum number of lines before the body, including those of interim responses.
 const HEAD_LINES: usize = 2000;
-/// The rest of a longer line is skipped.
+/// The maximum length of a line. The rest of a longer line is skipped.
 const LINE_BYTES: usize = 1024;
 /// Node and Apache close an idle connection after 5 s. A request at that moment would fail.
-const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(4);
+const MAX_IDLE_PERIOD: Duration = Duration::from_secs(4);
 
 /// How the names of headers are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,13 +36,13 @@ pub(crate) type Header<'a> = (&'a str, &'a [u8]);
 
 /// A `POST` that is ready to be sent.
 #[derive(Debug)]
-pub(crate) struct Request<'a> {
+pub(crate) struct HttpRequest<'a> {
     pub(super) uri: &'a Uri,
     head: Vec<u8>,
     body: &'a [u8],
 }
 
-impl<'a> Request<'a> {
+impl<'a> HttpRequest<'a> {
     pub(super) fn new<'h>(
         uri: &'a Uri,
         headers: impl Iterator<Item = Header<'h>>,
@@ -84,7 +84,7 @@ pub(super) enum Framing {
     Unknown,
 }
 
-/// What matters of an answer's status line and headers.
+/// The relevant parts of a response's status line and headers.
 #[derive(Debug)]
 pub(super) struct Head {
     pub(super) status: u16,
@@ -97,7 +97,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    /// Reads the head of the final answer.
+    /// Reads the head of the final response, skipping interim (1xx) responses.
     pub(super) async fn read(socket: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Self> {
         let (mut line, mut current) = (Vec::with_capacity(128), None::<Self>);
         for _ in 0..HEAD_LINES {
@@ -127,7 +127,7 @@ impl Head {
             location: None,
             retry_after: None,
             framing: Framing::UntilClosed,
-            keep_alive: if version == "1.1" { LONGEST_KEEP_ALIVE } else { Duration::ZERO },
+            keep_alive: if version == "1.1" { MAX_IDLE_PERIOD } else { Duration::ZERO },
         })
     }
 
@@ -135,7 +135,7 @@ impl Head {
         self.status >= 200 || self.status == 101
     }
 
-    /// A folded line begins with a blank, so it matches no name.
+    /// Applies one header line. A folded line begins with a space, so it matches no name.
     fn with_header(mut self, line: &str) -> Self {
         let Some((name, value)) = line.split_once(':') else { return self };
         let (name, value) = (name.trim_ascii_end(), value.trim_ascii());
@@ -235,7 +235,7 @@ async fn read_bytes(socket: &mut (impl AsyncBufRead + Unpin), mut left: u64, kep
     while left > 0 {
         let arrived = fill(socket).await?;
         let count = arrived.len().min(left.try_into().unwrap_or(usize::MAX));
-        extend_up_to(READ_OF_ANSWER, kept, &arrived[..count]);
+        extend_up_to(BODY_PREFIX_BYTES, kept, &arrived[..count]);
         socket.consume(count);
         left -= count as u64;
     }

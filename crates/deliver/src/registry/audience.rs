@@ -1,4 +1,4 @@
-//! The targets of one tenant, or those for all tenants, and which of them want a type.
+//! The targets of one tenant (or the targets for all tenants), with a cache of which ones match each event type.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ const FEW_PATTERNS: usize = 8;
 pub(super) struct Audience {
     endpoints: Vec<Arc<Endpoint>>,
     patterns: usize,
-    /// Each type is compared with the patterns once, so that thousands of them do not cost each event much time.
+    /// The matching targets by event type. Each type is compared with the patterns once, so thousands of patterns do
+    /// not slow down every event.
     by_type: HashMap<Box<str>, Vec<Arc<Endpoint>>>,
 }
 
@@ -37,8 +38,8 @@ impl Audience {
         self.by_type = HashMap::new();
     }
 
-    /// Passes on each target that wants a type. Returns how many more bytes it has remembered.
-    pub(super) fn wanting(&mut self, event_type: &str, each: impl FnMut(&Arc<Endpoint>)) -> usize {
+    /// Calls `each` for every target that matches a type. Returns by how many bytes the cache has grown.
+    pub(super) fn for_each_matching(&mut self, event_type: &str, each: impl FnMut(&Arc<Endpoint>)) -> usize {
         let wanting = self.endpoints.iter().filter(|endpoint| endpoint.row.wants_type(event_type));
         if self.patterns <= FEW_PATTERNS {
             wanting.for_each(each);

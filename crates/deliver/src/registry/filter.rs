@@ -1,4 +1,5 @@
-//! Whether a target wants an event: by tenant, type, schema version, and the time when its row was inserted.
+//! Decides whether an event matches a target: by tenant, type, schema version, and the time at which the target was
+//! created.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -10,29 +11,30 @@ use crate::message::version_of;
 use crate::rules::Time;
 use crate::store::TargetRow;
 
-/// A pattern with several stars searches the type. It sees this many bytes at each end, which limits its time.
+/// A pattern with several wildcards is matched only against this many bytes at each end of the type, which bounds the
+/// time.
 const SEARCHED: usize = 256;
 
-/// Why a target does not take an event.
+/// Why an event does not match a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// It is of another tenant.
+    /// The event belongs to another tenant.
     Tenant,
-    /// None of its patterns matches the type.
+    /// None of the target's patterns matches the event's type.
     Type,
-    /// It takes other schema versions.
+    /// The target accepts only other schema versions.
     Version,
-    /// It was created after the event.
+    /// The target was created after the event.
     Age,
 }
 
 impl TargetRow {
-    /// Returns whether its tenant, types and versions include an event.
+    /// Returns whether the target's tenant, types and versions match an event.
     pub(crate) fn wants(&self, event: &Event) -> bool {
         self.wants_tenant(event) && self.wants_version(event) && self.wants_type(&event.full_type())
     }
 
-    /// Returns why it does not take an event, if it does not.
+    /// Returns why an event does not match the target, or `None` if it matches.
     #[must_use]
     pub fn mismatch(&self, event: &Event, stored_at: Time) -> Option<Mismatch> {
         if !self.wants_tenant(event) {
@@ -64,12 +66,14 @@ impl TargetRow {
         wanted.is_none_or(|wanted| version_of(event).parse().is_ok_and(|version| wanted.contains(&version)))
     }
 
-    /// Returns whether an event was committed after its row was inserted, or may have been.
+    /// Returns whether an event was committed after the target's row was inserted, or may have been.
     pub(super) fn precedes(&self, commit: &Commit<'_>) -> bool {
         match commit.written {
-            // An event from the table has the position and the time of the catch-up. Its row says when it was written.
+            // An event that a catch-up published from the outbox table has the position and time of the catch-up. Its
+            // row says when it was really written.
             Some(row) => row.may_be_committed_since(self.created_at.0, self.created_xmin),
-            // An event is older only if both say so. A clock can be set back, and a restored database has lower LSNs.
+            // An event is older only if both LSN and time say so. A clock can be set back, and a restored database has
+            // lower LSNs.
             None => commit.lsn.is_some_and(|lsn| lsn >= self.created_lsn) || commit.time() >= self.created_at,
         }
     }
@@ -119,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    /// It was inserted at noon, at LSN 4096, while transaction 700 was the oldest.
+    /// Returns a target that was inserted at noon, at LSN 4096, while transaction 700 was the oldest.
     fn target(columns: &Value) -> TargetRow {
         let mut row = json!({
             "id": 1, "name": "a", "events": ["*"], "order": "none", "concurrency": 1, "body": "raw",

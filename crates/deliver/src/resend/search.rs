@@ -1,4 +1,4 @@
-//! Looks for the event with an id among the messages of the stream.
+//! Searches the stream backwards for the event with a given id.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,31 +10,31 @@ use waljet_fault::Fault;
 use waljet_stream::Event;
 use waljet_stream::reader::{Gap, Position, Stream};
 
-use super::turn::{Customer, Turn};
+use super::permit::{Customer, SearchPermit};
 use crate::error::{EVENT, STREAM};
-use crate::message::{Memory, Message, is_named, short};
-use crate::options::Options;
+use crate::message::{MemoryGauge, WebhookMessage, is_named, short};
+use crate::options::DelivererOptions;
 use crate::rules::{Sequence, Summary, Time};
 use crate::store::TargetRow;
 use crate::stream::{SCAN_AHEAD, stream_fault};
 
-/// How many messages are read first, and at most. Each further step is twice as long.
+/// The number of messages in the first step, and the maximum. Each further step doubles.
 const STEPS: (u64, u64) = (1000, 32_000);
-/// How soon a reader finds out that the last messages have other subjects.
-const IDLE: Duration = Duration::from_millis(100);
+/// How soon an idle reader finds out that the last messages have other subjects.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The event that is looked for.
-pub(super) struct Search {
+/// A search for one event of one target.
+pub(super) struct EventSearch {
     target: TargetRow,
     customer: Customer,
-    /// As the tables and the log have it.
+    /// The event id, in the form that the tables and the log use.
     event_id: String,
     /// The replays whose copies are delivered.
     replays: Vec<String>,
 }
 
-impl Search {
-    pub(super) fn new(target: &TargetRow, event_id: &str, options: &Options) -> Self {
+impl EventSearch {
+    pub(super) fn new(target: &TargetRow, event_id: &str, options: &DelivererOptions) -> Self {
         let customer = target.options.tenant_id.clone().map_or(Customer::Target(target.id), Customer::Tenant);
         Self { target: target.clone(), customer, event_id: event_id.to_owned(), replays: options.replays.clone() }
     }
@@ -46,16 +46,16 @@ impl Search {
             && event.header(MARKER_REASON).is_none()
             && event.replay().is_none_or(|run| self.replays.iter().any(|accepted| *accepted == *run))
             && self.target.mismatch(event, stored_at).is_none();
-        is_wanted.then(|| Message::new(event, (sequence, stored_at), &Memory::default()).summary.clone())
+        is_wanted.then(|| WebhookMessage::new(event, (sequence, stored_at), &MemoryGauge::default()).summary.clone())
     }
 
-    /// Reads the stream backwards, with a thread and a connection of its own. On shared ones, each answer to another
-    /// request would wait behind its pages. The thread ends if this call is cancelled.
-    pub(super) async fn apart(
+    /// Scans the stream backwards, on a dedicated thread and connection. On shared ones, the responses to other
+    /// requests would wait behind the scan's pages. The thread ends if this call is cancelled.
+    pub(super) async fn search_on_own_thread(
         self,
         connect: impl Future<Output = Result<Stream, Fault>> + Send + 'static,
     ) -> Result<Arc<Summary>, Fault> {
-        let Some(turn) = Turn::take(self.customer.clone()).await else {
+        let Some(permit) = SearchPermit::acquire(self.customer.clone()).await else {
             let message =
                 format!("another search of the stream is under way for target {:?} or its tenant", self.target.name);
             return Err(Fault::new(STREAM, message).hint("try again"));
@@ -63,7 +63,7 @@ impl Search {
         let failed = || Fault::new(STREAM, "could not run the search of the stream").hint("try again");
         let (mut sender, result) = oneshot::channel();
         let work = async move {
-            let search = async { self.backwards(&connect.await?, turn).await };
+            let search = async { self.search_backwards(&connect.await?, permit).await };
             tokio::select! {
                 found = Box::pin(search) => drop(sender.send(found)),
                 () = sender.closed() => {}
@@ -74,7 +74,7 @@ impl Search {
         result.await.map_err(|_| failed())?
     }
 
-    async fn backwards(self, stream: &Stream, mut turn: Turn) -> Result<Arc<Summary>, Fault> {
+    async fn search_backwards(self, stream: &Stream, mut permit: SearchPermit) -> Result<Arc<Summary>, Fault> {
         let all = stream.sequences().await.map_err(stream_fault)?;
         let (mut searched_from, mut step) = (all.end, STEPS.0);
         let searched = loop {
@@ -82,27 +82,31 @@ impl Search {
                 break Some(Ok(None));
             }
             let from = searched_from.saturating_sub(step).max(all.start);
-            match turn.step(Box::pin(self.among(stream, from..searched_from))).await {
+            match permit.step(Box::pin(self.search_range(stream, from..searched_from))).await {
                 Some(Ok(None)) => (searched_from, step) = (from, STEPS.1.min(2 * step)),
                 end => break end,
             }
         };
         // The reader deletes its consumer in a task, which needs this connection for a moment.
-        tokio::time::sleep(IDLE).await;
-        let place = match searched {
+        tokio::time::sleep(IDLE_POLL_INTERVAL).await;
+        let scope = match searched {
             Some(found) => match found? {
                 Some(found) => return Ok(found),
                 None => "in the stream".to_owned(),
             },
             None => format!("among its last attempts and the last {} messages", all.end - searched_from),
         };
-        Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {place}", self.target.name, self.event_id))
+        Err(Fault::new(EVENT, format!("target {:?} has no event {:?} {scope}", self.target.name, self.event_id))
             .hint("check the id, and the target's types, tenant and age; or resend all events since a time"))
     }
 
-    pub(super) async fn among(&self, stream: &Stream, sequences: Range<u64>) -> Result<Option<Arc<Summary>>, Fault> {
+    pub(super) async fn search_range(
+        &self,
+        stream: &Stream,
+        sequences: Range<u64>,
+    ) -> Result<Option<Arc<Summary>>, Fault> {
         let mut read = sequences.start - 1;
-        let mut pages = stream.pages(Position::new(read, 0), SCAN_AHEAD, IDLE).await;
+        let mut pages = stream.pages(Position::new(read, 0), SCAN_AHEAD, IDLE_POLL_INTERVAL).await;
         while read + 1 < sequences.end {
             read = match pages.next().await {
                 Ok(page) => {

@@ -1,14 +1,16 @@
-//! The events of a target that were not looked at yet.
+//! A target's backlog: the events that it has not started on. The first ones are read ahead into memory, and the rest
+//! is only a position in the stream.
 //!
-//! A target that is behind gets its events from scans of the stream. Each page of a scan needs three calls, in this order:
+//! A target that is behind gets its events from catch-up scans of the stream. Each page of a scan needs three calls, in
+//! this order:
 //!
-//! 1. [`Backlog::visit`] decides whether the page continues where the target has stopped taking events, or counting them.
-//!    It comes first, because the other two calls move these positions.
-//! 2. [`Backlog::offer`] gets each event of the page that the target wants, in the order of the stream. At the first event
-//!    without room, the position stays before that event, and the visit takes no later one. The counting goes on.
-//! 3. [`Backlog::leave`] moves to the end of the page each position for which the visit still works. It comes last,
-//!    because only then is it known that the target has missed no event of the page. A page without events for the target
-//!    needs this call too, or the scan would read that page again.
+//! 1. [`Backlog::begin_page`] decides whether the page continues where the target stopped buffering events, or stopped
+//!    counting them. It comes first, because the other two calls move these positions.
+//! 2. [`Backlog::offer_event`] receives each matching event of the page, in stream order. At the first event that does
+//!    not fit, the position stays before that event, and no later event is buffered. Counting continues.
+//! 3. [`Backlog::end_page`] moves each position that is still active to the end of the page. It comes last, because
+//!    only then is it known that the target has missed no event of the page. A page without matching events needs this
+//!    call too, or the scan would read that page again.
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
@@ -26,7 +28,7 @@ pub(crate) struct Matched<B, F> {
     pub(crate) targets: Vec<TargetId>,
     /// The bytes of all bodies in memory right now.
     pub(crate) memory: usize,
-    /// Only built if a target has room for it.
+    /// The event's body and summary, built only if a target has capacity for the event.
     pub(crate) arrival: LazyCell<Arrival<B>, F>,
 }
 
@@ -34,7 +36,7 @@ pub(crate) struct Matched<B, F> {
 #[derive(Clone, Debug)]
 pub(crate) struct Arrival<B> {
     pub(crate) summary: Arc<Summary>,
-    /// What is sent. Without it, the event is read from the stream again.
+    /// The request body. If it is `None`, the event is read from the stream again when it is sent.
     pub(crate) body: Option<B>,
 }
 
@@ -44,7 +46,8 @@ impl<B> Arrival<B> {
     }
 }
 
-/// What the row of an event says about it. The texts are ASCII, so that every database can store them.
+/// The metadata of an event that is stored in its row. The strings are ASCII, so that a database in any encoding can
+/// store them.
 #[derive(Debug)]
 pub(crate) struct Summary {
     pub(crate) sequence: Sequence,
@@ -53,7 +56,7 @@ pub(crate) struct Summary {
     pub(crate) event_type: Box<str>,
     /// Aggregate type and id.
     pub(crate) key: Arc<str>,
-    /// The memory that a request needs for it.
+    /// The memory that a request for the event needs.
     pub(crate) bytes: u32,
 }
 
@@ -63,20 +66,20 @@ impl Summary {
     }
 }
 
-/// The position of a target that does not follow the main reader.
+/// The position of a target that lags behind the main reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Behind {
-    /// Its next events are after this sequence.
+    /// The sequence after which the target's next events are.
     pub(super) after: Sequence,
-    /// None of them was stored before this time.
+    /// A lower bound for the time at which those events were stored.
     pub(super) since: Option<Time>,
-    /// How many there are. This is only reported: no decision depends on it.
+    /// The number of those events. It is only reported: no decision depends on it.
     events: u64,
-    /// Up to where they were counted; `None` if the main reader counts them.
+    /// The sequence up to which the events were counted; `None` if the main reader counts them.
     pub(super) counted_to: Option<Sequence>,
 }
 
-/// What a page of a scan still does for one target.
+/// What a scan page is still used for by one target: buffering events (`takes`), counting them (`counts`), or both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Visit {
     takes: bool,
@@ -100,7 +103,7 @@ impl<B> Backlog<B> {
         self.ahead.len() as u64 + self.behind.map_or(0, |behind| behind.events)
     }
 
-    /// Returns the position for a process that has nothing in memory.
+    /// Returns the position from which a process with nothing in memory would resume.
     pub(super) fn position(&self) -> Option<Behind> {
         let next = self.ahead.front().map(|next| next.summary.position());
         let Some((first, stored_at)) = self.tail.first().or(next) else { return self.behind };
@@ -109,14 +112,14 @@ impl<B> Backlog<B> {
         Some(Behind { after: first - 1, since: Some(stored_at), events, counted_to })
     }
 
-    /// Leaves all but the first events to the stream.
+    /// Keeps only the first `count` events in memory. The others are read from the stream again later.
     pub(super) fn keep_only(&mut self, count: usize) {
         let rest = Self { ahead: self.ahead.split_off(count.min(self.ahead.len())), ..Self::new(self.behind) };
         self.behind = rest.position();
         self.ahead.shrink_to_fit();
     }
 
-    /// The same, and the first events are read again when they are sent.
+    /// Like [`Self::keep_only`], and also drops the bodies of the kept events. They are read again when they are sent.
     pub(super) fn free_memory(&mut self, keep: usize) {
         self.keep_only(keep);
         self.ahead.iter_mut().for_each(|arrival| arrival.body = None);
@@ -130,7 +133,7 @@ impl<B> Backlog<B> {
         self.behind = (after < head).then_some(Behind { after, since: None, events: 0, counted_to: Some(after) });
     }
 
-    /// Leaves an event of the main reader to the stream.
+    /// Notes an event from the main reader that does not fit into memory, and must be scanned for later.
     pub(super) fn miss(&mut self, sequence: Sequence, stored_at: Time) {
         let behind =
             self.behind.get_or_insert(Behind { after: sequence - 1, since: None, events: 0, counted_to: None });
@@ -139,16 +142,22 @@ impl<B> Backlog<B> {
         }
     }
 
-    /// Returns what a page with all messages after one sequence and up to another can do.
-    pub(super) fn visit(&self, after: Sequence, to: Sequence) -> Option<Visit> {
+    /// Begins a page that has all messages in `after + 1..=to`. Returns `None` if the page is of no use to this
+    /// backlog.
+    pub(super) fn begin_page(&self, after: Sequence, to: Sequence) -> Option<Visit> {
         let (behind, page) = (self.behind?, after..to);
         let (takes, counts) =
             (page.contains(&behind.after), behind.counted_to.is_some_and(|counted| page.contains(&counted)));
         (takes || counts).then_some(Visit { takes, counts })
     }
 
-    /// Looks at an event of a page. Returns whether the caller has to add it to those in memory.
-    pub(super) fn offer(&mut self, visit: &mut Visit, (sequence, stored_at): (Sequence, Time), room: usize) -> bool {
+    /// Processes one event of a page. Returns whether the caller must add the event to `ahead`.
+    pub(super) fn offer_event(
+        &mut self,
+        visit: &mut Visit,
+        (sequence, stored_at): (Sequence, Time),
+        capacity: usize,
+    ) -> bool {
         let Some(behind) = &mut self.behind else { return false };
         if visit.counts && behind.counted_to.is_some_and(|counted| sequence > counted) {
             behind.count(stored_at);
@@ -157,13 +166,13 @@ impl<B> Backlog<B> {
             return false;
         }
         (behind.after, behind.since) = (sequence - 1, Some(stored_at));
-        visit.takes = self.ahead.len() < room;
+        visit.takes = self.ahead.len() < capacity;
         behind.events = behind.events.saturating_sub(visit.takes.into());
         visit.takes
     }
 
     /// Ends a page. Returns how many events were counted and are not in the stream any more.
-    pub(super) fn leave(&mut self, visit: Visit, to: Sequence, head: Sequence) -> u64 {
+    pub(super) fn end_page(&mut self, visit: Visit, to: Sequence, head: Sequence) -> u64 {
         let Some(behind) = &mut self.behind else { return 0 };
         if visit.counts {
             behind.counted_to = (to < head).then_some(to);
@@ -176,7 +185,7 @@ impl<B> Backlog<B> {
 }
 
 impl Behind {
-    /// Describes these events and later ones as one backlog.
+    /// Merges this backlog and a later one into one description.
     pub(super) fn followed_by(self, later: Self) -> Self {
         let since = if self.events > 0 { self.since } else { later.since };
         Self { since, events: self.events + later.events, ..self }

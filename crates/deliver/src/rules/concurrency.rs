@@ -1,40 +1,42 @@
-//! How many requests to a target may be in flight.
+//! An adaptive concurrency limit for one target, with slow start and multiplicative decrease.
 //!
-//! It begins at one, so that an endpoint that comes back is not flooded. And an endpoint with few workers queues
-//! requests. One that times out there is still processed, so its event arrives twice. Therefore the number only grows
-//! while answers come long before the timeout, or take no longer than they do alone.
+//! The limit starts at one, so that an endpoint that comes back is not flooded. An endpoint with few workers queues
+//! requests, and a request that times out in that queue is still processed, so its event arrives twice. Therefore the
+//! limit grows only while responses arrive long before the timeout, or take no longer than a request that runs alone.
 
 use std::time::Duration;
 
 use super::policy::Policy;
 
-/// If the only request takes this long, and twice as long as usual, a second may start: its event may hang.
-const SECOND_REQUEST: Duration = Duration::from_millis(500);
-/// After requests have timed out in a queue, growing takes this many times as long, up to the second number.
-const PATIENCE: (u32, u32) = (32, 1024);
+/// If the only request in flight takes this long, and twice as long as usual, a second may start: the first may hang
+/// because of its event.
+const SECOND_REQUEST_DELAY: Duration = Duration::from_millis(500);
+/// After requests have timed out in the endpoint's queue, growth slows down by the first factor, up to the second in
+/// total.
+const GROWTH_SLOWDOWN: (u32, u32) = (32, 1024);
 
-/// A request that the endpoint has answered.
+/// The latency of a request to which the endpoint has responded.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
+pub(super) struct LatencySample {
     pub(super) latency: Duration,
-    /// How many others were in flight at its start, and at its end.
+    /// The number of other requests in flight at the request's start, and at its end.
     pub(super) before: u32,
     pub(super) after: u32,
 }
 
 #[derive(Debug)]
-pub(super) struct Concurrency {
+pub(super) struct ConcurrencyLimiter {
     allowed: u32,
-    /// How long a request takes that does not wait for others.
-    alone: Duration,
-    /// Slow answers in a row that have not waited for others.
+    /// The baseline latency, of a request that does not queue behind others.
+    base_latency: Duration,
+    /// The number of consecutive slow responses that did not queue behind others.
     streak: u32,
-    patience: u32,
+    growth_slowdown: u32,
 }
 
-impl Concurrency {
+impl ConcurrencyLimiter {
     pub(super) fn new() -> Self {
-        Self { allowed: 1, alone: Duration::ZERO, streak: 0, patience: 1 }
+        Self { allowed: 1, base_latency: Duration::ZERO, streak: 0, growth_slowdown: 1 }
     }
 
     pub(super) fn allowed(&self) -> u32 {
@@ -42,19 +44,19 @@ impl Concurrency {
     }
 
     pub(super) fn second_request_after(&self) -> Duration {
-        SECOND_REQUEST.max(2 * self.alone)
+        SECOND_REQUEST_DELAY.max(2 * self.base_latency)
     }
 
-    pub(super) fn answered(&mut self, Sample { latency, before, after }: Sample, policy: &Policy) {
-        if before == 0 || latency < self.alone {
-            self.alone = latency;
+    pub(super) fn on_response(&mut self, LatencySample { latency, before, after }: LatencySample, policy: &Policy) {
+        if before == 0 || latency < self.base_latency {
+            self.base_latency = latency;
         }
-        let (has_waited, is_used) = (latency > self.alone * 3 / 2, after + 1 >= self.allowed);
+        let (has_waited, is_used) = (latency > self.base_latency * 3 / 2, after + 1 >= self.allowed);
         self.streak = if has_waited { 0 } else { self.streak.saturating_add(is_used.into()) };
-        // While the number grows, the newest request waits twice as long as the one that has just ended.
+        // While the limit grows, the newest request waits twice as long as the one that has just ended.
         let grows = latency * (self.allowed + 1) <= policy.timeout / 2
             || is_used && latency <= policy.timeout / 4
-            || self.streak >= self.allowed * self.patience;
+            || self.streak >= self.allowed * self.growth_slowdown;
         if grows {
             (self.allowed, self.streak) = ((self.allowed + 1).min(policy.concurrency), 0);
         } else if has_waited && latency > policy.timeout / 2 {
@@ -68,7 +70,7 @@ impl Concurrency {
 
     /// A request has timed out behind others. Returns how long the endpoint is probably still busy with them.
     pub(super) fn overflowed(&mut self, before: u32, policy: &Policy) -> Duration {
-        self.patience = (self.patience * PATIENCE.0).min(PATIENCE.1);
-        (self.alone * before).min(policy.timeout)
+        self.growth_slowdown = (self.growth_slowdown * GROWTH_SLOWDOWN.0).min(GROWTH_SLOWDOWN.1);
+        (self.base_latency * before).min(policy.timeout)
     }
 }

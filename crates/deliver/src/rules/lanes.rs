@@ -1,6 +1,7 @@
-//! The unfinished events of a target, one after the other for each aggregate.
+//! The unfinished events of a target, in one lane (a FIFO queue) for each aggregate.
 //!
-//! Memory has all of them, most without their bodies. The rows in the database are a copy for the next process.
+//! All of these events are in memory, most without their bodies. The rows in the database are a copy for the next
+//! process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,18 +12,18 @@ use waljet_stream::EventKey;
 
 use super::backlog::{Arrival, Summary};
 use super::policy::{AfterDeadLetter, Ordering};
+use super::retry::RetryState;
 use super::tail::Tail;
-use super::tries::Tries;
 use super::{Sequence, TargetId, Time};
 
 /// What happens to an event next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Stage {
-    /// It is sent when it is the first of its aggregate.
+    /// The event is sent when it is the first of its aggregate.
     Waiting,
     Sending,
-    /// It is tried again when it is due.
+    /// The event has failed, and is retried when it is due.
     Retry,
     Dead,
 }
@@ -37,20 +38,20 @@ pub(crate) struct EventRecord {
     pub(super) due: Option<Time>,
     bytes: Option<u32>,
     #[serde(flatten)]
-    pub(super) tries: Tries,
-    /// Whether the target had finished it before. Tables of an older version do not have this.
+    pub(super) retry_state: RetryState,
+    /// Whether this is a resend of an event that the target had finished before. Older tables lack this column.
     #[serde(default)]
     pub(super) is_repeat: bool,
-    /// These three never change, so they are empty after the first save.
+    /// The key, id and type never change, so they are empty after the first save.
     pub(super) key: String,
     event_id: String,
     event_type: String,
 }
 
 impl EventRecord {
-    /// Returns whether it has failed, and may wait for longer than the stream keeps it.
+    /// Returns whether the event has failed, and so may wait for longer than the stream keeps it.
     pub(crate) fn needs_copy(&self) -> bool {
-        self.tries.reason.is_some()
+        self.retry_state.reason.is_some()
     }
 
     pub(super) fn into_repeat(self) -> Self {
@@ -59,32 +60,33 @@ impl EventRecord {
 }
 
 #[derive(Debug)]
-pub(super) struct Entry<B> {
-    /// A digest. If two aggregates have the same one, their events only wait for each other unnecessarily.
+pub(super) struct LaneEntry<B> {
+    /// A hash of the aggregate. After a collision, the events of two aggregates merely wait for each other
+    /// unnecessarily.
     key: u64,
     pub(super) stored_at: Time,
     pub(super) stage: Stage,
     due: Time,
-    pub(super) tries: Tries,
+    pub(super) retry_state: RetryState,
     pub(super) body: Option<B>,
-    /// The memory that a request needs for it; `None` if its row does not say that.
+    /// The memory that a request for the event needs; `None` if its row does not say.
     pub(super) bytes: Option<u32>,
-    /// Set until it has a row.
+    /// The data for the event's row, until that row is written.
     summary: Option<Arc<Summary>>,
-    /// Whether it has failed, or waits for one that has or for the end of a pause. Then it has no body, and leaves the
-    /// window to other events.
+    /// Whether the event is *parked*: it has failed, waits behind a failed event, or waits for the end of a pause. A
+    /// parked event has no body in memory, and does not count against the read-ahead window.
     parked: bool,
 }
 
-impl<B> Entry<B> {
+impl<B> LaneEntry<B> {
     fn has_failed(&self) -> bool {
-        self.tries.reason.is_some()
+        self.retry_state.reason.is_some()
     }
 }
 
 /// Which events may be next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Among {
+pub(super) enum ReadyFilter {
     All,
     Untried,
     Failed,
@@ -93,10 +95,10 @@ pub(super) enum Among {
 #[derive(Debug)]
 pub(super) struct Lanes<B> {
     ordering: Ordering,
-    entries: BTreeMap<Sequence, Box<Entry<B>>>,
-    /// The events that later ones of their key wait for.
+    entries: BTreeMap<Sequence, Box<LaneEntry<B>>>,
+    /// The lanes, as an index by key of the events that block later events of their key.
     by_key: BTreeSet<(u64, Sequence)>,
-    /// Contains every waiting event that can be sent, and maybe others. The flag says whether it has failed before.
+    /// A superset of the waiting events that can be sent. The flag says whether the event has failed before.
     ready: BTreeSet<(bool, Sequence)>,
     retries: BTreeSet<(Time, Sequence)>,
     /// Events whose rows are outdated.
@@ -140,7 +142,7 @@ impl<B> Lanes<B> {
         self.entries.contains_key(&sequence)
     }
 
-    pub(super) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut Entry<B>> {
+    pub(super) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut LaneEntry<B>> {
         self.entries.get_mut(&sequence).map(Box::as_mut)
     }
 
@@ -150,9 +152,9 @@ impl<B> Lanes<B> {
         }
     }
 
-    /// Adds an event, unless it is here already because the target reads the stream again.
+    /// Adds an event, unless it is already here because the target is rereading the stream.
     ///
-    /// Returns whether it can do without a row: it has none, and does not wait for a failed event.
+    /// Returns whether the event needs no row: it has none yet, and does not wait behind a failed event.
     pub(super) fn add(&mut self, Arrival { summary, body }: Arrival<B>) -> bool {
         let (sequence, stored_at, bytes) = (summary.sequence, summary.stored_at, Some(summary.bytes));
         if self.entries.contains_key(&sequence) {
@@ -161,9 +163,9 @@ impl<B> Lanes<B> {
         let (key, parked) = (self.lane_key(&summary.key), self.is_blocked(&summary.key));
         // An event that is sent again may still have the row of its first delivery.
         let summary = self.changed.insert(sequence).then_some(summary);
-        let (body, tries) = (body.filter(|_| !parked), Tries::default());
+        let (body, retry_state) = (body.filter(|_| !parked), RetryState::default());
         let (stage, due, needs_no_row) = (Stage::Waiting, Time::default(), summary.is_some() && !parked);
-        self.insert(sequence, Entry { key, stored_at, stage, due, tries, body, bytes, summary, parked });
+        self.insert(sequence, LaneEntry { key, stored_at, stage, due, retry_state, body, bytes, summary, parked });
         needs_no_row
     }
 
@@ -181,18 +183,19 @@ impl<B> Lanes<B> {
 
     /// Adds an event from its row.
     pub(super) fn restore(&mut self, record: &EventRecord, after_dead_letter: AfterDeadLetter) {
-        let EventRecord { sequence, stored_at, state: stage, due, bytes, tries, .. } = *record;
+        let EventRecord { sequence, stored_at, state: stage, due, bytes, retry_state, .. } = *record;
         let (key, due) = (self.lane_key(&record.key), due.unwrap_or_default());
-        let entry = Entry { key, stored_at, stage, due, tries, body: None, bytes, summary: None, parked: true };
+        let entry =
+            LaneEntry { key, stored_at, stage, due, retry_state, body: None, bytes, summary: None, parked: true };
         self.insert(sequence, entry);
         match stage {
             Stage::Retry => drop(self.retries.insert((due, sequence))),
-            Stage::Dead if after_dead_letter == AfterDeadLetter::Pass => self.leave_lane(key, sequence),
+            Stage::Dead if after_dead_letter == AfterDeadLetter::Pass => self.remove_from_lane(key, sequence),
             _ => {}
         }
     }
 
-    fn insert(&mut self, sequence: Sequence, entry: Entry<B>) {
+    fn insert(&mut self, sequence: Sequence, entry: LaneEntry<B>) {
         self.parked += usize::from(entry.parked);
         self.by_key.insert((entry.key, sequence));
         if entry.stage == Stage::Waiting && self.is_first(entry.key, sequence) {
@@ -210,17 +213,17 @@ impl<B> Lanes<B> {
         first.is_some_and(|first| first.has_failed())
     }
 
-    /// Returns whether an earlier event of this key has held back this sequence all the time. A dead letter that later
-    /// events could pass has not, even if it is back in its lane for another try.
+    /// Returns whether an earlier event of this key has blocked `sequence` the whole time. A dead letter that later
+    /// events could pass has not, even if it is back in its lane for a retry.
     pub(super) fn has_held_back(&self, key: &str, sequence: Sequence, after: AfterDeadLetter) -> bool {
         let earlier = self.lane(self.lane_key(key)).take_while(|earlier| *earlier < sequence);
         let mut entries = earlier.filter_map(|earlier| self.entries.get(&earlier));
         self.ordering == Ordering::Aggregate
-            && entries.any(|entry| after == AfterDeadLetter::Park || !entry.tries.was_dead)
+            && entries.any(|entry| after == AfterDeadLetter::Park || !entry.retry_state.was_dead)
     }
 
-    /// Returns the digest under which the events of a key wait. An older program may have stored the earlier ones under
-    /// a key that it has cut off.
+    /// Returns the hash under which the events of a key wait. An older version may have stored the earlier events under
+    /// a truncated key.
     fn lane_key(&self, key: &str) -> u64 {
         let (own, has_events) = (digest(key), |key: &u64| self.lane(*key).next().is_some());
         EventKey::cut_off(key).map(digest).filter(|cut| has_events(cut) && !has_events(&own)).unwrap_or(own)
@@ -235,14 +238,14 @@ impl<B> Lanes<B> {
     }
 
     /// Returns the oldest event that can be sent now.
-    pub(super) fn pop_ready(&mut self, among: Among, now: Time) -> Option<Sequence> {
+    pub(super) fn pop_ready(&mut self, among: ReadyFilter, now: Time) -> Option<Sequence> {
         while let Some((_, sequence)) = self.retries.first().copied().filter(|(due, _)| *due <= now) {
             self.release(sequence);
         }
         loop {
             let failed = self.ready.range((true, Sequence::MIN)..).next();
-            let untried = self.ready.first().filter(|(failed, _)| !failed && among != Among::Failed);
-            let oldest = untried.into_iter().chain(failed.filter(|_| among != Among::Untried));
+            let untried = self.ready.first().filter(|(failed, _)| !failed && among != ReadyFilter::Failed);
+            let oldest = untried.into_iter().chain(failed.filter(|_| among != ReadyFilter::Untried));
             let (failed, sequence) = *oldest.min_by_key(|(_, sequence)| *sequence)?;
             self.ready.remove(&(failed, sequence));
             if self.can_start(sequence) {
@@ -263,10 +266,10 @@ impl<B> Lanes<B> {
         later.find(|(sequence, entry)| self.is_first(entry.key, **sequence)).map(|(sequence, _)| *sequence)
     }
 
-    /// Ends the pauses of the events whose tries meet a condition.
-    pub(super) fn release_if(&mut self, condition: impl Fn(&Tries) -> bool) {
+    /// Ends the backoff of the events whose retry state meets a condition.
+    pub(super) fn release_if(&mut self, condition: impl Fn(&RetryState) -> bool) {
         for (_, sequence) in self.retries.clone() {
-            if self.entries.get(&sequence).is_some_and(|entry| condition(&entry.tries)) {
+            if self.entries.get(&sequence).is_some_and(|entry| condition(&entry.retry_state)) {
                 self.release(sequence);
             }
         }
@@ -279,7 +282,7 @@ impl<B> Lanes<B> {
         self.mark_ready(sequence);
     }
 
-    pub(super) fn set_stage(&mut self, sequence: Sequence, stage: Stage) -> Option<&mut Entry<B>> {
+    pub(super) fn set_stage(&mut self, sequence: Sequence, stage: Stage) -> Option<&mut LaneEntry<B>> {
         let entry = self.entries.get_mut(&sequence)?;
         if std::mem::replace(&mut entry.stage, stage) == Stage::Retry {
             self.retries.remove(&(entry.due, sequence));
@@ -299,11 +302,11 @@ impl<B> Lanes<B> {
 
     pub(super) fn make_dead_letter(&mut self, sequence: Sequence, after: AfterDeadLetter) {
         let Some(entry) = self.set_stage(sequence, Stage::Dead) else { return };
-        entry.tries.was_dead = true;
+        entry.retry_state.was_dead = true;
         let key = entry.key;
         self.park(key, sequence);
         if after == AfterDeadLetter::Pass {
-            self.leave_lane(key, sequence);
+            self.remove_from_lane(key, sequence);
         }
     }
 
@@ -326,7 +329,7 @@ impl<B> Lanes<B> {
         let Some(entry) = self.entries.remove(&sequence) else { return };
         self.parked -= usize::from(entry.parked);
         self.retries.remove(&(entry.due, sequence));
-        self.leave_lane(entry.key, sequence);
+        self.remove_from_lane(entry.key, sequence);
         // Most events are delivered before they get a row.
         if entry.summary.is_some() {
             self.changed.remove(&sequence);
@@ -335,7 +338,7 @@ impl<B> Lanes<B> {
         }
     }
 
-    fn leave_lane(&mut self, key: u64, sequence: Sequence) {
+    fn remove_from_lane(&mut self, key: u64, sequence: Sequence) {
         self.by_key.remove(&(key, sequence));
         let next = self.lane(key).next().filter(|_| self.ordering == Ordering::Aggregate);
         if let Some(next) = next {
@@ -374,7 +377,7 @@ impl<B> Lanes<B> {
                 state,
                 due,
                 bytes: entry.bytes,
-                tries: entry.tries,
+                retry_state: entry.retry_state,
                 is_repeat: false,
                 key,
                 event_id,
@@ -402,7 +405,7 @@ mod tests {
             let summary = Summary { sequence, stored_at, event_id, event_type, key: key.into(), bytes: 1 };
             lanes.add(Arrival { summary: Arc::new(summary), body: None });
         }
-        let ready: Vec<_> = std::iter::from_fn(|| lanes.pop_ready(Among::All, Time::default())).collect();
+        let ready: Vec<_> = std::iter::from_fn(|| lanes.pop_ready(ReadyFilter::All, Time::default())).collect();
         assert_eq!(ready, [1, 3, 4]);
     }
 }

@@ -1,4 +1,4 @@
-//! What becomes of a request.
+//! The results of a request, the reasons for failures, and the notices that are logged about targets.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use super::Sequence;
 
 /// How a request has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// The target has answered with a status from 200 to 299.
+pub(crate) enum RequestOutcome {
+    /// The target has responded with a status from 200 to 299.
     Delivered,
-    /// It has not.
-    Failed(Failure),
-    /// Nothing was sent, because the event cannot be read right now. Or it has failed at a URL that the target does not
-    /// have any more.
+    /// The target has responded with another status, or not at all.
+    Failed(RequestFailure),
+    /// The request does not count: either nothing was sent because the event cannot be read right now, or it failed at
+    /// a URL that the target no longer has.
     NotSent,
     /// Nothing was sent, because the target has another tenant or other types now.
     Unwanted,
@@ -23,15 +23,15 @@ pub(crate) enum Outcome {
     Expired,
 }
 
-/// A try that has failed.
+/// A failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
-    pub(crate) reason: Reason,
+pub(crate) struct RequestFailure {
+    pub(crate) reason: FailureReason,
     pub(crate) status: Option<u16>,
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl Failure {
+impl RequestFailure {
     /// Returns whether the target wants no more requests.
     pub(super) fn is_gone(&self) -> bool {
         self.status == Some(410)
@@ -52,25 +52,26 @@ impl Failure {
         matches!(self.status, Some(429 | 503))
     }
 
-    /// Returns whether the endpoint is up, and does not take this event.
+    /// Returns whether this is a *refusal*: a 4xx status which shows that the endpoint is up and rejects this
+    /// particular event.
     pub(super) fn is_refusal(&self) -> bool {
-        /// These are about the credentials, the URL or the moment, and would be the same for any event.
+        /// Statuses about the credentials, the URL or the timing, which would be the same for any event.
         const ABOUT_TARGET: [u16; 8] = [401, 403, 404, 405, 408, 410, 425, 429];
         self.status.is_some_and(|status| (400..500).contains(&status) && !ABOUT_TARGET.contains(&status))
     }
 }
 
-impl From<Reason> for Failure {
-    fn from(reason: Reason) -> Self {
+impl From<FailureReason> for RequestFailure {
+    fn from(reason: FailureReason) -> Self {
         Self { reason, status: None, retry_after: None }
     }
 }
 
-/// Why a try has failed. The names are stored, and scripts rely on them.
+/// Why an attempt has failed. The names are stored, and scripts rely on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "`meaning` explains each one")]
-pub enum Reason {
+pub enum FailureReason {
     Status,
     Redirect,
     Timeout,
@@ -90,7 +91,7 @@ pub enum Reason {
     Crashes,
 }
 
-impl Reason {
+impl FailureReason {
     /// Says what has happened, and what helps.
     #[must_use]
     pub fn explain(self, status: Option<u16>) -> String {
@@ -101,14 +102,14 @@ impl Reason {
         match self {
             Self::Status => "expected a status from 200 to 299",
             Self::Redirect => "redirects are not followed; change the target's URL to the new location",
-            Self::Timeout => "the endpoint is slower than its timeout; let it answer before it processes the event",
+            Self::Timeout => "the endpoint is slower than its timeout; make it respond before it processes the event",
             Self::ConnectTimeout => "the host did not accept the connection in time; check its firewall",
             Self::Dns => "the name of the host could not be resolved",
             Self::ConnectionRefused => "nothing listens at this port of the host",
-            Self::ConnectionClosed => "the endpoint closed the connection before it had answered",
+            Self::ConnectionClosed => "the endpoint closed the connection before it responded",
             Self::Unreachable => "no connection to the host could be opened",
-            Self::InvalidResponse => "the answer is not HTTP, or its headers have no end",
-            Self::TlsCertificate => "the host's certificate is refused; the attempt's response says why",
+            Self::InvalidResponse => "the response is not valid HTTP, or its headers do not end",
+            Self::TlsCertificate => "the host's certificate was rejected; the attempt's response says why",
             Self::TlsNoCommonCipher => {
                 "expected TLS 1.2 or 1.3 with a current cipher; put a proxy that terminates TLS in front of the \
                  endpoint"
@@ -121,20 +122,20 @@ impl Reason {
                  configuration allows http"
             }
             Self::Credentials => {
-                "the URL has another origin than when its headers were set, or the master key has changed; \
+                "the URL's origin has changed since the target's headers were set, or the master key has changed; \
                  set the target's credentials again"
             }
             Self::Crashes => "the event was the only one in flight at three crashes of the deliverer in a row",
         }
     }
 
-    /// Returns whether such a try keeps its permit for a long time.
+    /// Returns whether an attempt that fails for this reason holds its permit for a long time.
     pub(super) fn is_slow(self) -> bool {
         matches!(self, Self::Timeout | Self::ConnectTimeout)
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for FailureReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
@@ -144,23 +145,23 @@ impl fmt::Display for Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PauseCause {
-    /// It has answered with 410.
+    /// The target has responded with status 410.
     Gone,
-    /// It has failed for too long.
+    /// The target has failed for longer than `deliver.max_outage`.
     Outage,
 }
 
-/// Something about a target that people should know.
+/// An event in a target's life that is logged for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
-    Unhealthy(Failure),
+    Unhealthy(RequestFailure),
     Healthy,
     Paused(PauseCause),
-    DeadLetter(Sequence, Failure),
-    /// This many of its events have left the stream.
+    DeadLetter(Sequence, RequestFailure),
+    /// This many of the target's events were removed from the stream before they were delivered.
     Expired(u64),
-    /// Messages have left the stream before it was known whether they are for this target.
+    /// Messages were removed from the stream before it was known whether they were for this target.
     MaybeExpired,
-    /// It was removed with this many events.
+    /// The target was removed, together with this many undelivered events.
     Removed(u64),
 }

@@ -1,8 +1,8 @@
-//! Which target gets the next request. Each request needs a permit, and a large one also room for its body. Targets
-//! take turns, and slow ones cannot get all of either.
+//! Fair admission of requests across targets, with a bulkhead for slow targets. Each request needs a permit, and a
+//! large request also needs memory for its body. Targets are served in FIFO order.
 //!
-//! Slow targets together get at most half. Among many busy targets, each gets an equal share of the permits, or more
-//! if it has a long backlog in memory.
+//! Slow targets together get at most half of the permits and of the memory. Among many busy targets, each gets an equal
+//! share of the permits, or more if it has a long backlog in memory.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,37 +10,39 @@ use std::time::Duration;
 use super::{TargetId, Time};
 
 /// A target whose last request has taken this long is slow.
-pub(super) const SLOW: Duration = Duration::from_secs(2);
+pub(super) const SLOW_LATENCY_THRESHOLD: Duration = Duration::from_secs(2);
 /// Slow requests may start this much earlier than planned, since timers are not exact.
-const SLACK: Duration = Duration::from_millis(50);
+const EARLY_START_WINDOW: Duration = Duration::from_millis(50);
 /// No large request starts while those in flight have this many bytes.
 pub(super) const LARGE_BYTES: usize = 24 << 20;
-/// A request up to this size is not large: the number of permits limits the memory of all these.
+/// A request up to this size does not count as large. The number of permits already bounds the memory of small
+/// requests.
 pub(super) const SMALL: usize = 4 << 10;
 
-/// How long a request will keep its permit, and whether its target has one already.
+/// The priority class of a request: how long it will probably hold its permit, and whether its target already has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
-    /// The target answers quickly, and has no other request in flight.
+    /// The target responds quickly, and has no other request in flight.
     First,
-    /// The target answers slowly, or not at all.
+    /// The target responds slowly, or not at all.
     Slow,
+    /// Any other request, such as an additional one to a target that is not slow.
     Further,
 }
 
 const CLASSES: [Class; 3] = [Class::First, Class::Slow, Class::Further];
 
-/// What a target waits for.
+/// Identifies the queue in which a target waits for a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Queue {
+pub(super) struct PermitQueue {
     pub(super) class: Class,
     pub(super) is_large: bool,
 }
 
-/// The place of a target in a queue.
+/// A target's entry in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct QueueEntry {
-    pub(super) queue: Queue,
+    pub(super) queue: PermitQueue,
     number: u64,
 }
 
@@ -53,11 +55,12 @@ pub(super) struct Permit {
 
 #[derive(Debug)]
 pub(super) struct Permits {
-    most: usize,
+    max_permits: usize,
     used: [usize; 3],
     bytes: usize,
-    /// Slow requests start evenly spread over [`SLOW`], which costs no throughput. If they started together, their
-    /// permits would come free together, and a target that is fast again would wait for the whole wave.
+    /// When the next slow request may start. Slow requests are spread evenly over [`SLOW_LATENCY_THRESHOLD`], which
+    /// costs no throughput. If they started together, their permits would be freed together, and a target that is fast
+    /// again would wait for the whole wave.
     slow_at: Time,
     queues: [[VecDeque<(u64, TargetId)>; 2]; 3],
     /// Entries are numbered across all queues, so the lowest number shows which target has waited longest.
@@ -65,8 +68,15 @@ pub(super) struct Permits {
 }
 
 impl Permits {
-    pub(super) fn new(most: usize) -> Self {
-        Self { most, used: [0; 3], bytes: 0, slow_at: Time::default(), queues: Default::default(), last_number: 0 }
+    pub(super) fn new(max_permits: usize) -> Self {
+        Self {
+            max_permits,
+            used: [0; 3],
+            bytes: 0,
+            slow_at: Time::default(),
+            queues: Default::default(),
+            last_number: 0,
+        }
     }
 
     pub(super) fn are_all_used(&self) -> bool {
@@ -76,31 +86,31 @@ impl Permits {
     fn has_permit(&self, class: Class) -> bool {
         let used: usize = self.used.iter().sum();
         // The last eighth is kept for targets that would otherwise get nothing.
-        let is_left = used < self.most - self.most / 8;
+        let is_left = used < self.max_permits - self.max_permits / 8;
         match class {
-            Class::First => used < self.most,
-            Class::Slow => is_left && self.used[class as usize] < self.most.div_ceil(2),
+            Class::First => used < self.max_permits,
+            Class::Slow => is_left && self.used[class as usize] < self.max_permits.div_ceil(2),
             Class::Further => is_left,
         }
     }
 
-    /// Returns whether a large request may start. The last one exceeds the limit, so that every size has its turn.
+    /// Returns whether a large request may start. The last one may exceed the limit, so that no size is starved.
     pub(super) fn has_bytes(&self, class: Class) -> bool {
         self.bytes < if class == Class::Slow { LARGE_BYTES / 2 } else { LARGE_BYTES }
     }
 
-    fn waiting(&mut self, queue: Queue) -> &mut VecDeque<(u64, TargetId)> {
+    fn waiting(&mut self, queue: PermitQueue) -> &mut VecDeque<(u64, TargetId)> {
         &mut self.queues[queue.class as usize][usize::from(queue.is_large)]
     }
 
-    pub(super) fn join(&mut self, target: TargetId, queue: Queue) -> QueueEntry {
+    pub(super) fn enqueue(&mut self, target: TargetId, queue: PermitQueue) -> QueueEntry {
         self.last_number += 1;
         let number = self.last_number;
         self.waiting(queue).push_back((number, target));
         QueueEntry { queue, number }
     }
 
-    pub(super) fn leave(&mut self, entry: QueueEntry) {
+    pub(super) fn remove_entry(&mut self, entry: QueueEntry) {
         let waiting = self.waiting(entry.queue);
         if let Ok(index) = waiting.binary_search_by_key(&entry.number, |(number, _)| *number) {
             waiting.remove(index);
@@ -113,10 +123,11 @@ impl Permits {
         Some(self.slow_at).filter(|at| is_wanted && *at > now)
     }
 
-    /// Takes the target from its queue that has waited longest, among those for which there is room.
-    pub(super) fn next(&mut self, now: Time) -> Option<(TargetId, Class)> {
-        let queues = CLASSES.into_iter().flat_map(|class| [false, true].map(|is_large| Queue { class, is_large }));
-        let first = |queue @ Queue { class, is_large }| {
+    /// Dequeues the target that has waited longest, among those for which a permit and memory are available.
+    pub(super) fn dequeue_next(&mut self, now: Time) -> Option<(TargetId, Class)> {
+        let queues =
+            CLASSES.into_iter().flat_map(|class| [false, true].map(|is_large| PermitQueue { class, is_large }));
+        let first = |queue @ PermitQueue { class, is_large }| {
             let (number, _) = self.queues[class as usize][usize::from(is_large)].front()?;
             let is_due = class != Class::Slow || self.slow_at <= now;
             (is_due && self.has_permit(class) && (!is_large || self.has_bytes(class))).then_some((*number, queue))
@@ -127,7 +138,8 @@ impl Permits {
 
     pub(super) fn occupy(&mut self, permit: Permit, now: Time) {
         if permit.class == Class::Slow {
-            self.slow_at = self.slow_at.max(now.before(SLACK)) + SLOW / self.most.div_ceil(2) as u32;
+            self.slow_at = self.slow_at.max(now.before(EARLY_START_WINDOW))
+                + SLOW_LATENCY_THRESHOLD / self.max_permits.div_ceil(2) as u32;
         }
         self.used[permit.class as usize] += 1;
         self.bytes += permit.bytes;

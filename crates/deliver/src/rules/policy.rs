@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
     pub(crate) ordering: Ordering,
-    /// The most requests in flight.
+    /// The maximum number of requests in flight.
     pub(crate) concurrency: u32,
     /// The average time between two requests; zero for no limit.
     pub(crate) interval: Duration,
@@ -17,10 +17,11 @@ pub(crate) struct Policy {
     /// The statuses that make an event a dead letter at once.
     pub(crate) final_statuses: Statuses,
     pub(crate) paused: bool,
-    /// If it is paused, and one of its events has this age, they all get rows, and so need the stream no longer.
+    /// If the target is paused and one of its events reaches this age, all its events get rows, so that they no longer
+    /// need the stream.
     pub(crate) copy_after: Option<Duration>,
-    /// A digest of the conditions that select its events. If it changes, the waiting events are selected and counted
-    /// again.
+    /// A hash of the conditions that select the target's events. If it changes, the waiting events are selected and
+    /// counted again.
     pub(crate) filter: i64,
 }
 
@@ -32,11 +33,11 @@ impl Statuses {
     pub(crate) const NONE: Self = Self([0; 4]);
 
     pub(super) fn contains(&self, status: u16) -> bool {
-        let (word, bit) = Self::place(status);
+        let (word, bit) = Self::position(status);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
-    fn place(status: u16) -> (usize, u64) {
+    fn position(status: u16) -> (usize, u64) {
         let number = usize::from(status.wrapping_sub(400));
         (number / 64, 1 << (number % 64))
     }
@@ -45,7 +46,7 @@ impl Statuses {
 impl FromIterator<u16> for Statuses {
     fn from_iter<T: IntoIterator<Item = u16>>(statuses: T) -> Self {
         let mut set = Self::NONE;
-        for (word, bit) in statuses.into_iter().map(Self::place) {
+        for (word, bit) in statuses.into_iter().map(Self::position) {
             if let Some(word) = set.0.get_mut(word) {
                 *word |= bit;
             }
@@ -58,29 +59,29 @@ impl FromIterator<u16> for Statuses {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ordering {
-    /// Those of one aggregate.
+    /// The events of one aggregate are delivered in order.
     Aggregate,
-    /// None.
+    /// No event waits for another.
     None,
 }
 
 /// What happens to the later events of a dead letter's aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterDeadLetter {
-    /// They wait until it is delivered or discarded.
+    /// The later events wait until the dead letter is delivered or discarded.
     Park,
-    /// They are delivered.
+    /// The later events are delivered.
     Pass,
 }
 
 /// The settings that all targets share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// The most requests in flight, of all targets together.
+pub struct DeliveryLimits {
+    /// The maximum number of requests in flight, for all targets together.
     pub requests: usize,
-    /// The first pause before a retry or a probe.
+    /// The initial backoff before a retry or a probe.
     pub first_pause: Duration,
-    /// The longest one.
+    /// The maximum backoff.
     pub longest_pause: Duration,
     /// An event that has failed for this long, while its target was up, is a dead letter.
     pub retry_for: Duration,
@@ -88,13 +89,13 @@ pub struct Limits {
     pub longest_outage: Duration,
     /// What happens after a dead letter.
     pub after_dead_letter: AfterDeadLetter,
-    /// The most events of a target that are read ahead.
+    /// The maximum number of events that are read ahead for one target.
     pub window: usize,
-    /// The most events of a target that have failed or wait for one that has.
+    /// The maximum number of a target's events that have failed or wait behind a failed event.
     pub failed_events: usize,
 }
 
-impl Default for Limits {
+impl Default for DeliveryLimits {
     fn default() -> Self {
         Self {
             requests: 2048,
@@ -109,13 +110,13 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
-    /// Returns the first pause, multiplied `steps` times by `factor`. A random part of up to a half separates what has
-    /// failed together.
-    pub(super) fn pause(&self, factor: u32, steps: u32, random: &mut fastrand::Rng) -> Duration {
-        // The longest pause needs its random part, too.
-        let most = (self.longest_pause * 2 / 3).max(self.first_pause);
-        let pause = self.first_pause.saturating_mul(factor.saturating_pow(steps)).min(most);
+impl DeliveryLimits {
+    /// Returns an exponential backoff with jitter: the initial backoff, multiplied `steps` times by `factor`, plus a
+    /// random part of up to a half. The jitter spreads out requests that failed together.
+    pub(super) fn backoff(&self, factor: u32, steps: u32, random: &mut fastrand::Rng) -> Duration {
+        // Leave headroom, so that the maximum backoff has jitter too.
+        let cap = (self.longest_pause * 2 / 3).max(self.first_pause);
+        let pause = self.first_pause.saturating_mul(factor.saturating_pow(steps)).min(cap);
         pause.mul_f64(1.0 + random.f64() / 2.0).min(self.longest_pause)
     }
 }
@@ -126,19 +127,19 @@ mod tests {
 
     #[test]
     fn pauses_grow_up_to_the_limit_without_an_overflow() {
-        let (limits, mut random) = (Limits::default(), fastrand::Rng::with_seed(1));
-        assert!((20..30).contains(&limits.pause(2, 2, &mut random).as_secs()));
+        let (limits, mut random) = (DeliveryLimits::default(), fastrand::Rng::with_seed(1));
+        assert!((20..30).contains(&limits.backoff(2, 2, &mut random).as_secs()));
         for steps in [6, 20, 40, u32::MAX] {
-            assert!((200..=300).contains(&limits.pause(2, steps, &mut random).as_secs()));
+            assert!((200..=300).contains(&limits.backoff(2, steps, &mut random).as_secs()));
         }
     }
 
     #[test]
     fn what_has_failed_together_is_spread_over_half_of_the_pause() {
-        let (limits, mut random) = (Limits::default(), fastrand::Rng::with_seed(1));
+        let (limits, mut random) = (DeliveryLimits::default(), fastrand::Rng::with_seed(1));
         let mut half_seconds = [0; 15];
         for _ in 0..1000 {
-            half_seconds[limits.pause(3, 0, &mut random).as_millis() as usize / 500] += 1;
+            half_seconds[limits.backoff(3, 0, &mut random).as_millis() as usize / 500] += 1;
         }
         assert_eq!(half_seconds[..10], [0; 10]);
         assert!(half_seconds[10..].iter().all(|count| (150..250).contains(count)), "{half_seconds:?}");

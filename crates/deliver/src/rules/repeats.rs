@@ -1,22 +1,22 @@
-//! The events that a target gets again, although it has finished them before.
+//! Queues for *repeats*: events that are resent to a target that has finished them before.
 //!
-//! No new event may wait for a repeat, because many receivers refuse an id that they know, or fail at it. So repeats
-//! have a backlog and lanes of their own, and only get the requests that the target's other events leave:
+//! No new event may wait for a repeat, because many receivers reject an id that they already know, or fail on it. So
+//! repeats have their own backlog and lanes, and a lower priority than the target's other events:
 //!
 //! ```text
 //! stream     finished | to be repeated          | not finished yet | not read yet
 //!                     ^ position of the repeats ^ until            ^ head
 //! ```
 //!
-//! Some of them may never have arrived: they were discarded, or the target did not want them then. So the repeats of
-//! one aggregate are sent in order, and pass only a dead letter. Their failures never make the target unhealthy.
-//! Instead, the repeats pause.
+//! Some repeats may never have been delivered: they were discarded, or did not match the target at the time. So the
+//! repeats of one aggregate are sent in order, and pass only a dead letter. Their failures never open the target's
+//! circuit breaker. Instead, the repeats back off.
 
 use serde::{Deserialize, Serialize};
 
 use super::backlog::{Backlog, Behind};
-use super::lanes::{Among, EventRecord, Lanes};
-use super::policy::{AfterDeadLetter, Limits, Ordering};
+use super::lanes::{EventRecord, Lanes, ReadyFilter};
+use super::policy::{AfterDeadLetter, DeliveryLimits, Ordering};
 use super::{Sequence, Time};
 
 /// After this many failures in a row, repeats are sent singly, with growing pauses.
@@ -24,10 +24,10 @@ const PAUSE_AFTER: u32 = 5;
 /// For each request that may be in flight, this many repeats are in lanes, so that several aggregates are among them.
 const FOR_EACH_REQUEST: usize = 8;
 
-/// The column `behind`: where the events of a target are that have no row.
+/// The `behind` column: the stream position of a target's events that have no row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Place {
-    /// Both backlogs as one. The view `waljet.target_status` reads only this, and so does release 0.2.0.
+pub(crate) struct BacklogPosition {
+    /// Both backlogs merged. The `waljet.target_status` view reads only this, and so does release 0.2.0.
     #[serde(flatten)]
     both: Behind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,8 +42,8 @@ struct Resend {
     others: Option<Behind>,
 }
 
-impl Place {
-    /// Returns the position of the events that are no repeats.
+impl BacklogPosition {
+    /// Returns the position of the events that are not repeats.
     pub(super) fn of_others(self) -> Option<Behind> {
         self.resend.map_or(Some(self.both), |resend| resend.others)
     }
@@ -56,14 +56,14 @@ pub(super) struct Repeats<B> {
     pub(super) until: Sequence,
     pub(super) lanes: Lanes<B>,
     failures_in_a_row: u32,
-    /// How many pauses these failures have caused, and the end of the last one.
+    /// The number of backoffs that these failures have caused, and the end of the last one.
     pauses: u32,
     not_before: Time,
 }
 
 impl<B> Repeats<B> {
-    pub(super) fn new(ordering: Ordering, place: Option<Place>) -> Self {
-        let resend = place.and_then(|place| place.resend);
+    pub(super) fn new(ordering: Ordering, position: Option<BacklogPosition>) -> Self {
+        let resend = position.and_then(|position| position.resend);
         Self {
             backlog: Backlog::new(resend.map(|resend| resend.repeats)),
             until: resend.map_or(0, |resend| resend.until),
@@ -75,10 +75,12 @@ impl<B> Repeats<B> {
     }
 
     /// Returns what is saved of these repeats, together with the position of the target's other events.
-    pub(super) fn place(&self, others: Option<Behind>) -> Option<Place> {
-        let Some(repeats) = self.backlog.position() else { return others.map(|both| Place { both, resend: None }) };
+    pub(super) fn position(&self, others: Option<Behind>) -> Option<BacklogPosition> {
+        let Some(repeats) = self.backlog.position() else {
+            return others.map(|both| BacklogPosition { both, resend: None });
+        };
         let both = others.map_or(repeats, |others| repeats.followed_by(others));
-        Some(Place { both, resend: Some(Resend { repeats, until: self.until, others }) })
+        Some(BacklogPosition { both, resend: Some(Resend { repeats, until: self.until, others }) })
     }
 
     /// Adds a repeat from its row.
@@ -107,7 +109,7 @@ impl<B> Repeats<B> {
     }
 
     /// Returns whether the next event of the backlog can move to its lane.
-    pub(super) fn can_admit(&self, requests: u32, limits: &Limits) -> bool {
+    pub(super) fn can_admit(&self, requests: u32, limits: &DeliveryLimits) -> bool {
         let (all, failed) = (self.lanes.len(), self.lanes.parked());
         !self.backlog.ahead.is_empty() && all < limits.window && all - failed < FOR_EACH_REQUEST * requests as usize
     }
@@ -117,24 +119,24 @@ impl<B> Repeats<B> {
         if self.lanes.has_ready() { Some(Time::default()) } else { self.lanes.next_retry() }
     }
 
-    /// Returns from when a repeat may start, if the target allows this many requests and has that many in flight.
+    /// Returns the time from which a repeat may start, given the target's concurrency limit and its requests in flight.
     pub(super) fn allowed_from(&self, allowed: u32, in_flight: u32) -> Option<Time> {
-        // One request stays free, so that a new event does not wait for the answer to a repeat.
-        let most = if self.failures_in_a_row >= PAUSE_AFTER { 1 } else { allowed.saturating_sub(1).max(1) };
-        (in_flight < most).then_some(self.not_before)
+        // One request stays free, so that a new event does not wait for the response to a repeat.
+        let limit = if self.failures_in_a_row >= PAUSE_AFTER { 1 } else { allowed.saturating_sub(1).max(1) };
+        (in_flight < limit).then_some(self.not_before)
     }
 
     /// Returns which repeats come first. A few that always fail must not keep the others in a pause.
-    pub(super) fn preferred(&self) -> Among {
-        if self.is_failing() { Among::Untried } else { Among::All }
+    pub(super) fn preferred(&self) -> ReadyFilter {
+        if self.is_failing() { ReadyFilter::Untried } else { ReadyFilter::All }
     }
 
-    /// Counts a failure that was no refusal.
-    pub(super) fn failed(&mut self, now: Time, limits: &Limits, random: &mut fastrand::Rng) {
+    /// Counts a failure that was not a refusal.
+    pub(super) fn failed(&mut self, now: Time, limits: &DeliveryLimits, random: &mut fastrand::Rng) {
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         // Requests that were in flight together cause one pause.
         if self.failures_in_a_row >= PAUSE_AFTER && now >= self.not_before {
-            self.not_before = now + limits.pause(2, self.pauses, random);
+            self.not_before = now + limits.backoff(2, self.pauses, random);
             self.pauses = self.pauses.saturating_add(1);
         }
     }

@@ -1,8 +1,8 @@
-//! All targets together. `reading` gives them events, `saving` describes them for the next process, and `crashes`
-//! finds an event that has ended the last one.
+//! The scheduler for all targets: it decides which request starts next. `readers` feeds it events, `saving` persists
+//! its state for the next process, and `crashes` isolates an event that crashed the previous process.
 
 mod crashes;
-mod reading;
+mod readers;
 mod saving;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -10,23 +10,23 @@ use std::sync::Arc;
 
 use self::crashes::Crashes;
 pub(crate) use self::crashes::Handover;
-use self::reading::{Demand, Reading};
-pub(crate) use self::saving::Changes;
+use self::readers::{Demand, ReaderState};
 use self::saving::Saving;
+pub(crate) use self::saving::UnsavedChanges;
 use super::backlog::{Arrival, Summary};
 use super::lanes::Stage;
-use super::outcome::{Notice, Outcome};
+use super::outcome::{Notice, RequestOutcome};
 use super::permits::{Permits, QueueEntry};
-use super::policy::{Limits, Policy};
-use super::target::{Request, Shared, Target};
+use super::policy::{DeliveryLimits, Policy};
+use super::target::{ScheduledRequest, SharedState, TargetState};
 use super::{Sequence, TargetId, Time};
 
 /// What an operator wants of a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Instruction {
-    /// Forget its failures, and send now.
+    /// Forget the target's failures, and send now.
     Resume,
-    /// Send its events after this sequence again.
+    /// Resend the target's events after this sequence.
     Resend(Sequence),
     /// Try this dead letter again.
     Retry(Sequence),
@@ -38,21 +38,21 @@ pub(crate) enum Instruction {
 #[derive(Debug)]
 pub(crate) struct Scheduler<B> {
     targets: HashMap<TargetId, Box<Slot<B>>>,
-    shared: Shared,
+    shared: SharedState,
     permits: Permits,
     timers: BTreeSet<(Time, TargetId)>,
-    reading: Reading,
+    readers: ReaderState,
     saving: Saving<B>,
     crashes: Crashes,
-    /// Requests that have waited for a save.
-    released: VecDeque<Request<B>>,
+    /// Requests that had to wait for a save, and may start now.
+    released: VecDeque<ScheduledRequest<B>>,
 }
 
 /// A target, and what it waits for.
 #[derive(Debug)]
 struct Slot<B> {
-    target: Target<B>,
-    /// Its place in a queue for a permit, while it has a request that could start.
+    target: TargetState<B>,
+    /// The target's entry in a permit queue, while it has a request that could start.
     queue_entry: Option<QueueEntry>,
     timer: Option<Time>,
     demand: Demand,
@@ -61,11 +61,11 @@ struct Slot<B> {
 
 impl<B: Clone> Scheduler<B> {
     /// Begins without targets. The main reader continues after `head`.
-    pub(crate) fn new(limits: Limits, head: Sequence, handover: Handover, seed: u64) -> Self {
+    pub(crate) fn new(limits: DeliveryLimits, head: Sequence, handover: Handover, seed: u64) -> Self {
         let random = fastrand::Rng::with_seed(seed);
         Self {
             targets: HashMap::new(),
-            shared: Shared {
+            shared: SharedState {
                 now: Time::default(),
                 limits,
                 random,
@@ -77,7 +77,7 @@ impl<B: Clone> Scheduler<B> {
             },
             permits: Permits::new(limits.requests),
             timers: BTreeSet::new(),
-            reading: Reading::new(head),
+            readers: ReaderState::new(head),
             saving: Saving::new(),
             crashes: Crashes::new(handover),
             released: VecDeque::new(),
@@ -92,7 +92,7 @@ impl<B: Clone> Scheduler<B> {
         }
     }
 
-    /// Returns when something has to be done even if nothing happens.
+    /// Returns the time of the next timer, at which the scheduler must be advanced even if nothing happens.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         let (timer, now) = (self.timers.first().map(|(at, _)| *at), self.shared.now);
         let times = [timer, self.crashes.alone_until(now), self.permits.wake_at(now)];
@@ -101,31 +101,31 @@ impl<B: Clone> Scheduler<B> {
 
     /// Changes a target, or adds one whose events are after `start_after`.
     pub(crate) fn set_target(&mut self, id: TargetId, policy: Policy, start_after: Sequence) {
-        let head = self.reading.head;
+        let head = self.readers.head;
         if self.update(id, |target, _| target.set_policy(policy, head)).is_none() {
-            self.insert(id, Target::new(id, policy, None));
+            self.insert(id, TargetState::new(id, policy, None));
             self.update(id, |target, _| target.backlog.rewind(start_after, head));
         }
     }
 
-    fn insert(&mut self, id: TargetId, target: Target<B>) {
+    fn insert(&mut self, id: TargetId, target: TargetState<B>) {
         let slot = Slot { target, queue_entry: None, timer: None, demand: Demand::default(), is_changed: false };
         self.targets.insert(id, Box::new(slot));
     }
 
     /// Removes a target with its events.
     pub(crate) fn remove_target(&mut self, id: TargetId) {
-        // An empty, paused target is in no queue and in no sum.
+        // First make the target empty and paused, which removes it from all queues and totals.
         self.update(id, |target, shared| {
             shared.notices.push((id, Notice::Removed(target.backlog.len() + target.lanes.len() as u64)));
-            *target = Target::new(id, Policy { paused: true, ..target.policy }, None);
+            *target = TargetState::new(id, Policy { paused: true, ..target.policy }, None);
         });
         self.targets.remove(&id);
         self.saving.removed.push(id);
     }
 
     pub(crate) fn instruct(&mut self, id: TargetId, instruction: Instruction) {
-        let head = self.reading.head;
+        let head = self.readers.head;
         self.update(id, |target, _| match instruction {
             Instruction::Resume => target.resume(),
             Instruction::Resend(after) => target.resend(after, head),
@@ -136,7 +136,7 @@ impl<B: Clone> Scheduler<B> {
             Instruction::Retry(sequence) => {
                 let lanes = target.lanes_of(sequence);
                 if let Some(entry) = lanes.get_mut(sequence).filter(|entry| entry.stage != Stage::Sending) {
-                    entry.tries.crashes = 0;
+                    entry.retry_state.crashes = 0;
                     lanes.release(sequence);
                     target.repeats.forget_failures();
                     target.health.probe_now();
@@ -147,18 +147,18 @@ impl<B: Clone> Scheduler<B> {
 
     /// Sends one event now, whether it is finished or has failed.
     pub(crate) fn resend_event(&mut self, id: TargetId, summary: Arc<Summary>) {
-        let (head, sequence) = (self.reading.head, summary.sequence);
+        let (head, sequence) = (self.readers.head, summary.sequence);
         self.instruct(id, Instruction::Retry(sequence));
         self.update(id, |target, shared| target.resend_event(Arrival { summary, body: None }, head, shared));
     }
 
-    /// Returns the next request. Each one has to be passed to [`finished`](Self::finished).
-    pub(crate) fn start(&mut self) -> Option<Request<B>> {
+    /// Starts the next request. Its result must be passed to [`Self::finish_request`].
+    pub(crate) fn start_next_request(&mut self) -> Option<ScheduledRequest<B>> {
         if let Some(request) = self.released.pop_front() {
             return Some(request);
         }
         loop {
-            let request = self.start_suspect().or_else(|| self.next_request())?;
+            let request = self.start_suspect().or_else(|| self.next_queued_request())?;
             self.permits.occupy(request.permit, self.shared.now);
             if !self.crashes.needs_save(&request, self.shared.now) {
                 return Some(request);
@@ -167,22 +167,24 @@ impl<B: Clone> Scheduler<B> {
         }
     }
 
-    fn next_request(&mut self) -> Option<Request<B>> {
+    fn next_queued_request(&mut self) -> Option<ScheduledRequest<B>> {
         while self.crashes.alone_until(self.shared.now).is_none() {
-            let (id, class) = self.permits.next(self.shared.now)?;
+            let (id, class) = self.permits.dequeue_next(self.shared.now)?;
             self.targets.get_mut(&id)?.queue_entry = None;
             let has_bytes = self.permits.has_bytes(class);
-            if let Some(request) = self.update(id, |target, shared| target.start(class, has_bytes, shared))? {
+            if let Some(request) =
+                self.update(id, |target, shared| target.start_next_request(class, has_bytes, shared))?
+            {
                 return Some(request);
             }
         }
         None
     }
 
-    pub(crate) fn finished(&mut self, request: &Request<B>, outcome: Outcome) {
+    pub(crate) fn finish_request(&mut self, request: &ScheduledRequest<B>, outcome: RequestOutcome) {
         self.permits.free(request.permit);
         self.crashes.request_ended();
-        self.update(request.target, |target, shared| target.finished(request, outcome, shared));
+        self.update(request.target, |target, shared| target.finish_request(request, outcome, shared));
     }
 
     /// Returns how many events a target has accepted.
@@ -194,8 +196,13 @@ impl<B: Clone> Scheduler<B> {
         std::mem::take(&mut self.shared.notices)
     }
 
-    /// Changes a target, and then everything that depends on its state. Nothing else may change one.
-    fn update<T>(&mut self, id: TargetId, change: impl FnOnce(&mut Target<B>, &mut Shared) -> T) -> Option<T> {
+    /// Changes a target, and then updates the totals, queues and timers that depend on it. Every change to a target
+    /// must go through this method.
+    fn update<T>(
+        &mut self,
+        id: TargetId,
+        change: impl FnOnce(&mut TargetState<B>, &mut SharedState) -> T,
+    ) -> Option<T> {
         let Slot { target, queue_entry, timer, demand, is_changed } = &mut **self.targets.get_mut(&id)?;
         let shared = &mut self.shared;
         let (ahead, in_lanes, parked) = (target.ahead(), target.lanes.len(), target.lanes.parked());
@@ -214,21 +221,21 @@ impl<B: Clone> Scheduler<B> {
         let (queue, wake) = match target.next_start(shared) {
             Some((at, queue)) if at <= shared.now => (Some(queue), None),
             Some((at, _)) => (None, Some(at)),
-            // Other targets may make room.
+            // Check again later, because other targets may free memory.
             None if target.is_blocked(shared) => (None, Some(shared.now + shared.limits.first_pause)),
-            None => (None, target.next_look(shared)),
+            None => (None, target.next_parking_check(shared)),
         };
         if let Some(outdated) = queue_entry.take_if(|entry| Some(entry.queue) != queue) {
-            self.permits.leave(outdated);
+            self.permits.remove_entry(outdated);
         }
-        *queue_entry = queue_entry.or_else(|| queue.map(|queue| self.permits.join(id, queue)));
+        *queue_entry = queue_entry.or_else(|| queue.map(|queue| self.permits.enqueue(id, queue)));
         if *timer != wake {
             if let Some(outdated) = std::mem::replace(timer, wake) {
                 self.timers.remove(&(outdated, id));
             }
             self.timers.extend(wake.map(|at| (at, id)));
         }
-        self.reading.update(id, (demand, ahead), (Demand::of(target, shared), target.ahead()));
+        self.readers.update(id, (demand, ahead), (Demand::of(target, shared), target.ahead()));
         if !std::mem::replace(is_changed, true) {
             self.saving.changed.push(id);
         }

@@ -1,4 +1,4 @@
-//! Runs the rules with a stream, a database and endpoints that exist only in memory.
+//! A deterministic simulation, which runs the rules with an in-memory stream, database and endpoints.
 //!
 //! `WALJET_SIM_SEEDS` sets the number of random runs, and `WALJET_SEED` repeats one.
 

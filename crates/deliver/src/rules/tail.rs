@@ -1,8 +1,9 @@
-//! The last events that a target has taken from its backlog. They need no rows.
+//! An optimization that avoids rows for short requests. The *tail* is the last events that a target has taken from its
+//! backlog.
 //!
-//! Most requests are answered before the second save. A row for each would be inserted by one save and deleted by the
-//! next, which is most of what a busy deliverer costs the database. So the saved position stays before these events, and
-//! after a crash they are read from the stream again:
+//! Most requests finish before the second save. A row for each would be inserted by one save and deleted by the next,
+//! which would be most of a busy deliverer's database load. So the saved position stays before these events, and after
+//! a crash they are read from the stream again:
 //!
 //! ```text
 //! events    delivered  sending  delivered | sending  sending | backlog ...
@@ -18,7 +19,7 @@ use super::{Sequence, Time};
 /// Events without a result, in order. Only the backlog comes after them.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    /// Each with the time at which it was stored.
+    /// The sequences of the events, each with the time at which it was stored.
     events: VecDeque<(Sequence, Time)>,
     /// The last event that the previous save has left without a row.
     spared_to: Sequence,
@@ -50,7 +51,8 @@ impl Tail {
         *self = Self::default();
     }
 
-    /// An event is spared by only one save, so that operators see a slow request, and a crash makes it a suspect.
+    /// Begins a save. An event goes without a row for only one save, so that operators see a slow request, and a crash
+    /// makes it a suspect.
     pub(super) fn begin_save(&mut self) {
         self.cut_after(self.spared_to);
         self.spared_to = self.events.back().map_or(0, |(event, _)| *event);

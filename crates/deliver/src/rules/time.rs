@@ -1,4 +1,4 @@
-//! Points in time that a later process can read again.
+//! Wall-clock timestamps, which can be stored and read by a later process.
 
 use std::fmt;
 use std::ops::Add;

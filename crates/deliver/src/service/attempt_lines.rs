@@ -1,4 +1,5 @@
-//! A line of the log for each attempt. An outage of many targets must not fill the disk, nor one target hide others.
+//! Rate-limited log lines about delivery attempts. An outage of many targets must not fill the disk, and one target
+//! must not crowd out the others.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::attempts::Attempt;
 use crate::rules::TargetId;
 use crate::store::TargetRow;
 
-/// The most lines about failures in one period: of all targets, and of one.
+/// The period of the rate limit, and the maximum number of failure lines in it: for all targets, and for one.
 const PERIOD: Duration = Duration::from_secs(10);
 const LINES: u32 = 1000;
 const LINES_OF_A_TARGET: u32 = 100;
@@ -29,36 +30,37 @@ impl AttemptLines {
         Self { period_ends: now + PERIOD, written: 0, by_target: HashMap::new(), left_out: 0 }
     }
 
-    /// Writes the line, unless there are too many. The answer is not in it: it may have a customer's data.
+    /// Logs an attempt, unless the rate limit is reached. The response body is omitted, because it may contain a
+    /// customer's data.
     pub(super) fn write(&mut self, target: &TargetRow, attempt: &Attempt) {
         let [event_id, event_type] = attempt.id_and_type();
         let Attempt { attempt, status, reason, latency_ms, .. } = attempt;
         let (name, event_id, event_type) = (&*target.name, &*event_id, &*event_type);
         match reason {
             None => info!(name, event_id, event_type, attempt, latency_ms, status, "an event was delivered"),
-            Some(reason) if self.has_room(target.id) => {
+            Some(reason) if self.has_capacity(target.id) => {
                 warn!(name, event_id, event_type, attempt, latency_ms, status, %reason, "an attempt has failed");
             }
             Some(_) => self.left_out += 1,
         }
     }
 
-    fn has_room(&mut self, target: TargetId) -> bool {
+    fn has_capacity(&mut self, target: TargetId) -> bool {
         let of_target = self.by_target.entry(target).or_default();
-        let has_room = self.written < LINES && *of_target < LINES_OF_A_TARGET;
-        *of_target += u32::from(has_room);
-        self.written += u32::from(has_room);
-        has_room
+        let has_capacity = self.written < LINES && *of_target < LINES_OF_A_TARGET;
+        *of_target += u32::from(has_capacity);
+        self.written += u32::from(has_capacity);
+        has_capacity
     }
 
-    /// Begins the next period if it is due, and says what the last one has left out.
+    /// Begins the next period if it is due, and logs how many lines the last period suppressed.
     pub(super) fn advance(&mut self, now: Instant) {
         if now < self.period_ends {
             return;
         }
         if self.left_out > 0 {
             let hint = command("targets attempts NAME");
-            warn!(attempts = self.left_out, hint = %hint.printed(), "further attempts have failed, and have no line");
+            warn!(attempts = self.left_out, hint = %hint.printed(), "more webhook attempts have failed than the log can list; their lines were suppressed");
         }
         *self = Self::new(now);
     }
@@ -74,8 +76,8 @@ mod tests {
         let mut lines = AttemptLines::new(start);
         for now in [start, start + PERIOD] {
             lines.advance(now);
-            assert_eq!((0..5000).filter(|_| lines.has_room(0)).count(), 100);
-            assert_eq!((1..5000).filter(|target| lines.has_room(*target)).count(), 900);
+            assert_eq!((0..5000).filter(|_| lines.has_capacity(0)).count(), 100);
+            assert_eq!((1..5000).filter(|target| lines.has_capacity(*target)).count(), 900);
         }
     }
 }

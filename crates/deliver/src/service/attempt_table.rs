@@ -1,4 +1,5 @@
-//! Writes the attempts to the database, and removes them again. It sends no statement while the table is empty.
+//! A background task that writes attempts to `waljet.target_attempt` in batches, and deletes expired ones. It sends no
+//! statement while the table is empty.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,32 +12,33 @@ use waljet_fault::Fault;
 use waljet_pipeline::log_fault;
 
 use crate::attempts::{ATTEMPTS_AGE, Logged, Unsaved};
-use crate::store::Database;
+use crate::store::WebhookDatabase;
 
 /// The pause between two batches.
-const EVERY: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause between two searches for old attempts, each of which reads the whole table.
-const CLEAN_UP_EVERY: Duration = Duration::from_secs(600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// How long a deliverer that stops may take for its last attempts.
-const LAST_BATCHES: Duration = Duration::from_secs(3);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Its task ends when it is dropped.
+/// The handle of the background task, which ends when the handle is dropped.
 pub(super) struct AttemptTable {
-    shared: Arc<Shared>,
+    shared: Arc<WriterState>,
     task: JoinSet<()>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct WriterState {
     unsaved: Mutex<Unsaved>,
     has_lost_target: AtomicBool,
     stop: Notify,
 }
 
 impl AttemptTable {
-    /// `keep` is `None` if NATS keeps the new attempts. The rows from before a move to that server still have to expire.
-    pub(super) fn start(database: Database, keep: Option<Duration>) -> Self {
-        let (shared, mut task) = (Arc::<Shared>::default(), JoinSet::new());
+    /// Starts the task. `keep` is `None` if NATS stores the new attempts; rows from before the move to that server must
+    /// still expire.
+    pub(super) fn start(database: WebhookDatabase, keep: Option<Duration>) -> Self {
+        let (shared, mut task) = (Arc::<WriterState>::default(), JoinSet::new());
         task.spawn(write(database, Arc::clone(&shared), keep.unwrap_or(ATTEMPTS_AGE)));
         Self { shared, task }
     }
@@ -53,21 +55,21 @@ impl AttemptTable {
     /// Writes the last attempts, if that is possible soon.
     pub(super) async fn finish(mut self) {
         self.shared.stop.notify_one();
-        let _ = timeout(LAST_BATCHES, self.task.join_next()).await;
+        let _ = timeout(FLUSH_TIMEOUT, self.task.join_next()).await;
     }
 }
 
-impl Shared {
+impl WriterState {
     fn unsaved(&self) -> MutexGuard<'_, Unsaved> {
         self.unsaved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn write(database: Database, shared: Arc<Shared>, keep: Duration) {
+async fn write(database: WebhookDatabase, shared: Arc<WriterState>, keep: Duration) {
     let (mut has_rows, mut clean_up_at) = (true, Instant::now());
     let (mut is_stopping, mut has_failed) = (false, false);
     loop {
-        is_stopping = is_stopping || timeout(EVERY, shared.stop.notified()).await.is_ok();
+        is_stopping = is_stopping || timeout(BATCH_INTERVAL, shared.stop.notified()).await.is_ok();
         let batch = shared.unsaved().take();
         if is_stopping && batch.is_empty() {
             return;
@@ -79,7 +81,7 @@ async fn write(database: Database, shared: Arc<Shared>, keep: Duration) {
                 has_failed = false;
             }
             if has_rows && (shared.has_lost_target.swap(false, Ordering::Relaxed) || Instant::now() >= clean_up_at) {
-                clean_up_at = Instant::now() + keep.min(CLEAN_UP_EVERY);
+                clean_up_at = Instant::now() + keep.min(CLEANUP_INTERVAL);
                 has_rows = database.forget_attempts(keep).await?;
             }
             Ok::<_, Fault>(())

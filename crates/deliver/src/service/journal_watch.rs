@@ -1,4 +1,5 @@
-//! Finds the last head that the journal covers. It has a task of its own, so that no save and no event waits for it.
+//! Tracks the last stream position that the relay's journal covers. It polls in its own task, so that no save and no
+//! event waits for it.
 
 use std::time::Duration;
 
@@ -8,12 +9,12 @@ use tokio::time::Instant;
 use waljet_stream::Journaled;
 use waljet_stream::reader::Position;
 
-use crate::store::Database;
+use crate::store::WebhookDatabase;
 
-/// The shortest time between two looks at the journal, which gets a page about once a second.
-const BETWEEN_LOOKS: Duration = Duration::from_millis(350);
+/// The minimum interval between two polls of the journal, to which the relay appends about once a second.
+const POLL_INTERVAL: Duration = Duration::from_millis(350);
 
-/// Its task ends when it is dropped.
+/// The handle of the polling task, which ends when the handle is dropped.
 pub(super) struct JournalWatch {
     head: watch::Sender<Position>,
     journaled: watch::Receiver<Position>,
@@ -21,20 +22,20 @@ pub(super) struct JournalWatch {
 }
 
 impl JournalWatch {
-    pub(super) fn start(database: Database, stream: String, saved: Position) -> Self {
+    pub(super) fn start(database: WebhookDatabase, stream: String, saved: Position) -> Self {
         let (head, mut heads) = watch::channel(saved);
         let (found, journaled) = watch::channel(saved);
         let mut task = JoinSet::new();
         task.spawn(async move {
             let (mut journaled, began) = (Journaled::new(saved), Instant::now());
-            let mut next_look = began;
+            let mut next_poll = began;
             while heads.changed().await.is_ok() {
                 journaled.reached(*heads.borrow_and_update());
-                if !journaled.is_behind() || Instant::now() < next_look {
+                if !journaled.is_behind() || Instant::now() < next_poll {
                     continue;
                 }
-                next_look = Instant::now() + BETWEEN_LOOKS;
-                // An older position is still right, and the saves report a database that does not answer.
+                next_poll = Instant::now() + POLL_INTERVAL;
+                // Errors are ignored: an older position is still correct, and the saves report an unavailable database.
                 if let Ok(end) = database.journal_end(&stream).await {
                     journaled.advance(end, began.elapsed());
                     found.send_replace(journaled.position());
@@ -44,7 +45,7 @@ impl JournalWatch {
         Self { head, journaled, _task: task }
     }
 
-    /// Takes the head of a save, and returns the last one that is known to be covered.
+    /// Accepts the head of a save, and returns the last head that the journal is known to cover.
     pub(super) fn follow(&self, head: Position) -> Position {
         self.head.send_replace(head);
         *self.journaled.borrow()

@@ -1,4 +1,5 @@
-//! The owner's work that no delivery waits for.
+//! The owner's background tasks, for which no delivery waits: logging attempts, copying waiting events to the database,
+//! and maintaining the tables.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +15,22 @@ use super::attempt_lines::AttemptLines;
 use super::attempt_table::AttemptTable;
 use super::sender::Sender;
 use crate::attempts::{AttemptLog, Logged, Unpublished};
-use crate::registry::Prepared;
-use crate::store::{TargetRow, Waiting};
+use crate::registry::PreparedSettings;
+use crate::store::{CopyCandidates, TargetRow};
 
-/// How often the tables and the log's stream are looked at, if nothing asks for it earlier.
-const EVERY: Duration = Duration::from_secs(30);
+/// How often the tables and the stream of attempts are maintained, unless a task is woken earlier.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often attempts are published.
-const PUBLISH_EVERY: Duration = Duration::from_secs(1);
-/// After copies with this many bytes, the database is asked again which targets have room for more.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
+/// After copying this many bytes, the database is asked again which targets have capacity for more copies.
 const BYTES_AT_ONCE: usize = 4 << 20;
 
-/// Its tasks end when it is dropped.
+/// The handle of the background tasks, which end when the handle is dropped.
 pub(super) struct Maintenance {
     attempts: Unpublished,
     table: Option<AttemptTable>,
     lines: AttemptLines,
-    settings: watch::Receiver<Arc<Prepared>>,
+    settings: watch::Receiver<Arc<PreparedSettings>>,
     publish_at: Instant,
     to_log: mpsc::Sender<Unpublished>,
     wake: Arc<Notify>,
@@ -41,16 +42,16 @@ impl Maintenance {
     pub(super) fn start(
         sender: Arc<Sender>,
         (log, table): (AttemptLog, Option<AttemptTable>),
-        settings: watch::Receiver<Arc<Prepared>>,
+        settings: watch::Receiver<Arc<PreparedSettings>>,
     ) -> Self {
         let ((to_log, attempts), wake, mut tasks) = (mpsc::channel(1), Arc::new(Notify::new()), JoinSet::new());
         tasks.spawn(write_log(log, attempts));
         let copy = Arc::new(Notify::new());
-        tasks.spawn(copy_waiting(sender.clone(), Waiting::Failed, EVERY, copy.clone()));
+        tasks.spawn(copy_waiting(sender.clone(), CopyCandidates::Failed, MAINTENANCE_INTERVAL, copy.clone()));
         if let Some(after) = settings.borrow().options.copy_after() {
-            // No index finds these, so no save wakes this task.
-            let every = after.clamp(PUBLISH_EVERY, EVERY);
-            tasks.spawn(copy_waiting(sender.clone(), Waiting::For(every), every, Arc::default()));
+            // No index finds these rows, so this task runs only on a timer, and no save wakes it.
+            let every = after.clamp(PUBLISH_INTERVAL, MAINTENANCE_INTERVAL);
+            tasks.spawn(copy_waiting(sender.clone(), CopyCandidates::For(every), every, Arc::default()));
         }
         tasks.spawn(maintain(sender, settings.clone(), wake.clone()));
         let now = Instant::now();
@@ -70,17 +71,17 @@ impl Maintenance {
         }
     }
 
-    /// A target was removed.
+    /// Deletes the attempts of removed targets. Call it after a target was removed.
     pub(super) fn forget_removed(&self) {
         self.table.iter().for_each(AttemptTable::forget_removed);
     }
 
-    /// An event has failed.
+    /// Wakes the task that copies failed events. Call it after an event has failed.
     pub(super) fn copy_events(&self) {
         self.copy.notify_one();
     }
 
-    /// A target of the configuration may have no row.
+    /// Wakes the task that maintains the tables, because a target in the configuration may have no row.
     pub(super) fn wake(&self) {
         self.wake.notify_one();
     }
@@ -89,10 +90,10 @@ impl Maintenance {
         self.lines.advance(now);
         if (now >= self.publish_at || self.attempts.is_large())
             && !self.attempts.is_empty()
-            && let Ok(place) = self.to_log.try_reserve()
+            && let Ok(slot) = self.to_log.try_reserve()
         {
-            place.send(std::mem::take(&mut self.attempts));
-            self.publish_at = now + PUBLISH_EVERY;
+            slot.send(std::mem::take(&mut self.attempts));
+            self.publish_at = now + PUBLISH_INTERVAL;
         }
     }
 
@@ -104,7 +105,7 @@ impl Maintenance {
         if let Some(table) = table {
             table.finish().await;
         }
-        let _ = timeout(PUBLISH_EVERY / 2, tasks.join_next()).await;
+        let _ = timeout(PUBLISH_INTERVAL / 2, tasks.join_next()).await;
     }
 }
 
@@ -114,14 +115,14 @@ async fn write_log(mut log: AttemptLog, mut attempts: mpsc::Receiver<Unpublished
     while let Some(batch) = next {
         if Instant::now() >= check_at {
             report(log.maintain().await, &mut has_failed, "attempts may not be logged; events are still delivered");
-            check_at = Instant::now() + EVERY;
+            check_at = Instant::now() + MAINTENANCE_INTERVAL;
         }
         log.publish(batch).await;
         next = attempts.recv().await;
     }
 }
 
-async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<Prepared>>, wake: Arc<Notify>) {
+async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<PreparedSettings>>, wake: Arc<Notify>) {
     let (database, mut has_failed) = (&sender.database, false);
     loop {
         let prepared = settings.borrow().clone();
@@ -130,12 +131,12 @@ async fn maintain(sender: Arc<Sender>, settings: watch::Receiver<Arc<Prepared>>,
             database.forget_discarded(prepared.options.keep_discarded).await.and(registered)
         };
         report(done.await, &mut has_failed, "the tables of webhooks cannot be maintained; retrying");
-        let _ = timeout(if has_failed { PUBLISH_EVERY } else { EVERY }, wake.notified()).await;
+        let _ = timeout(if has_failed { PUBLISH_INTERVAL } else { MAINTENANCE_INTERVAL }, wake.notified()).await;
     }
 }
 
-/// An event that may wait for days gets a copy before the stream removes it.
-async fn copy_waiting(sender: Arc<Sender>, which: Waiting, every: Duration, wake: Arc<Notify>) {
+/// Copies waiting events to the database. They may wait for days, and the stream could remove them first.
+async fn copy_waiting(sender: Arc<Sender>, which: CopyCandidates, every: Duration, wake: Arc<Notify>) {
     let (Sender { database, stream, .. }, mut has_failed) = (&*sender, false);
     loop {
         let copied = async {
@@ -158,7 +159,7 @@ async fn copy_waiting(sender: Arc<Sender>, which: Waiting, every: Duration, wake
             }
         };
         report(copied.await, &mut has_failed, "waiting events cannot be copied; retrying");
-        let _ = timeout(if has_failed { PUBLISH_EVERY } else { every }, wake.notified()).await;
+        let _ = timeout(if has_failed { PUBLISH_INTERVAL } else { every }, wake.notified()).await;
     }
 }
 

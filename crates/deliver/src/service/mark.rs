@@ -1,6 +1,7 @@
-//! A note in NATS of what the owner has saved.
+//! The save marker: a message in NATS that records how far the owner has saved.
 //!
-//! The tables of a database go back together, so they cannot show a [restore](super::restore). The mark stays.
+//! A restore rolls back all tables together, so the tables cannot reveal a [restore](super::restore). The marker is
+//! outside the database, and survives.
 
 use std::time::Duration;
 
@@ -10,92 +11,93 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::attempts::ATTEMPTS_STREAM;
-use crate::store::{Change, ChangeId, Lease, Progress};
-use crate::stream::Source;
+use crate::store::{ChangeId, DeliveryLease, SavedProgress, TargetChange};
+use crate::stream::EventSource;
 
-/// A save becomes the mark when it is this old. So a failover that loses only the last moment is no restore.
-const AGE: Duration = Duration::from_secs(1);
-/// An unchanged mark is written again after this time, since its stream removes old messages.
-const REPEAT: Duration = Duration::from_secs(600);
-/// How long NATS may take. A user without the permissions for the mark never gets an answer.
-pub(super) const PATIENCE: Duration = Duration::from_millis(1500);
+/// A save is published as the marker only when it is this old. So a failover that loses only the last moment is not
+/// treated as a restore.
+const MIN_SAVE_AGE: Duration = Duration::from_secs(1);
+/// An unchanged marker is published again at this interval, because its stream expires old messages.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+/// The timeout for requests to NATS. A user without permissions for the marker's subject never gets a response.
+pub(super) const NATS_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What the database once had.
+/// The progress that the database is known to have had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(super) struct SaveMarker {
     #[serde(flatten)]
-    pub(super) progress: Progress,
+    pub(super) progress: SavedProgress,
     /// The newest change of a target that the owner had read.
     #[serde(default)]
     pub(super) last_change: Option<ChangeId>,
-    /// Those of the owner's [`Lease`].
+    /// The object ids from the owner's [`DeliveryLease`].
     #[serde(default)]
     pub(super) object_ids: Option<(u32, u32)>,
-    /// Where the stream ended when a repair wrote this mark. The database may have lost the events up to there.
+    /// Where the stream ended when a repair wrote this marker. The database may have lost the events up to there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) repaired_to: Option<u64>,
 }
 
-/// Reads and writes the mark of one installation.
-pub(super) struct Marks {
+/// Reads and writes the save marker of one installation.
+pub(super) struct SaveMarkerStore {
     context: Context,
     subject: String,
     object_ids: (u32, u32),
     last_change: Option<ChangeId>,
     pub(super) repaired_to: Option<u64>,
-    /// The last mark, and when it was written.
-    written: Option<(Mark, Instant)>,
-    /// The save that becomes the next mark, and when it was sent to the database.
-    next: Option<(Mark, Instant)>,
+    /// The last marker, and when it was written.
+    written: Option<(SaveMarker, Instant)>,
+    /// The save that becomes the next marker, and when it was sent to the database.
+    next: Option<(SaveMarker, Instant)>,
 }
 
-impl Marks {
-    pub(super) fn new(source: &Source, lease: &Lease) -> Self {
+impl SaveMarkerStore {
+    pub(super) fn new(source: &EventSource, lease: &DeliveryLease) -> Self {
         let subject = format!("_{ATTEMPTS_STREAM}.{}.saved", lease.installation);
         let (context, object_ids) = (source.context.clone(), lease.object_ids);
         Self { context, subject, object_ids, last_change: None, repaired_to: None, written: None, next: None }
     }
 
-    /// Returns the mark of the last owner, if there is one and it can be read.
-    pub(super) async fn take_over(&mut self, saved: Progress) -> Option<Mark> {
+    /// Returns the previous owner's marker, if there is one and it can be read.
+    pub(super) async fn take_over(&mut self, saved: SavedProgress) -> Option<SaveMarker> {
         let read = async {
             let stream = self.context.get_stream_no_info(ATTEMPTS_STREAM).await.ok()?;
             serde_json::from_slice(&stream.get_last_raw_message_by_subject(&self.subject).await.ok()?.payload).ok()
         };
-        let mark: Mark = timeout(PATIENCE, read).await.ok()??;
+        let mark: SaveMarker = timeout(NATS_TIMEOUT, read).await.ok()??;
         // A change that is not applied is read again, unless the database has lost it.
         self.last_change = mark.last_change.filter(|change| saved.has_applied(change.number));
         Some(mark)
     }
 
-    /// The database has reported these changes of targets.
-    pub(super) fn changed(&mut self, changes: &[Change]) {
-        self.last_change = self.last_change.max(changes.iter().map(Change::id).max());
+    /// Notes the changes to targets that the database has reported.
+    pub(super) fn changed(&mut self, changes: &[TargetChange]) {
+        self.last_change = self.last_change.max(changes.iter().map(TargetChange::id).max());
     }
 
-    /// The database has confirmed a save that was sent at this time.
-    pub(super) fn saved(&mut self, progress: Progress, sent: Instant) {
+    /// Notes that the database has confirmed a save, and publishes a marker if one is due.
+    pub(super) fn saved(&mut self, progress: SavedProgress, sent: Instant) {
         // No delivery waits for this. If NATS is busy, the next save tries again.
-        if let Some((mark, _)) = self.next.filter(|(_, since)| sent >= *since + AGE)
+        if let Some((mark, _)) = self.next.filter(|(_, since)| sent >= *since + MIN_SAVE_AGE)
             && self.publish(mark).now_or_never() == Some(true)
         {
             (self.written, self.next) = (Some((mark, sent)), None);
         }
-        if self.written.is_none_or(|(mark, at)| mark.progress != progress || sent >= at + REPEAT) {
+        if self.written.is_none_or(|(mark, at)| mark.progress != progress || sent >= at + REFRESH_INTERVAL) {
             let mark = self.mark(progress);
             self.next.get_or_insert((mark, sent));
         }
     }
 
-    /// Writes a mark at once: at the start and at the end of an ownership.
-    pub(super) async fn write(&self, progress: Progress) {
+    /// Writes a marker immediately. This is for the start and the end of an ownership.
+    pub(super) async fn write(&self, progress: SavedProgress) {
         let mark = self.mark(progress);
         let written = async { self.publish(mark).await && self.context.client().flush().await.is_ok() };
-        let _ = timeout(PATIENCE, written).await;
+        let _ = timeout(NATS_TIMEOUT, written).await;
     }
 
-    fn mark(&self, progress: Progress) -> Mark {
-        Mark {
+    fn mark(&self, progress: SavedProgress) -> SaveMarker {
+        SaveMarker {
             progress,
             last_change: self.last_change,
             object_ids: Some(self.object_ids),
@@ -103,7 +105,7 @@ impl Marks {
         }
     }
 
-    async fn publish(&self, mark: Mark) -> bool {
+    async fn publish(&self, mark: SaveMarker) -> bool {
         let payload = serde_json::to_vec(&mark).unwrap_or_default();
         self.context.client().publish(self.subject.clone(), payload.into()).await.is_ok()
     }

@@ -1,4 +1,4 @@
-//! The lines of the log about targets.
+//! Logs the scheduler's notices about targets, such as a pause, a dead letter or an unhealthy endpoint.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +23,9 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
             Notice::Healthy => info!(name, host, "a target is healthy again"),
             Notice::Paused(cause) => {
                 let error = if cause == PauseCause::Gone {
-                    "it has answered with 410"
+                    "the endpoint responded with status 410"
                 } else {
-                    "it has failed for deliver.max_outage"
+                    "the endpoint has failed for as long as deliver.max_outage"
                 };
                 let hint = command(format!("targets resume {}", shell_operand(name)));
                 error!(
@@ -34,7 +34,7 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
                     host,
                     error,
                     hint = %hint.printed(),
-                    "a target is paused; its events wait, but those that get no copy expire with the retention"
+                    "a target is paused; its events wait, but those that are not copied to the database expire with the retention"
                 );
             }
             Notice::DeadLetter(sequence, failure) => {
@@ -53,12 +53,12 @@ pub(super) fn log(notices: Vec<(TargetId, Notice)>, registry: &Registry, observe
             }
             Notice::Expired(events) => *expired.entry(name).or_default() += events,
             Notice::MaybeExpired => {
-                error!(code = %EXPIRED, name, "messages have left the stream that may have been for a target");
+                error!(code = %EXPIRED, name, "messages that may have been for a target were removed from the stream before delivery");
             }
             Notice::Removed(dropped_events) => info!(name, dropped_events, "a target was removed"),
         }
     }
     for (name, events) in expired {
-        error!(code = %EXPIRED, name, events, "events have left the stream before a target got them");
+        error!(code = %EXPIRED, name, events, "events were removed from the stream before a target received them");
     }
 }

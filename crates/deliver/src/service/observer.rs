@@ -5,38 +5,38 @@ use waljet_fault::{Action, Code, Fault, Hint};
 use crate::attempts::Attempt;
 use crate::store::TargetRow;
 
-/// What the process does.
+/// What the deliverer is currently doing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
-    /// It delivers.
+pub enum DelivererState {
+    /// This process delivers webhooks.
     Delivering,
-    /// Another process does.
+    /// Another process has the lease, and this one stands by.
     Standby,
-    /// It waits for a server.
+    /// The deliverer is waiting for a server to become available.
     Waiting {
         /// The kind of the fault.
         code: Code,
-        /// Its message and causes.
+        /// The fault's message and causes.
         reason: String,
     },
-    /// Something has to be corrected or decided. It keeps trying, and so continues by itself after that.
+    /// A person must correct or decide something. The deliverer keeps retrying, and resumes automatically afterwards.
     Stopped {
         /// The kind of the fault.
         code: Code,
-        /// Its message and causes.
+        /// The fault's message and causes.
         reason: String,
-        /// What helps.
+        /// What to do about the fault.
         hint: Option<Hint>,
     },
 }
 
-impl From<&Fault> for State {
+impl From<&Fault> for DelivererState {
     fn from(fault: &Fault) -> Self {
         Self::Waiting { code: fault.code, reason: fault.summary() }
     }
 }
 
-impl State {
+impl DelivererState {
     /// Describes a fault that keeps the process from becoming the owner.
     #[must_use]
     pub fn hindered_by(fault: &Fault) -> Self {
@@ -46,8 +46,8 @@ impl State {
         Self::Stopped { code: fault.code, reason: fault.summary(), hint: fault.advice.clone() }
     }
 
-    /// Returns whether it is worth a line in the log after an earlier state. The numbers in the message of a gap may
-    /// change with each try.
+    /// Returns whether the state should be logged after an earlier state. Stopped states are compared only by code,
+    /// because the numbers in a gap's message may change with each retry.
     #[must_use]
     pub fn is_news_after(&self, earlier: Option<&Self>) -> bool {
         match (self, earlier) {
@@ -56,7 +56,7 @@ impl State {
         }
     }
 
-    /// Writes it to the log.
+    /// Logs the state.
     pub fn log(&self) {
         match self {
             Self::Delivering => tracing::info!("delivering again"),
@@ -69,7 +69,7 @@ impl State {
                     %code,
                     error = reason,
                     hint = hint.as_ref().map(Hint::printed).map(display),
-                    "the deliverer has stopped, until this is corrected"
+                    "the deliverer has stopped until this error is corrected"
                 );
             }
         }
@@ -78,25 +78,25 @@ impl State {
 
 /// A request that has ended.
 #[derive(Debug)]
-pub struct Ended<'a> {
-    /// Where it went.
+pub struct EndedRequest<'a> {
+    /// The request's target.
     pub target: &'a TargetRow,
-    /// Its result.
+    /// The request's result.
     pub attempt: &'a Attempt,
     /// The `traceparent` of the event and that of the request, if the request has its own.
     pub trace: Option<(&'a str, &'a str)>,
 }
 
-/// Its methods are called on the deliverer's thread, and must not wait.
+/// Receives the deliverer's reports. The methods are called on the deliverer's thread, and must not block.
 pub trait Observer: Send + Sync {
     /// Reports the state, at least once a second while the process delivers.
-    fn state(&self, state: &State);
+    fn state(&self, state: &DelivererState);
 
     /// Returns the `traceparent` of a request that gets a span of its own, from that of its event.
     fn trace(&self, traceparent: &str) -> Option<String>;
 
     /// Reports a request.
-    fn ended(&self, request: &Ended<'_>);
+    fn ended(&self, request: &EndedRequest<'_>);
 
     /// Reports that an event has become a dead letter.
     fn dead_letter(&self);

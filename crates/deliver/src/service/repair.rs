@@ -1,4 +1,5 @@
-//! Finds the gaps at which a deliverer would stop, and moves it past them, without sending a webhook.
+//! The webhook part of `waljet repair`: finds the gaps at which a deliverer would stop, and moves its stored position
+//! past them without sending a webhook.
 
 use tokio::time::{Instant, sleep};
 use waljet_fault::Remedy::CatchUp;
@@ -7,13 +8,13 @@ use waljet_fault::{Action, Fault, hint};
 use waljet_postgres::ConnectOptions;
 use waljet_stream::reader::Gap;
 
-use super::mark::Marks;
+use super::mark::SaveMarkerStore;
 use super::restore::Restore;
-use super::start::{Start, is_harmless};
-use super::{ASK_AGAIN, Company, OnGap};
+use super::start::{StartupPolicy, is_harmless};
+use super::{ColocatedComponents, LEASE_POLL_INTERVAL, OnGap};
 use crate::error::{GAP, STREAM, TABLES};
-use crate::store::{Database, LEASE, Lease};
-use crate::stream::{Source, stream_fault};
+use crate::store::{DeliveryLease, LEASE, WebhookDatabase};
+use crate::stream::{EventSource, stream_fault};
 
 /// The webhooks of an installation, for `waljet repair`.
 #[derive(Debug)]
@@ -21,10 +22,10 @@ pub struct WebhookRepair<'a> {
     /// The database with the targets.
     pub database: &'a ConnectOptions,
     /// The events.
-    pub source: Source,
+    pub source: EventSource,
     /// `deliver.replays`.
     pub replays: &'a [String],
-    /// Whether the configuration is that of a deliverer. If not, the database's deliverer may read another stream.
+    /// Whether the configuration includes a deliverer. If not, the deliverer of this database may read another stream.
     pub is_configured: bool,
 }
 
@@ -32,8 +33,8 @@ pub struct WebhookRepair<'a> {
 impl WebhookRepair<'_> {
     /// Returns the gaps, each with the remedy that gets past it. It changes nothing.
     pub async fn gaps(&self) -> Result<Vec<Fault>, Fault> {
-        let database = Database::new(self.database);
-        let lease = match Lease::read(&database).await {
+        let database = WebhookDatabase::new(self.database);
+        let lease = match DeliveryLease::read(&database).await {
             Err(fault) if fault.code == TABLES => None,
             read => read?,
         };
@@ -47,11 +48,12 @@ impl WebhookRepair<'_> {
         }
         if gap == Some(Gap::Recreated) && !self.is_configured {
             let what = format!("the deliverer has not read this stream {:?}", self.source.stream);
-            return Err(Fault::acting(STREAM, Action::Halt, what).hint("repeat this with its deliver.master_key"));
+            return Err(Fault::acting(STREAM, Action::Halt, what)
+                .hint("run this command again with the deliverer's configuration, including its deliver.master_key"));
         }
-        let mark = Marks::new(&self.source, &lease).take_over(lease.progress()).await;
-        // A running deliverer may have written that mark since the first reading.
-        let saved = Lease::read(&database).await?;
+        let mark = SaveMarkerStore::new(&self.source, &lease).take_over(lease.progress()).await;
+        // A running deliverer may have written the marker since the lease was first read.
+        let saved = DeliveryLease::read(&database).await?;
         let (start, mut gaps) = (self.start(OnGap::Stop), Vec::new());
         let mut add = |fault: Fault, is_closed| gaps.push(if is_closed { fault.asking_for(CatchUp) } else { fault });
         if let Some(restore) = Restore::find(mark, saved.as_ref().unwrap_or(&lease), &stream, &database).await? {
@@ -65,21 +67,23 @@ impl WebhookRepair<'_> {
         Ok(gaps)
     }
 
-    /// Stores the position at which a deliverer beside a relay that catches up would begin.
+    /// Stores the position at which a deliverer would resume if it ran with a relay that republishes the missing
+    /// events.
     pub async fn continue_after_gaps(&self, on_gap: OnGap) -> Result<(), Fault> {
-        let (database, start) = (Database::new(self.database), self.start(on_gap));
+        let (database, start) = (WebhookDatabase::new(self.database), self.start(on_gap));
         let stream = self.source.open().await?.waiting_at_holes(self.replays);
-        // A deliverer that waits at the gap takes the lease for each of its tries. If it keeps it, it should have got past.
+        // A deliverer that is stopped at the gap takes the lease briefly for each retry. If it keeps the lease, it
+        // should be past the gap.
         let deadline = Instant::now() + 2 * LEASE;
         let mut lease = loop {
-            match Lease::take(&database, &waljet_fault::process_name()).await? {
+            match DeliveryLease::take(&database, &waljet_fault::process_name()).await? {
                 Some(lease) => break lease,
-                None if Instant::now() < deadline => sleep(ASK_AGAIN).await,
+                None if Instant::now() < deadline => sleep(LEASE_POLL_INTERVAL).await,
                 None => return Box::pin(self.gaps()).await?.into_iter().next().map_or(Ok(()), Err),
             }
         };
         let moved = async {
-            let mut marks = Marks::new(&self.source, &lease);
+            let mut marks = SaveMarkerStore::new(&self.source, &lease);
             let mark = marks.take_over(lease.progress()).await;
             let restore = Restore::find(mark, &lease, &stream, &database).await?;
             restore.map_or(Ok(()), |restore| start.pass_restore(restore))?;
@@ -88,7 +92,7 @@ impl WebhookRepair<'_> {
             marks.repaired_to = Some(stream.last().await.map_err(stream_fault)?.sequence);
             marks.write(lease.progress()).await;
             if restore.is_some() && marks.take_over(lease.progress()).await.is_none() {
-                let what = "could not note in NATS that the webhooks continue after the restore";
+                let what = "could not record in NATS that webhooks may continue after the database restore";
                 return Err(Fault::new(GAP, what).hint(hint!("start once: {}", command("deliver --accept-gap"))));
             }
             Ok(())
@@ -97,7 +101,7 @@ impl WebhookRepair<'_> {
         moved.and(lease.give_up(&database).await)
     }
 
-    fn start(&self, on_gap: OnGap) -> Start<'_> {
-        Start { source: &self.source, on_gap, company: Company::RelayThatCatchesUp }
+    fn start(&self, on_gap: OnGap) -> StartupPolicy<'_> {
+        StartupPolicy { source: &self.source, on_gap, company: ColocatedComponents::RelayThatCatchesUp }
     }
 }

@@ -1,7 +1,7 @@
-//! Tells a restore of the database from a failover that has lost only the deliverer's own last saves.
+//! Distinguishes a restore of the database from a failover that has lost only the deliverer's own last saves.
 //!
-//! In both cases, the database has less than the [mark](super::mark). After a restore, it also lacks what the service
-//! had committed: events, or changes of targets. Then deleted targets are back, and so are secrets that were replaced.
+//! In both cases, the database is behind the [save marker](super::mark). After a restore, it also lacks what the
+//! service had committed: events, or changes to targets. Deleted targets and replaced secrets are then back in use.
 
 use tokio::time::timeout;
 use tracing::warn;
@@ -11,32 +11,32 @@ use waljet_fault::{Action, Fault, hint};
 use waljet_stream::Event;
 use waljet_stream::reader::Stream;
 
-use super::mark::{Mark, PATIENCE};
+use super::mark::{NATS_TIMEOUT, SaveMarker};
 use crate::error::GAP;
-use crate::store::{Database, Lease, Progress};
+use crate::store::{DeliveryLease, SavedProgress, WebhookDatabase};
 use crate::stream::stream_fault;
 
 /// How many messages are searched for the last event that was read. Messages of other publishers may follow it.
 const SEARCHED: usize = 100;
 
-/// What a database lacks after it went back to an earlier time.
+/// The evidence that the database was restored: what it lacks.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Restore {
-    /// Changes of targets that the deliverer had applied, and perhaps more.
+    /// Changes to targets that the deliverer had applied, and perhaps more.
     Targets,
-    /// The deliveries between two messages, and it cannot prove that it has their events.
+    /// The deliveries between two sequences, whose events the database cannot prove to have.
     Deliveries { has: u64, had: u64 },
     /// An event that is in the stream and was not read yet.
     Event(Position),
 }
 
 impl Restore {
-    /// Compares what the database has saved with the mark and the stream.
+    /// Detects a restore, by comparing what the database has saved with the save marker and the stream.
     pub(super) async fn find(
-        mark: Option<Mark>,
-        lease: &Lease,
+        mark: Option<SaveMarker>,
+        lease: &DeliveryLease,
         stream: &Stream,
-        database: &Database,
+        database: &WebhookDatabase,
     ) -> Result<Option<Self>, Fault> {
         let saved = lease.progress();
         if let Some(mark) = mark
@@ -46,24 +46,24 @@ impl Restore {
         }
         if let Some(mark) = mark.filter(|mark| mark.progress.has_more_deliveries_than(&saved)) {
             let (has, had) = (saved.head, mark.progress.head);
-            // What the server has replayed says nothing about a dump that was restored into it.
+            // The WAL replay position says nothing about a dump that was restored into the server.
             if mark.object_ids != Some(lease.object_ids) || !has_events(has, had, stream, database).await? {
                 return Ok(Some(Self::Deliveries { has, had }));
             }
             warn!(
                 after = has,
                 up_to = had,
-                "the database has lost the last saves, but no event; these messages are sent again, with the same ids"
+                "the database has lost the deliverer's latest progress, but no event; these messages are sent again, with the same ids"
             );
         }
         let known_to = saved.head.max(mark.and_then(|mark| mark.repaired_to).unwrap_or(0));
-        Ok(timeout(PATIENCE, lost_event(stream, database, known_to)).await.ok().flatten().map(Self::Event))
+        Ok(timeout(NATS_TIMEOUT, lost_event(stream, database, known_to)).await.ok().flatten().map(Self::Event))
     }
 
-    /// Describes it as a gap.
+    /// Describes the restore as a gap.
     pub(super) fn fault(self) -> Fault {
         let what = match self {
-            Self::Targets => "it lacks changes of targets that the deliverer had applied".to_owned(),
+            Self::Targets => "it lacks changes to webhook targets that the deliverer had applied".to_owned(),
             Self::Deliveries { has, had } => {
                 format!("it has the deliveries up to message {has}, but had them up to {had}")
             }
@@ -71,16 +71,17 @@ impl Restore {
         };
         Fault::new(GAP, format!("the database went back to an earlier time: {what}"))
             .hint(hint!(
-                "rotations of secrets and deletions of targets since then may be undone: repeat them in waljet.target, \
-                 then send the events since then again: {}",
+                "secret rotations and target deletions since that time may be undone: repeat them in waljet.target, \
+                 then resend the events since that time: {}",
                 AcceptWebhookGap
             ))
             .asking_for(AcceptWebhookGap)
     }
 }
 
-/// A save deletes the rows of the changes that it applies. So if only the save is lost, the rows are back.
-async fn lacks_changes(mark: Mark, saved: Progress, database: &Database) -> Result<bool, Fault> {
+/// Returns whether the database has lost changes to targets. A save deletes the rows of the changes that it applies, so
+/// if only the save is lost, those rows exist again.
+async fn lacks_changes(mark: SaveMarker, saved: SavedProgress, database: &WebhookDatabase) -> Result<bool, Fault> {
     let Some(applied) = mark.progress.change_beyond(&saved) else { return Ok(false) };
     match mark.last_change.filter(|change| change.number >= applied) {
         Some(change) => Ok(!database.has_change(change).await?),
@@ -90,7 +91,7 @@ async fn lacks_changes(mark: Mark, saved: Progress, database: &Database) -> Resu
 
 /// Returns whether the database proves that it has the events between two sequences. They are in the order of their
 /// commits, so the last one decides.
-async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &Database) -> Result<bool, Fault> {
+async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &WebhookDatabase) -> Result<bool, Fault> {
     let mut sequences = (after + 1..=up_to).rev();
     for sequence in sequences.by_ref().take(SEARCHED) {
         let Some(position) = stream.event_at(sequence).await.map_err(stream_fault)?.as_ref().and_then(position_of)
@@ -98,9 +99,9 @@ async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &Database
             continue;
         };
         return match database.has_replayed(&position).await {
-            // Some servers refuse the question.
+            // Some servers reject this query.
             Err(fault) if fault.action != Action::Retry || fault.code == waljet_postgres::error::SERVER => Ok(false),
-            answer => answer,
+            result => result,
         };
     }
     Ok(sequences.next().is_none())
@@ -108,8 +109,8 @@ async fn has_events(after: u64, up_to: u64, stream: &Stream, database: &Database
 
 /// Returns the position of the stream's last event, if it is unread and beyond the end of the WAL.
 ///
-/// This also shows a restore if there is no mark. Some servers refuse the question, so a fault proves nothing.
-async fn lost_event(stream: &Stream, database: &Database, head: u64) -> Option<Position> {
+/// This detects a restore even without a save marker. Some servers reject the query, so an error proves nothing.
+async fn lost_event(stream: &Stream, database: &WebhookDatabase, head: u64) -> Option<Position> {
     let last = stream.last().await.ok().filter(|last| last.sequence > head)?;
     let position = position_of(&stream.event(last).await.ok()??)?;
     database.ends_before(&position).await.ok()?.then_some(position)

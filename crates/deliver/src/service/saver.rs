@@ -1,4 +1,5 @@
-//! When the state is saved, whether this process may still send, and up to when it knows the changes of targets.
+//! Saves the scheduler's state periodically, which also renews the lease. It tells the session whether the lease still
+//! allows sending, and up to when the changes to targets are known.
 
 use std::time::Duration;
 
@@ -6,51 +7,52 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use waljet_fault::Fault;
 
-use super::mark::Marks;
+use super::mark::SaveMarkerStore;
 use crate::rules::EventRecord;
-use crate::store::{Change, Database, LEASE, Lease, NewChanges, Next, PAGE, Progress, Save};
+use crate::store::{DeliveryLease, LEASE, NewChanges, Next, PAGE, Save, SavedProgress, TargetChange, WebhookDatabase};
 
-/// A crash repeats what was delivered since the last save, and the promise is 250 ms. The rest is for the statement.
-const EVERY: Duration = Duration::from_millis(200);
+/// How often the state is saved. A crash repeats what was delivered since the last save, and the guarantee is 250 ms.
+/// The remaining 50 ms are for the statement.
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the lease is renewed while there is nothing to save.
-const RENEW: Duration = Duration::from_secs(1);
-/// No request starts in the last part of a lease.
-const MARGIN: Duration = Duration::from_secs(1);
-/// The pause between two questions for changes. Under load, each one then covers many events.
-const BETWEEN_POLLS: Duration = Duration::from_millis(1);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// No request starts in this final period of a lease.
+const LEASE_MARGIN_PERIOD: Duration = Duration::from_secs(1);
+/// The minimum interval between two polls for changes. Under load, each poll then covers many events.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long events wait for a change that is being committed. A prepared transaction can take any time.
-const COMMIT_WITHIN: Duration = Duration::from_secs(1);
+const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is sent to the database.
 enum Statement {
     Save(Box<Save>),
     /// Asks for the changes, except those that are applied already.
     Poll(Vec<i64>),
-    /// Looks for changes in place of an empty save. No event relies on its answer.
-    Glance,
+    /// Checks cheaply for changes, instead of an empty save. No event relies on the result.
+    QuickCheck,
 }
 
-/// When a statement was sent, and its answer. That is `None` if the lease is lost.
+/// When a statement was sent, the statement, and its result. The result is `None` if the lease is lost.
 type Exchange = (Instant, Statement, Result<Option<NewChanges>, Fault>);
 
-/// What the database has answered.
-pub(super) enum Reply {
+/// The result of a save or a poll.
+pub(super) enum SaverReply {
     Done {
-        changes: Vec<Change>,
+        changes: Vec<TargetChange>,
         has_failures: bool,
     },
-    /// It is tried again.
+    /// The statement has failed, and is being retried.
     Failed,
     LeaseLost,
 }
 
 pub(super) struct Saver {
-    database: Database,
-    lease: Lease,
+    database: WebhookDatabase,
+    lease: DeliveryLease,
     saves: u64,
-    progress: Progress,
-    marks: Marks,
-    /// When the last save was sent that has succeeded.
+    progress: SavedProgress,
+    marks: SaveMarkerStore,
+    /// When the last successful save was sent.
     renewed: Option<Instant>,
     begun: Instant,
     /// Set at the start, and while more changes wait than were read.
@@ -60,12 +62,12 @@ pub(super) struct Saver {
     poll_at: Instant,
     committing_since: Option<Instant>,
     under_way: Option<BoxFuture<'static, Exchange>>,
-    /// Why the last try has failed.
+    /// Why the last statement has failed.
     pub(super) fault: Option<Fault>,
 }
 
 impl Saver {
-    pub(super) fn new(database: Database, lease: Lease, marks: Marks) -> Self {
+    pub(super) fn new(database: WebhookDatabase, lease: DeliveryLease, marks: SaveMarkerStore) -> Self {
         Self {
             progress: lease.progress(),
             marks,
@@ -85,17 +87,17 @@ impl Saver {
 
     /// Returns whether nobody else can be the owner yet. A process that was frozen has to save before it sends.
     pub(super) fn may_send(&self, now: Instant) -> bool {
-        self.renewed.is_some_and(|renewed| now < renewed + LEASE - MARGIN)
+        self.renewed.is_some_and(|renewed| now < renewed + LEASE - LEASE_MARGIN_PERIOD)
     }
 
-    /// Returns whether the database has not answered for so long that nothing is sent.
+    /// Returns whether the database has not responded for so long that sending has stopped.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
-        self.under_way.is_some() && now >= self.begun + LEASE - MARGIN
+        self.under_way.is_some() && now >= self.begun + LEASE - LEASE_MARGIN_PERIOD
     }
 
     /// Returns when the next save is due; `None` while one is under way.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.under_way.is_none().then(|| if self.is_urgent { self.begun } else { self.begun + EVERY })
+        self.under_way.is_none().then(|| if self.is_urgent { self.begun } else { self.begun + SAVE_INTERVAL })
     }
 
     /// Returns whether all changes have been read that were committed before a time.
@@ -103,7 +105,8 @@ impl Saver {
         self.known_until.is_some_and(|until| until >= time)
     }
 
-    /// Returns when it can ask for changes; `None` while a statement is under way, or a save has to come first.
+    /// Returns when the next poll for changes may start; `None` while a statement is running, or a save must come
+    /// first.
     pub(super) fn poll_at(&self) -> Option<Instant> {
         (self.under_way.is_none() && !self.is_urgent).then_some(self.poll_at)
     }
@@ -116,7 +119,7 @@ impl Saver {
         self.saves + 1
     }
 
-    pub(super) fn begin(&mut self, mut save: Save) {
+    pub(super) fn begin_save(&mut self, mut save: Save) {
         // A mere renewal keeps its number, so the statement of an idle owner stays the same.
         if self.saves > 0 && save.is_empty() && save.head.sequence == self.progress.head {
             save.number = save.before;
@@ -124,45 +127,45 @@ impl Saver {
         self.begun = Instant::now();
         let is_needed = !save.is_empty()
             || save.next == Next::Stop
-            || self.renewed.is_none_or(|renewed| renewed.elapsed() >= RENEW);
-        self.send(if is_needed { Statement::Save(Box::new(save)) } else { Statement::Glance });
+            || self.renewed.is_none_or(|renewed| renewed.elapsed() >= RENEWAL_INTERVAL);
+        self.send(if is_needed { Statement::Save(Box::new(save)) } else { Statement::QuickCheck });
     }
 
     fn send(&mut self, statement: Statement) {
         let (database, lease, is_retry) = (self.database.clone(), self.lease.clone(), self.fault.is_some());
         self.under_way = Some(Box::pin(async move {
             if is_retry {
-                sleep(EVERY).await;
+                sleep(SAVE_INTERVAL).await;
             }
             let sent = Instant::now();
-            let answer = match &statement {
+            let result = match &statement {
                 Statement::Save(save) => {
                     let changes = save.run(&database, &lease).await;
                     changes.map(|changes| Some(NewChanges { changes: changes?, ..NewChanges::default() }))
                 }
                 Statement::Poll(applied) => database.new_changes(applied).await.map(Some),
-                Statement::Glance => database.glance_at_changes().await.map(Some),
+                Statement::QuickCheck => database.quick_check_changes().await.map(Some),
             };
-            (sent, statement, answer)
+            (sent, statement, result)
         }));
     }
 
-    /// Waits for the answer, or for ever if nothing is under way.
+    /// Waits for the result of the running statement, or forever if there is none.
     ///
     /// # Cancel safety
     ///
     /// Can be cancelled and called again.
-    pub(super) async fn answer(&mut self) -> Reply {
+    pub(super) async fn next_reply(&mut self) -> SaverReply {
         let Some(under_way) = &mut self.under_way else { return std::future::pending().await };
-        let (sent, statement, answer) = under_way.await;
+        let (sent, statement, result) = under_way.await;
         (self.under_way, self.fault) = (None, None);
-        let NewChanges { changes, is_committing } = match answer {
+        let NewChanges { changes, is_committing } = match result {
             Ok(Some(new)) => new,
-            Ok(None) => return Reply::LeaseLost,
+            Ok(None) => return SaverReply::LeaseLost,
             Err(fault) => {
                 self.fault = Some(fault);
                 self.send(statement);
-                return Reply::Failed;
+                return SaverReply::Failed;
             }
         };
         self.is_urgent = changes.len() == PAGE;
@@ -170,31 +173,31 @@ impl Saver {
         let Statement::Save(save) = statement else {
             self.committing_since = is_committing.then(|| self.committing_since.unwrap_or(sent));
             if matches!(statement, Statement::Poll(_)) {
-                self.polled(sent);
+                self.on_polled(sent);
             }
-            return Reply::Done { changes, has_failures: false };
+            return SaverReply::Done { changes, has_failures: false };
         };
         (self.saves, self.renewed, self.progress) = (save.number, Some(sent), save.advance(self.progress));
         self.marks.saved(self.progress, sent);
-        Reply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
+        SaverReply::Done { changes, has_failures: save.changes.events.iter().any(EventRecord::needs_copy) }
     }
 
-    fn polled(&mut self, sent: Instant) {
-        self.poll_at = Instant::now() + BETWEEN_POLLS;
-        if !self.is_urgent && self.committing_since.is_none_or(|since| sent >= since + COMMIT_WITHIN) {
+    fn on_polled(&mut self, sent: Instant) {
+        self.poll_at = Instant::now() + POLL_INTERVAL;
+        if !self.is_urgent && self.committing_since.is_none_or(|since| sent >= since + COMMIT_WAIT_TIMEOUT) {
             self.known_until = Some(sent);
         }
     }
 
-    /// Leaves the mark of the last save.
+    /// Writes the save marker for the last save.
     pub(super) async fn finish(self) {
         self.marks.write(self.progress).await;
     }
 
     /// Waits until nothing is under way.
-    pub(super) async fn settle(&mut self) {
+    pub(super) async fn wait_until_idle(&mut self) {
         while self.under_way.is_some() {
-            self.answer().await;
+            self.next_reply().await;
         }
     }
 }

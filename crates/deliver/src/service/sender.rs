@@ -1,4 +1,4 @@
-//! Performs one request that the rules have decided on.
+//! Sends one request that the scheduler has started, and rereads its event first if the body is not in memory.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -7,72 +7,85 @@ use waljet_fault::Fault;
 use waljet_stream::Event;
 use waljet_stream::reader::{Position, Stream};
 
-use super::observer::{Ended, Observer, State};
+use super::observer::{DelivererState, EndedRequest, Observer};
 use crate::attempts::Logged;
-use crate::endpoint::{Endpoint, Try};
-use crate::message::{Memory, Message};
-use crate::rules::{Outcome, Request};
-use crate::store::Database;
+use crate::endpoint::{AttemptParams, Endpoint};
+use crate::message::{MemoryGauge, WebhookMessage};
+use crate::rules::{RequestOutcome, ScheduledRequest};
+use crate::store::WebhookDatabase;
 use crate::stream::stream_fault;
 
-/// For how long a failed read is reported. The next try has failed by then, if the fault lasts.
-const FAULT_LASTS: Duration = Duration::from_secs(10);
+/// How long a failed read is reported. If the fault persists, the next read has failed by then.
+const FAULT_REPORT_PERIOD: Duration = Duration::from_secs(10);
 
 /// A request that has ended. It has no attempt if nothing was sent.
-pub(super) type Finished = (Request<Arc<Message>>, Outcome, Option<(Logged, Arc<Endpoint>)>);
+pub(super) type Finished = (ScheduledRequest<Arc<WebhookMessage>>, RequestOutcome, Option<(Logged, Arc<Endpoint>)>);
 
 pub(super) struct Sender {
     pub(super) stream: Stream,
-    /// Not the connection of the saves: large payloads must not delay the renewal of the lease.
-    pub(super) database: Database,
-    pub(super) memory: Memory,
+    /// A separate connection from the saver's, because large payloads must not delay the renewal of the lease.
+    pub(super) database: WebhookDatabase,
+    pub(super) memory: MemoryGauge,
     pub(super) observer: Arc<dyn Observer>,
-    /// Why an event could last not be read, and when.
-    unreadable: Mutex<Option<(State, Instant)>>,
+    /// The last failure to read an event, and its time.
+    unreadable: Mutex<Option<(DelivererState, Instant)>>,
 }
 
 impl Sender {
-    pub(super) fn new(stream: Stream, database: Database, observer: Arc<dyn Observer>) -> Self {
-        Self { stream, database, memory: Memory::default(), observer, unreadable: Mutex::default() }
+    pub(super) fn new(stream: Stream, database: WebhookDatabase, observer: Arc<dyn Observer>) -> Self {
+        Self { stream, database, memory: MemoryGauge::default(), observer, unreadable: Mutex::default() }
     }
 
-    pub(super) fn recent_fault(&self) -> Option<State> {
+    pub(super) fn recent_fault(&self) -> Option<DelivererState> {
         let unreadable = self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
-        unreadable.as_ref().filter(|(_, at)| at.elapsed() < FAULT_LASTS).map(|(state, _)| state.clone())
+        unreadable.as_ref().filter(|(_, at)| at.elapsed() < FAULT_REPORT_PERIOD).map(|(state, _)| state.clone())
     }
 
-    pub(super) async fn send(self: Arc<Self>, endpoint: Arc<Endpoint>, mut request: Request<Arc<Message>>) -> Finished {
+    pub(super) async fn send(
+        self: Arc<Self>,
+        endpoint: Arc<Endpoint>,
+        mut request: ScheduledRequest<Arc<WebhookMessage>>,
+    ) -> Finished {
         let message = match request.body.take() {
             Some(message) => message,
             None => match Box::pin(self.read_again(&request)).await {
-                // A row may have been corrected while the event was waiting. Then it must not reach the wrong tenant.
+                // The target's row may have changed while the event was waiting, and the event must not reach the wrong
+                // tenant.
                 Ok(Some(event)) if endpoint.row.wants(&event) => {
-                    let message = Message::new(&event, (request.sequence, request.stored_at), &self.memory);
+                    let message = WebhookMessage::new(&event, (request.sequence, request.stored_at), &self.memory);
                     request.bytes = Some(message.summary.bytes);
                     Arc::new(message)
                 }
-                Ok(Some(_)) => return (request, Outcome::Unwanted, None),
-                Ok(None) => return (request, Outcome::Expired, None),
+                Ok(Some(_)) => return (request, RequestOutcome::Unwanted, None),
+                Ok(None) => return (request, RequestOutcome::Expired, None),
                 Err(fault) => {
                     *self.unreadable.lock().unwrap_or_else(PoisonError::into_inner) =
-                        Some((State::from(&fault), Instant::now()));
-                    return (request, Outcome::NotSent, None);
+                        Some((DelivererState::from(&fault), Instant::now()));
+                    return (request, RequestOutcome::NotSent, None);
                 }
             },
         };
         let parent = message.traceparent.as_ref().and_then(|parent| parent.to_str().ok());
         let own = parent.and_then(|parent| self.observer.trace(parent));
-        let this =
-            Try { number: request.attempt, traceparent: own.as_ref().and_then(|own| own.parse().ok()), is_test: false };
-        let (attempt, failure) = endpoint.send(&message, this).await;
-        self.observer.ended(&Ended { target: &endpoint.row, attempt: &attempt, trace: parent.zip(own.as_deref()) });
+        let params = AttemptParams {
+            number: request.attempt,
+            traceparent: own.as_ref().and_then(|own| own.parse().ok()),
+            is_test: false,
+        };
+        let (attempt, failure) = endpoint.send(&message, params).await;
+        self.observer.ended(&EndedRequest {
+            target: &endpoint.row,
+            attempt: &attempt,
+            trace: parent.zip(own.as_deref()),
+        });
         let logged = Logged { target: request.target, key: Arc::clone(&message.summary.key), attempt };
-        (request, failure.map_or(Outcome::Delivered, Outcome::Failed), Some((logged, endpoint)))
+        (request, failure.map_or(RequestOutcome::Delivered, RequestOutcome::Failed), Some((logged, endpoint)))
     }
 
-    /// The copy of a dead letter may be edited. That of any other event is only needed if the stream has removed it.
-    async fn read_again(&self, request: &Request<Arc<Message>>) -> Result<Option<Event>, Fault> {
-        let Request { target, sequence, stored_at, was_dead, .. } = *request;
+    /// Reads an event again. For a former dead letter, the copy in the database comes first, because it may have been
+    /// edited. For any other event, the copy is used only if the stream has removed the message.
+    async fn read_again(&self, request: &ScheduledRequest<Arc<WebhookMessage>>) -> Result<Option<Event>, Fault> {
+        let ScheduledRequest { target, sequence, stored_at, was_dead, .. } = *request;
         let mut event = if was_dead { self.database.copy(target, sequence).await? } else { None };
         if let (None, Ok(sequence)) = (&event, sequence.try_into()) {
             event = self.stream.event(Position::new(sequence, stored_at.0)).await.map_err(stream_fault)?;

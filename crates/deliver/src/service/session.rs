@@ -1,6 +1,7 @@
-//! One process as the owner: one task that passes everything that happens to the rules, and does what they decide.
+//! The owner's event loop: a single task that feeds pages, responses and timers to the scheduler, and carries out its
+//! decisions.
 
-mod intake;
+mod pages;
 mod targets;
 
 use std::pin::pin;
@@ -14,72 +15,73 @@ use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_option};
 use waljet_stream::reader::{Gap, Position, Stream};
 
-use self::intake::{Held, Scanner};
+use self::pages::{PendingPages, Scanner};
 use super::attempt_table::AttemptTable;
 use super::journal_watch::JournalWatch;
 use super::maintenance::Maintenance;
-use super::mark::Marks;
-use super::observer::State;
-use super::saver::{Reply, Saver};
+use super::mark::SaveMarkerStore;
+use super::observer::DelivererState;
+use super::saver::{Saver, SaverReply};
 use super::sender::{Finished, Sender};
 use super::{Deliverer, notices};
 use crate::attempts::AttemptLog;
 use crate::endpoint::Endpoint;
 use crate::error::{ATTEMPTS, STREAM};
-use crate::http::most_requests;
-use crate::message::Message;
+use crate::http::max_requests;
+use crate::message::WebhookMessage;
 use crate::registry::Registry;
-use crate::rules::{Limits, Notice, Outcome, Scheduler, Sequence, Time};
-use crate::store::{Database, Lease, Next, Recent, Save};
+use crate::rules::{DeliveryLimits, Notice, RequestOutcome, Scheduler, Sequence, Time};
+use crate::store::{DeliveryLease, Next, Recent, Save, WebhookDatabase};
 use crate::stream::follow;
 
 /// How often the state is reported and the log is written.
-const REPORT_EVERY: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the last save may take.
-const LAST_SAVE: Duration = Duration::from_secs(3);
+const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why an ownership has ended.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum SessionEnd {
     Stopped,
     LeaseLost,
     Gap(Gap),
 }
 
-pub(super) struct Session {
-    scheduler: Scheduler<Arc<Message>>,
+pub(super) struct OwnerSession {
+    scheduler: Scheduler<Arc<WebhookMessage>>,
     registry: Registry,
-    /// The same moment on the database's clock and on this process's, which never jumps.
+    /// One moment on both the database's clock and this process's monotonic clock.
     clock: (Time, Instant),
     head: Position,
     journal: JournalWatch,
     began_after: Sequence,
-    held: Held,
+    pending: PendingPages,
     scanner: Scanner,
     sender: Arc<Sender>,
     requests: JoinSet<Finished>,
     saver: Saver,
     recent: Recent,
-    /// The changes of targets that the next save removes.
+    /// The applied changes to targets, whose rows the next save deletes.
     applied: Vec<i64>,
     /// Whether the next save has to note that events are lost.
     has_loss: bool,
     maintenance: Maintenance,
     /// The last report, and when the next one is due.
-    reported: (State, Instant),
+    reported: (DelivererState, Instant),
 }
 
-impl Session {
+impl OwnerSession {
     /// Reads what the last owner has saved.
     pub(super) async fn load(
         deliverer: &mut Deliverer,
-        database: &Database,
+        database: &WebhookDatabase,
         stream: Stream,
-        (lease, taken): (Lease, Instant),
-        marks: Marks,
+        (lease, taken): (DeliveryLease, Instant),
+        marks: SaveMarkerStore,
     ) -> Result<Self, Fault> {
         let (prepared, head) = (deliverer.settings.borrow_and_update().clone(), lease.head());
-        let sender = Arc::new(Sender::new(stream, Database::sharing(&deliverer.database), deliverer.observer.clone()));
+        let sender =
+            Arc::new(Sender::new(stream, WebhookDatabase::sharing(&deliverer.database), deliverer.observer.clone()));
         let log = AttemptLog::new(&deliverer.source, &lease.installation);
         let keep = prepared.options.keep_attempts;
         let table = database.can_keep_attempts().await?.then(|| AttemptTable::start(sender.database.clone(), keep));
@@ -89,7 +91,7 @@ impl Session {
             tracing::warn!(
                 code = %ATTEMPTS,
                 hint = %hint.printed(),
-                "waljet.target_attempt cannot be written, so the log of attempts ends with this process"
+                "waljet.target_attempt cannot be written, so the log of webhook attempts is lost when this process ends"
             );
         }
         let log = if keep.is_some() && table.is_some() { log.only_for_marks() } else { log };
@@ -106,7 +108,7 @@ impl Session {
             head,
             journal: JournalWatch::start(sender.database.clone(), deliverer.source.stream.clone(), journaled),
             began_after: lease.began_after,
-            held: Held::default(),
+            pending: PendingPages::default(),
             scanner: Scanner::default(),
             maintenance: Maintenance::start(sender.clone(), (log, table), deliverer.settings.clone()),
             sender,
@@ -115,13 +117,13 @@ impl Session {
             recent: Recent::default(),
             applied: Vec::new(),
             has_loss: false,
-            reported: (State::Delivering, taken),
+            reported: (DelivererState::Delivering, taken),
         };
         session.restore(database, &lease).await?;
         Ok(session)
     }
 
-    pub(super) async fn run(mut self, deliverer: &mut Deliverer) -> Result<End, Fault> {
+    pub(super) async fn run(mut self, deliverer: &mut Deliverer) -> Result<SessionEnd, Fault> {
         let mut pages = follow(&self.sender.stream, self.head).await;
         let (mut stop, mut timer) = (deliverer.stop.clone(), pin!(sleep_until(Instant::now())));
         let mut stopped = pin!(async move { drop(stop.wait_for(|stop| *stop).await) });
@@ -131,36 +133,36 @@ impl Session {
                 self.report(deliverer, now);
                 self.follow_settings(&mut deliverer.settings);
             }
-            self.act(now);
+            self.start_due_work(now);
             let of_rules = self.scheduler.wake_at().map(|at| self.clock.1 + at.since(self.clock.0));
             let times = [of_rules, self.saver.due(), self.poll_at()];
             let wake = times.into_iter().flatten().fold(self.reported.1, Instant::min);
             if wake < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(wake);
             }
-            // In random order: each of these can always be ready, and must not keep the others waiting.
+            // The branches are polled in random order: each can be ready all the time, and must not starve the others.
             tokio::select! {
                 Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
                 Some(page) = pages.next(), if self.takes_page() => match page {
-                    Ok(page) => self.held.push(page),
-                    Err(gap) => break End::Gap(gap),
+                    Ok(page) => self.pending.push(page),
+                    Err(gap) => break SessionEnd::Gap(gap),
                 },
-                page = self.scanner.page() => if let Err(gap) = self.scanned(page) {
-                    break End::Gap(gap);
+                page = self.scanner.page() => if let Err(gap) = self.on_scan_page(page) {
+                    break SessionEnd::Gap(gap);
                 },
-                reply = self.saver.answer() => if !self.saved(reply) {
-                    return Ok(End::LeaseLost);
+                reply = self.saver.next_reply() => if !self.on_saver_reply(reply) {
+                    return Ok(SessionEnd::LeaseLost);
                 },
                 () = &mut timer => {}
-                () = &mut stopped => break End::Stopped,
+                () = &mut stopped => break SessionEnd::Stopped,
             }
         };
         drop(pages);
         let saved = self.stop(deliverer.drain_timeout).await;
-        if matches!(end, End::Gap(_)) { Ok(end) } else { saved.map(|()| end) }
+        if matches!(end, SessionEnd::Gap(_)) { Ok(end) } else { saved.map(|()| end) }
     }
 
-    /// Tells the rules the time.
+    /// Advances the scheduler's clock.
     fn advance(&mut self) -> Instant {
         let now = Instant::now();
         self.scheduler.advance(self.clock.0 + (now - self.clock.1));
@@ -168,25 +170,25 @@ impl Session {
     }
 
     /// Starts the requests, the scan and the save that are due.
-    fn act(&mut self, now: Instant) {
-        self.read(now);
+    fn start_due_work(&mut self, now: Instant) {
+        self.release_pages(now);
         while self.saver.may_send(now)
-            && let Some(request) = self.scheduler.start()
+            && let Some(request) = self.scheduler.start_next_request()
         {
             // Looked up for each try, so that a retry uses the current URL and secret.
             match self.registry.get(request.target) {
                 Some(endpoint) => drop(self.requests.spawn(self.sender.clone().send(endpoint.clone(), request))),
-                None => self.scheduler.finished(&request, Outcome::NotSent),
+                None => self.scheduler.finish_request(&request, RequestOutcome::NotSent),
             }
         }
-        self.scan();
+        self.start_scan();
         if self.saver.due().is_some_and(|due| due <= now || self.scheduler.needs_save()) {
             self.save(Next::Continue);
         }
     }
 
-    /// Takes this result and all others that are there. A task has none only if it was cancelled: a panic ends the
-    /// process.
+    /// Handles this result and all others that are ready. A task has no result only if it was cancelled, because a
+    /// panic ends the process.
     fn finish_all(&mut self, mut next: Option<Finished>) {
         self.advance();
         while let Some((request, outcome, attempt)) = next {
@@ -194,10 +196,10 @@ impl Session {
             let has_moved = |(_, used): &(_, Arc<Endpoint>)| {
                 self.registry.get(request.target).is_some_and(|now| now.row.options.url != used.row.options.url)
             };
-            let is_outdated = outcome != Outcome::Delivered && attempt.as_ref().is_some_and(has_moved);
-            self.scheduler.finished(&request, if is_outdated { Outcome::NotSent } else { outcome });
+            let is_outdated = outcome != RequestOutcome::Delivered && attempt.as_ref().is_some_and(has_moved);
+            self.scheduler.finish_request(&request, if is_outdated { RequestOutcome::NotSent } else { outcome });
             if let Some(((logged, endpoint), delivered)) = attempt.zip(self.scheduler.delivered(request.target)) {
-                if outcome == Outcome::Delivered {
+                if outcome == RequestOutcome::Delivered {
                     self.recent.push(request.target, delivered, &logged.attempt);
                 }
                 self.maintenance.record(&endpoint.row, logged);
@@ -222,7 +224,7 @@ impl Session {
             self.maintenance.forget_removed();
         }
         let (head, journaled) = (self.head, self.journal.follow(self.head));
-        self.saver.begin(Save {
+        self.saver.begin_save(Save {
             before: number - 1,
             number,
             head,
@@ -235,9 +237,9 @@ impl Session {
         });
     }
 
-    /// Returns false if this process is not the owner any more.
-    fn saved(&mut self, reply: Reply) -> bool {
-        let Reply::Done { changes, has_failures } = reply else { return matches!(reply, Reply::Failed) };
+    /// Handles the result of a save or a poll. Returns false if this process is no longer the owner.
+    fn on_saver_reply(&mut self, reply: SaverReply) -> bool {
+        let SaverReply::Done { changes, has_failures } = reply else { return matches!(reply, SaverReply::Failed) };
         self.scheduler.saved();
         changes.into_iter().for_each(|change| self.apply(change));
         if has_failures {
@@ -249,23 +251,24 @@ impl Session {
     fn report(&mut self, deliverer: &Deliverer, now: Instant) {
         let state = match &self.saver.fault {
             Some(fault) => fault.into(),
-            None if self.saver.is_overdue(now) => {
-                State::Waiting { code: waljet_postgres::error::SILENT, reason: "PostgreSQL does not answer".to_owned() }
-            }
+            None if self.saver.is_overdue(now) => DelivererState::Waiting {
+                code: waljet_postgres::error::SILENT,
+                reason: "PostgreSQL does not respond".to_owned(),
+            },
             None if !deliverer.source.is_connected() => {
-                let reason = "the connection to NATS is lost; stop this deliverer if a standby reaches NATS";
-                State::Waiting { code: STREAM, reason: reason.to_owned() }
+                let reason = "the connection to NATS is lost, but this deliverer still holds the lease; if a standby can reach NATS, stop this deliverer so that the standby takes over";
+                DelivererState::Waiting { code: STREAM, reason: reason.to_owned() }
             }
             None => match self.sender.stream.obstacle() {
-                Some(reason) => State::Waiting { code: STREAM, reason: reason.to_string() },
-                None => self.sender.recent_fault().unwrap_or(State::Delivering),
+                Some(reason) => DelivererState::Waiting { code: STREAM, reason: reason.to_string() },
+                None => self.sender.recent_fault().unwrap_or(DelivererState::Delivering),
             },
         };
         if state != self.reported.0 {
             state.log();
         }
         deliverer.observer.state(&state);
-        self.reported = (state, now + REPORT_EVERY);
+        self.reported = (state, now + REPORT_INTERVAL);
         self.take_notices();
         self.maintenance.publish_attempts(now);
         self.scanner.close_unused();
@@ -281,7 +284,7 @@ impl Session {
                 tokio::select! {
                     Some(finished) = self.requests.join_next() => self.finish_all(finished.ok()),
                     () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => self.save(Next::Continue),
-                    reply = self.saver.answer() => if !self.saved(reply) {
+                    reply = self.saver.next_reply() => if !self.on_saver_reply(reply) {
                         break;
                     },
                 }
@@ -290,17 +293,17 @@ impl Session {
         if timeout_at(deadline, drained).await.is_err() {
             tracing::info!(
                 requests = self.requests.len(),
-                "stopping without the last answers; these events are sent again"
+                "stopping before the last responses have arrived; these events are sent again"
             );
         }
         self.requests.abort_all();
         self.take_notices();
         let saved = async {
-            self.saver.settle().await;
+            self.saver.wait_until_idle().await;
             self.save(Next::Stop);
-            self.saver.settle().await;
+            self.saver.wait_until_idle().await;
         };
-        let saved = timeout(LAST_SAVE, saved).await;
+        let saved = timeout(FINAL_SAVE_TIMEOUT, saved).await;
         tokio::join!(self.saver.finish(), self.maintenance.finish());
         saved.map_err(|_| {
             let fault =
@@ -310,12 +313,14 @@ impl Session {
     }
 }
 
-/// A request that finds no file for its connection would count as a failure of its target.
-fn within_open_files(limits: Limits) -> Limits {
-    let requests = limits.requests.min(most_requests());
+/// Caps the concurrent requests at what the limit on open files allows. A request without a file descriptor would count
+/// as a failure of its target.
+fn within_open_files(limits: DeliveryLimits) -> DeliveryLimits {
+    let requests = limits.requests.min(max_requests());
     if requests < limits.requests {
-        let hint = "raise the hard limit (ulimit -Hn) to three times deliver.max_requests, or lower that";
+        let hint =
+            "raise the hard limit (ulimit -Hn) to three times deliver.max_requests, or lower deliver.max_requests";
         tracing::warn!(requests, hint, "the limit of open files allows fewer requests than deliver.max_requests");
     }
-    Limits { requests, ..limits }
+    DeliveryLimits { requests, ..limits }
 }

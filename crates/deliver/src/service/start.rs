@@ -9,48 +9,49 @@ use waljet_stream::reader::{Gap, Stream};
 
 use super::restore::Restore;
 use crate::rules::Time;
-use crate::store::{Database, Lease};
-use crate::stream::{Source, stream_fault};
+use crate::store::{DeliveryLease, WebhookDatabase};
+use crate::stream::{EventSource, stream_fault};
 
 /// The first start reads from this long before the oldest target, since the clocks of the two servers may differ.
-const CLOCKS_MAY_DIFFER: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW_WINDOW: Duration = Duration::from_secs(3600);
 
-/// How long a new store of `waljet serve` may end before the head. The last messages need not come back at all: they may
-/// be copies of a replay.
-const REFILL_OF_THE_END: Duration = Duration::from_secs(5);
+/// How long to wait while a new built-in store of `waljet serve` ends before the saved head. The last messages may
+/// never be restored, because they may be copies from a replay.
+const REFILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What happens if the stream has lost events that were not read, or the database was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnGap {
     /// The deliverer stops.
     Stop,
-    /// It continues, if it finds the gap at its start.
+    /// The deliverer continues, if it finds the gap at startup.
     Accept,
 }
 
-/// What else runs in the deliverer's process.
+/// The other components that run in the deliverer's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Company {
-    /// Nothing. So the deliverer ends at a gap, and at a fault of its first start, and the exit code tells of it.
+pub enum ColocatedComponents {
+    /// None. The deliverer exits at a gap, or at a fault during its first start, and the exit code reports the cause.
     Alone,
-    /// A relay, which has to continue. Nobody would start the deliverer again, so it never ends by itself.
+    /// A relay, which must keep running. Nothing would restart the deliverer, so it never exits by itself.
     Relay,
-    /// A relay that publishes the events which the stream lacks. The deliverer continues after the gaps that this
-    /// closes.
+    /// A relay that republishes the events missing from the stream (a catch-up). The deliverer continues after the gaps
+    /// that a catch-up closes.
     RelayThatCatchesUp,
 }
 
 /// What the start of a deliverer, or a repair, is allowed to do.
-pub(super) struct Start<'a> {
-    pub(super) source: &'a Source,
+pub(super) struct StartupPolicy<'a> {
+    pub(super) source: &'a EventSource,
     pub(super) on_gap: OnGap,
-    pub(super) company: Company,
+    pub(super) company: ColocatedComponents,
 }
 
-impl Start<'_> {
-    /// Returns whether a catch-up is all that a restore needs. It cannot repeat a change of a target.
+impl StartupPolicy<'_> {
+    /// Returns whether a catch-up is enough to recover from a restore. A catch-up cannot repeat a lost change to a
+    /// target.
     pub(super) fn catch_up_follows(&self, restore: Restore) -> bool {
-        self.company == Company::RelayThatCatchesUp && !matches!(restore, Restore::Targets)
+        self.company == ColocatedComponents::RelayThatCatchesUp && !matches!(restore, Restore::Targets)
     }
 
     pub(super) fn pass_restore(&self, restore: Restore) -> Result<(), Fault> {
@@ -58,16 +59,17 @@ impl Start<'_> {
         self.pass(restore.fault(), self.catch_up_follows(restore), consequence)
     }
 
-    /// Returns whether the relay of this process publishes again what the stream has lost. It leaves out what expired.
+    /// Returns whether the relay in this process republishes what the stream has lost. It does not republish expired
+    /// events.
     pub(super) fn catch_up_closes(&self, gap: Gap) -> bool {
-        self.company == Company::RelayThatCatchesUp && matches!(gap, Gap::Recreated | Gap::WentBack)
+        self.company == ColocatedComponents::RelayThatCatchesUp && matches!(gap, Gap::Recreated | Gap::WentBack)
     }
 
     /// Returns a gap as the error, unless a catch-up closes it or the operator has accepted it.
     fn pass(&self, gap: Fault, is_closed: bool, consequence: &str) -> Result<(), Fault> {
         let (code, error) = (gap.code, &gap.message);
         if is_closed {
-            warn!(%code, error, "continuing because the relay catches up; targets may get events again");
+            warn!(%code, error, "continuing because the relay republishes the missing events; targets may get events again");
         } else if self.on_gap == OnGap::Accept {
             warn!(%code, error, "continuing because of --accept-gap; {consequence}");
         } else {
@@ -76,12 +78,12 @@ impl Start<'_> {
         Ok(())
     }
 
-    /// Goes back to the last position that the journal covered, if the stream differs only after that.
+    /// Rewinds to the last position that the relay's journal covered, if the stream differs only after that position.
     pub(super) async fn return_to_journal(
         &self,
         stream: &Stream,
-        database: &Database,
-        lease: &mut Lease,
+        database: &WebhookDatabase,
+        lease: &mut DeliveryLease,
         short_since: &mut Option<Instant>,
     ) -> Result<(), Fault> {
         let Some((created, journaled)) = lease.stream_created.zip(lease.journaled()) else { return Ok(()) };
@@ -93,7 +95,7 @@ impl Start<'_> {
             Ok(Some(Gap::WentBack)) => {}
             Ok(_) => return Ok(()),
             Err(fault) => {
-                let is_overdue = short_since.get_or_insert_with(Instant::now).elapsed() >= REFILL_OF_THE_END;
+                let is_overdue = short_since.get_or_insert_with(Instant::now).elapsed() >= REFILL_TIMEOUT;
                 if !is_overdue || !database.journal_end(&self.source.stream).await?.is_some_and(|end| end.is_built_in) {
                     return Err(stream_fault(fault));
                 }
@@ -102,20 +104,20 @@ impl Start<'_> {
         info!(
             after = journaled.sequence,
             messages = head.sequence - journaled.sequence,
-            "the last messages have other sequences now; their events are sent again, with the same ids"
+            "the newest messages in the stream now have other sequence numbers; their events are sent again, with the same ids"
         );
         lease.return_to(database, created, journaled).await
     }
 
-    /// Proves that the stream continues where the last owner has stopped, or sets a new position.
+    /// Verifies that the stream continues where the previous owner stopped, or sets a new position.
     pub(super) async fn find_position(
         &self,
         stream: &Stream,
-        database: &Database,
-        lease: &mut Lease,
+        database: &WebhookDatabase,
+        lease: &mut DeliveryLease,
     ) -> Result<(), Fault> {
         let since = match lease.stream_created {
-            None => lease.first_target_at.unwrap_or(lease.now).before(CLOCKS_MAY_DIFFER),
+            None => lease.first_target_at.unwrap_or(lease.now).before(CLOCK_SKEW_WINDOW),
             Some(created) => {
                 let Some(gap) = stream.gap(created.0, lease.head()).await.map_err(stream_fault)? else {
                     lease.identify_head(stream.identified(lease.head()).await.map_err(stream_fault)?);
@@ -135,15 +137,21 @@ impl Start<'_> {
             let then = stream.position_at(added).await.map_err(stream_fault)?;
             // The position has exactly this time if the message before it is gone.
             if then.sequence > 0 && then.stored_at == added {
-                warn!(code = %crate::error::EXPIRED, up_to = then.sequence, "events of the first targets may have left the stream before a deliverer ran");
+                warn!(code = %crate::error::EXPIRED, up_to = then.sequence, "events of the first targets may have been removed from the stream before a deliverer ran");
             }
         }
         lease.begin_at(database, Time(stream.created), position).await
     }
 }
 
-/// The cleanup waits only for the targets that exist, and a later one misses none of those events.
-pub(super) async fn is_harmless(gap: Gap, source: &Source, database: &Database, lease: &Lease) -> Result<bool, Fault> {
+/// Returns whether a gap affects no target. The cleanup waits only for the targets that exist, and a target that was
+/// created later does not want the removed events.
+pub(super) async fn is_harmless(
+    gap: Gap,
+    source: &EventSource,
+    database: &WebhookDatabase,
+    lease: &DeliveryLease,
+) -> Result<bool, Fault> {
     match (gap, lease.first_target_at) {
         (Gap::Expired { .. }, None) => Ok(true),
         (Gap::Expired { to, .. }, Some(added)) => database.expired_are_older(&source.stream, to, added).await,

@@ -1,4 +1,5 @@
-//! The last attempts of each target in `waljet.target_attempt`, for a NATS server that ends with its process.
+//! Stores the last attempts of each target in `waljet.target_attempt`, as ring buffers. This is for the built-in NATS
+//! server, whose data ends with its process.
 
 use std::time::Duration;
 
@@ -6,19 +7,19 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use waljet_fault::Fault;
 
-use super::database::{Database, decoded, json};
-use super::{TargetRow, Targets};
+use super::database::{WebhookDatabase, decoded, json};
+use super::{TargetRow, TargetStore};
 use crate::attempts::{Attempt, Cursor, Logged, RING};
 use crate::rules::TargetId;
 
-/// The columns that are members of an [`Attempt`] in the same form.
+/// The columns that map directly to fields of an [`Attempt`].
 const MEMBERS: &str = "at, event_id, event_type, sequence, attempt, status, reason, latency_ms";
 
 /// An attempt whose response is in Base64, since the database's encoding may lack its characters.
 #[derive(Serialize)]
-struct Row {
+struct AttemptRow {
     target: TargetId,
-    /// Its place in the batch.
+    /// The attempt's index in the batch.
     number: usize,
     has_failed: bool,
     key: String,
@@ -26,18 +27,18 @@ struct Row {
     attempt: Attempt,
 }
 
-impl Database {
+impl WebhookDatabase {
     /// Returns whether the table exists, and this role may change it.
     pub(crate) async fn can_keep_attempts(&self) -> Result<bool, Fault> {
         let sql = "SELECT 1 WHERE has_table_privilege(to_regclass('waljet.target_attempt'), 'UPDATE')";
         self.run("look for the table of attempts", sql).await
     }
 
-    /// Writes attempts over the oldest ones of their rings. Those of a target that was removed are left out.
+    /// Writes attempts over the oldest ones in their ring buffers. Attempts of a removed target are skipped.
     pub(crate) async fn keep_attempts(&self, batch: Vec<Logged>) -> Result<(), Fault> {
         let row = |(number, Logged { target, key, mut attempt })| {
             attempt.response = attempt.response.map(|text| BASE64_STANDARD.encode(&*text).into());
-            Row { target, number, has_failed: attempt.reason.is_some(), key: key.to_string(), attempt }
+            AttemptRow { target, number, has_failed: attempt.reason.is_some(), key: key.to_string(), attempt }
         };
         let rows = json(&batch.into_iter().enumerate().map(row).collect::<Vec<_>>());
         let changing = format!("number, key, response, {MEMBERS}");
@@ -70,7 +71,7 @@ impl Database {
     }
 }
 
-impl Targets {
+impl TargetStore {
     /// Reads the attempts of a target that the database has, the oldest one first.
     pub async fn attempts(&self, target: &TargetRow) -> Result<Vec<Attempt>, Fault> {
         let query = format!(

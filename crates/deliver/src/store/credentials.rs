@@ -1,21 +1,21 @@
-//! Stores what a customer gives us, already encrypted.
+//! Stores a customer's encrypted credentials in the target's row.
 
 use waljet_fault::Fault;
 use waljet_postgres::sql::quote_literal;
 
-use super::patience::Patience;
+use super::lock_wait::LockWait;
 use super::rows::TargetRow;
-use super::targets::Targets;
+use super::targets::TargetStore;
 use crate::credentials::NewCredentials;
-use crate::registry::Prepared;
+use crate::registry::PreparedSettings;
 
-impl Targets {
+impl TargetStore {
     /// Changes the credentials of a target, and lets it send at once unless it is paused. `false` if the row has
     /// changed since it was read.
     pub async fn set_credentials(
         &self,
         row: &TargetRow,
-        prepared: &Prepared,
+        prepared: &PreparedSettings,
         new: &NewCredentials,
     ) -> Result<bool, Fault> {
         let sealed = prepared.seal(row, new)?;
@@ -26,7 +26,7 @@ impl Targets {
             row.secret_version,
             literal(&row.credentials)
         );
-        // It returns no row if the target is as it was read, but is locked.
+        // The statement returns no row if the target is unchanged but locked.
         let sql = format!(
             "WITH changed AS (
                 UPDATE waljet.target SET credentials = {}, secret_version = {}
@@ -39,13 +39,13 @@ impl Targets {
             literal(&sealed.text),
             sealed.secret_version,
         );
-        let (context, patience) = (format!("store the credentials of target {:?}", row.name), Patience::begin());
+        let (context, lock_wait) = (format!("store the credentials of target {:?}", row.name), LockWait::begin());
         loop {
             if let Some(is_changed) = self.0.rows(&context, &sql).await?.pop() {
                 return Ok(is_changed);
             }
-            let hint = "end the transaction that has changed it, or check that no policy keeps this role from the row";
-            patience.wait(&context).await.map_err(|fault| fault.hint(hint))?;
+            let hint = "end the transaction that has locked the row, or check that no row-level security policy hides the row from this role";
+            lock_wait.wait(&context).await.map_err(|fault| fault.hint(hint))?;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A connection that is opened again after a fault, and JSON in both directions.
+//! The deliverer's PostgreSQL connection. It reconnects after a failure, and exchanges parameters and results as JSON.
 
 use std::borrow::Cow;
 use std::iter::once;
@@ -14,15 +14,15 @@ use waljet_postgres::{ConnectOptions, ServerError, SqlSession};
 
 use crate::error::TABLES;
 
-/// SQLSTATEs.
+/// The SQLSTATEs for a missing table or schema, and for a missing column.
 const MISSING: [&str; 2] = ["42P01", "3F000"];
 const UNDEFINED_COLUMN: &str = "42703";
 
-/// Clones share the connection.
+/// A connection to the database with the webhook tables. Clones share the connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Database(Arc<SqlSession>);
+pub(crate) struct WebhookDatabase(Arc<SqlSession>);
 
-impl Database {
+impl WebhookDatabase {
     pub(crate) fn new(options: &ConnectOptions) -> Self {
         Self(Arc::new(SqlSession::for_webhooks(options)))
     }
@@ -32,8 +32,8 @@ impl Database {
         Self(Arc::new(SqlSession::for_webhooks(options).sharing()))
     }
 
-    /// Lets the next statement fail if row-level security hides rows. A session checks the policies only when it
-    /// begins.
+    /// Reconnects, so that the next statement fails if row-level security hides rows. A session checks the policies
+    /// only when it connects.
     pub(crate) async fn check_policies_again(&self) {
         self.0.disconnect().await;
     }
@@ -58,15 +58,15 @@ impl Database {
         self.cached(context, &format!("SELECT to_json(found) FROM ({query}) found")).await
     }
 
-    pub(super) async fn holds(&self, context: &str, condition: &str) -> Result<bool, Fault> {
-        self.0.holds(context, condition).await.map_err(|fault| explained(fault, self.0.role()))
+    pub(super) async fn is_true(&self, context: &str, condition: &str) -> Result<bool, Fault> {
+        self.0.holds(context, condition).await.map_err(|fault| with_hint(fault, self.0.role()))
     }
 
     /// Runs one statement on `waljet.target` as the table's owner, if the role may act as that, and returns its first
     /// row. `waljet init` needs this, since a superuser may run it.
     pub(super) async fn row_as_owner<T: DeserializeOwned>(&self, context: &str, sql: &str) -> Result<Option<T>, Fault> {
         let row = self.0.value_as_owner(context, "target", sql).await;
-        row.map_err(|fault| explained(fault, self.0.role()))?.map(|row| parsed(context, &row)).transpose()
+        row.map_err(|fault| with_hint(fault, self.0.role()))?.map(|row| parsed(context, &row)).transpose()
     }
 
     /// Runs a query, and returns its rows by the names of their columns.
@@ -81,7 +81,7 @@ impl Database {
     }
 
     fn parse<T: DeserializeOwned>(&self, context: &str, rows: Result<Vec<String>, Fault>) -> Result<Vec<T>, Fault> {
-        rows.map_err(|fault| explained(fault, self.0.role()))?.iter().map(|row| parsed(context, row)).collect()
+        rows.map_err(|fault| with_hint(fault, self.0.role()))?.iter().map(|row| parsed(context, row)).collect()
     }
 }
 
@@ -90,14 +90,14 @@ fn parsed<T: DeserializeOwned>(context: &str, row: &str) -> Result<T, Fault> {
         .map_err(|error| Fault::new(TABLES, format!("could not {context}: a row has an unexpected value")).cause(error))
 }
 
-fn explained(fault: Fault, role: &str) -> Fault {
+fn with_hint(fault: Fault, role: &str) -> Fault {
     if MISSING.iter().any(|state| ServerError::is_behind(&fault, state)) {
         return Fault::new(TABLES, "the database does not have waljet.target and the other tables of webhooks")
             .hint(command("init --deliver"));
     }
     if ServerError::is_behind(&fault, UNDEFINED_COLUMN) {
-        return Fault::new(TABLES, "the tables of webhooks have an older version, which does not offer this")
-            .hint(hint!("as their owner: {}", command("init --deliver")));
+        return Fault::new(TABLES, "the webhook tables have an older version, which does not support this operation")
+            .hint(hint!("to upgrade them, run as their owner: {}", command("init --deliver")));
     }
     let has_own_hint = fault.code == waljet_postgres::error::ROW_SECURITY || fault.remedy == Remedy::Grant;
     if ServerError::is_behind(&fault, INSUFFICIENT_PRIVILEGE) && !has_own_hint {

@@ -1,4 +1,5 @@
-//! The dead letters of targets: their copies, and how operators read and edit them.
+//! The SQL for the dead letters and other waiting events of targets: copying their messages into the database, and
+//! reading and editing them.
 
 use std::time::Duration;
 
@@ -12,26 +13,27 @@ use waljet_postgres::consumers::WaitingEvent;
 use waljet_postgres::sql::bytea;
 use waljet_stream::{Event, EventKey, StoredHead};
 
-use super::database::{Database, decoded, numbers};
+use super::database::{WebhookDatabase, decoded, numbers};
 use super::decisions::noted;
 use super::rows::{PAGE, TargetRow};
-use super::targets::Targets;
-use crate::rules::{Reason, Sequence, TargetId, Time};
+use super::targets::TargetStore;
+use crate::rules::{FailureReason, Sequence, TargetId, Time};
 
 const LACKS_COPY: &str = "head IS NULL AND state <> 'discarded'";
 
 /// The events that may wait for longer than the stream keeps them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Waiting {
-    /// Those that have failed. An operator may want to edit them, so neither the others nor their limit delay these.
+pub(crate) enum CopyCandidates {
+    /// The events that have failed. An operator may want to edit them, so they are copied first, and regardless of the
+    /// limit on copies.
     Failed,
-    /// All whose rows have not changed for this long, whatever they wait for.
+    /// All events whose rows have not changed for this long, whatever they wait for.
     For(Duration),
 }
 
 /// A row of `waljet.target_event`, without its payload.
 #[derive(Debug, Deserialize)]
-struct Row {
+struct TargetEventRow {
     number: u64,
     sequence: Sequence,
     key: String,
@@ -39,7 +41,7 @@ struct Row {
     event_type: String,
     state: String,
     attempts: u32,
-    reason: Option<Reason>,
+    reason: Option<FailureReason>,
     status: Option<u16>,
     stored_at: Time,
     changed_at: Time,
@@ -48,8 +50,8 @@ struct Row {
     history: String,
 }
 
-impl Row {
-    /// Returns it in the form of a consumer's event, so that the same commands work on both.
+impl TargetEventRow {
+    /// Converts the row to the form of a consumer's event, so that the same commands work on both.
     fn into_event(self) -> WaitingEvent {
         let without_copy = || self.head_of_columns().to_bytes();
         let history = String::from_utf8_lossy(&decoded(&self.history)).trim_end().replace('\n', ",");
@@ -62,14 +64,15 @@ impl Row {
             payload_bytes: self.payload_bytes,
             attempts: self.reason.map_or(0, |_| self.attempts),
             error: self.reason.map(|reason| reason.explain(self.status)),
-            // The row does not have the time of its first try, and each try changes it.
+            // The row does not have the time of the first attempt, and each attempt updates the row.
             stored_at: Timestamp(self.stored_at.0),
             changed_at: Timestamp(self.changed_at.0),
             history: HistoryEntry::history(&format!("[{history}]")),
         }
     }
 
-    /// Returns what the columns say about an event that has no copy. The empty subject shows that.
+    /// Builds a message head from the columns, for an event that has no copy. An empty subject indicates the missing
+    /// copy.
     fn head_of_columns(&self) -> StoredHead {
         let (aggregate_type, aggregate_id) = EventKey::halves(&self.key).unwrap_or_default();
         let full_type = headers::decoded_start(&self.event_type);
@@ -88,7 +91,7 @@ impl Row {
 }
 
 /// Each method fails with any fault of the connection or of its statement.
-impl Targets {
+impl TargetStore {
     /// Reads the events of a target that have failed or wait for an earlier one, in the order of their numbers.
     pub async fn events(
         &self,
@@ -111,9 +114,9 @@ impl Targets {
                 FROM waljet.target_event WHERE target = {id} AND number > {after} AND {wanted} AND (state <> 'sending' OR reason IS NOT NULL)
                 ORDER BY number LIMIT {PAGE}"
             );
-            let page: Vec<Row> = self.0.select("read the dead letters", &query).await?;
+            let page: Vec<TargetEventRow> = self.0.select("read the dead letters", &query).await?;
             let last = page.get(PAGE - 1).map(|row| row.number);
-            page.into_iter().map(Row::into_event).for_each(&mut each);
+            page.into_iter().map(TargetEventRow::into_event).for_each(&mut each);
             let Some(last) = last else { return Ok(()) };
             after = last;
         }
@@ -147,14 +150,14 @@ impl Targets {
     }
 }
 
-impl Database {
+impl WebhookDatabase {
     /// Returns number, sequence and time of the next events after a number that have no copy yet.
-    pub(crate) async fn without_copy(&self, which: Waiting, after: i64) -> Result<Vec<(i64, u64, Time)>, Fault> {
+    pub(crate) async fn without_copy(&self, which: CopyCandidates, after: i64) -> Result<Vec<(i64, u64, Time)>, Fault> {
         let condition = match which {
             // This fits the index `target_event_failed`.
-            Waiting::Failed => "reason IS NOT NULL".to_owned(),
+            CopyCandidates::Failed => "reason IS NOT NULL".to_owned(),
             // After a restore, a copy from beyond the end of the journal would be sent before all earlier events.
-            Waiting::For(time) => format!(
+            CopyCandidates::For(time) => format!(
                 "changed_at < now() - interval '{} s' AND target NOT IN ({FULL_TARGETS}) AND sequence BETWEEN 1 AND
                 (SELECT coalesce((to_jsonb(d) #>> '{{journaled,sequence}}')::bigint, d.head) FROM waljet.delivery d)",
                 time.as_secs()
@@ -169,8 +172,8 @@ impl Database {
 
     /// Stores the copy of an event. An empty head says that the stream did not have it any more.
     ///
-    /// **Stored data**: a row with a copy has at least one attempt, since an older program reads no other copy. If the
-    /// row has no `reason`, that attempt was never made.
+    /// **Stored data**: a row with a copy has at least one attempt, because an older binary ignores the copy otherwise.
+    /// If the row has no `reason`, that attempt was never made.
     pub(crate) async fn store_copy(&self, number: i64, event: Option<&Event>) -> Result<(), Fault> {
         let copy = event.map(|event| format!("{}, {}", bytea(&StoredHead::column_of(event)), bytea(event.payload())));
         let copy = copy.as_deref().unwrap_or("'', NULL");

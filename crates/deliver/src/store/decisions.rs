@@ -5,14 +5,14 @@ use waljet_fault::Fault;
 use waljet_pipeline::dead_letter::{Decision, HistoryEntry};
 use waljet_postgres::sql::{bytea, quote_literal};
 
-use super::patience::Patience;
+use super::lock_wait::LockWait;
 use super::rows::{PAGE, TargetRow};
-use super::targets::Targets;
-use crate::message::{LONGEST_TEXT, short};
+use super::targets::TargetStore;
+use crate::message::{MAX_STORED_TEXT_BYTES, short};
 use crate::rules::Sequence;
 
 /// Each method fails with any fault of the connection or of its statement.
-impl Targets {
+impl TargetStore {
     /// Retries or discards an event. `false` if its state does not allow that any more.
     pub async fn decide(&self, number: u64, decision: Decision, entry: &HistoryEntry) -> Result<bool, Fault> {
         let allowed = match decision {
@@ -40,7 +40,7 @@ impl Targets {
         (decision, entry): (Decision, &HistoryEntry),
     ) -> Result<u64, Fault> {
         let (verb, which) = (decision.name(), event_id.map_or_else(|| "true".to_owned(), has_id));
-        let (context, patience) = (format!("{verb} the dead letters of target {name:?}"), Patience::begin());
+        let (context, lock_wait) = (format!("{verb} the dead letters of target {name:?}"), LockWait::begin());
         let (mut count, mut after) = (0, Sequence::MIN + 1);
         loop {
             // A page is changed as a whole or not at all, so that its events keep their order.
@@ -63,7 +63,7 @@ impl Targets {
             );
             match self.0.rows::<(u64, Option<Sequence>)>(&context, &sql).await?.pop() {
                 Some((decided, Some(last))) => (count, after) = (count + decided, last),
-                Some((1.., None)) => patience.wait(&context).await?,
+                Some((1.., None)) => lock_wait.wait(&context).await?,
                 Some((0, None)) | None => return Ok(count),
             }
         }
@@ -83,8 +83,8 @@ pub(super) fn noted(entry: &HistoryEntry) -> String {
     format!("changed_at = now(), history = history || {}", bytea(format!("{}\n", entry.to_json()).as_bytes()))
 }
 
-/// Four bytes of UTF-8, each written as `%XX`.
-const LONGEST_ENCODED_CHARACTER: usize = 12;
+/// The maximum length of one encoded character: four bytes of UTF-8, each written as `%XX`.
+const MAX_ENCODED_CHAR_BYTES: usize = 12;
 
 /// Returns the condition for the row of an event. The id is whole, or as the commands or `waljet.target_delivery` show
 /// it.
@@ -93,8 +93,10 @@ pub(super) fn has_id(event_id: &str) -> String {
     let is_plain = event_id.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
     let (whole, as_given) = (quote_literal(&stored), quote_literal(if is_plain { event_id } else { &stored }));
     // A long id is stored cut off, perhaps within a character, and is shown without that character.
-    if stored.len() + LONGEST_ENCODED_CHARACTER > LONGEST_TEXT && !is_plain {
-        return format!("(event_id = {whole} OR length(event_id) = {LONGEST_TEXT} AND starts_with(event_id, {whole}))");
+    if stored.len() + MAX_ENCODED_CHAR_BYTES > MAX_STORED_TEXT_BYTES && !is_plain {
+        return format!(
+            "(event_id = {whole} OR length(event_id) = {MAX_STORED_TEXT_BYTES} AND starts_with(event_id, {whole}))"
+        );
     }
     let other_cases = pasted::spellings(event_id).into_iter().skip(1).filter(|_| is_plain);
     let others: String = other_cases.map(|spelling| format!(", {}", quote_literal(&spelling))).collect();

@@ -1,12 +1,12 @@
-//! What a database can prove about its past. None of these questions needs access to the outbox.
+//! Queries about the database's WAL history, which detect a restore. None of them needs access to the outbox.
 
 use waljet_event::Position;
 use waljet_fault::Fault;
 
-use super::database::Database;
+use super::database::WebhookDatabase;
 use super::rows::ChangeId;
 
-impl Database {
+impl WebhookDatabase {
     /// Returns whether an event is of this cluster, and beyond the end of its WAL.
     pub(crate) async fn ends_before(&self, event: &Position) -> Result<bool, Fault> {
         let condition = format!("pg_current_wal_insert_lsn() < '{}'", event.commit_lsn);
@@ -15,9 +15,9 @@ impl Database {
 
     /// Returns whether the server has replayed the commit of an event: as a standby, or after a crash.
     ///
-    /// The end of the replay stays the same while the server writes new WAL. A server forgets it when it is restarted.
+    /// The replay position stays fixed while the server writes new WAL. A restart resets it.
     pub(crate) async fn has_replayed(&self, event: &Position) -> Result<bool, Fault> {
-        // If a server refuses the second function, a relay that polls makes up the positions, and they prove nothing.
+        // If a server rejects the second function, a polling relay invents the positions, and they prove nothing.
         let lsn = event.commit_lsn;
         let condition = format!("'{lsn}' < pg_last_wal_replay_lsn() AND '{lsn}' < pg_current_wal_lsn()");
         self.run("read the end of the replayed WAL", &of_cluster(event, &condition)).await

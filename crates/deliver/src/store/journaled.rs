@@ -1,7 +1,8 @@
-//! What lets the deliverer return to the journal's end, after a restore has given the later events other sequences.
+//! Lets the deliverer rewind to the end of the relay's journal, after a restore has republished the later events at
+//! other sequences.
 //!
-//! It reads these events again. Those that have failed or were discarded keep their rows, which are then *displaced*:
-//! they get sequences before all others, and their targets know them by their ids.
+//! The deliverer reads those events again. Events that had failed or were discarded keep their rows, which are then
+//! *displaced*: the rows get sequences before all others, and their targets recognize the events by id.
 
 use serde::{Deserialize, Serialize};
 use waljet_fault::Fault;
@@ -10,12 +11,12 @@ use waljet_schema::journal::{IS_READABLE, WITHOUT_WAITING, end_of};
 use waljet_stream::JournalEnd;
 use waljet_stream::reader::Position;
 
-use super::database::Database;
-use crate::message::LONGEST_TEXT;
+use super::database::WebhookDatabase;
+use crate::message::MAX_STORED_TEXT_BYTES;
 use crate::rules::{Sequence, TargetId, Time};
 
-/// **Stored data**: the sequence of a displaced row is its number plus this. The rows of a stream that was replaced have
-/// even lower ones, and other events may have their ids.
+/// **Stored data**: the sequence of a displaced row is its number plus this offset. The rows from a stream that was
+/// replaced have even lower sequences, and are not matched by id, because other events may reuse their ids.
 const DISPLACED: Sequence = -(1 << 61);
 
 /// The column `journaled` of `waljet.delivery`.
@@ -33,7 +34,7 @@ impl JournaledHead {
         Self { head: head.sequence, sequence, stored_at, fingerprint }
     }
 
-    /// Returns the position if it is before this head, and no older program has moved the head since.
+    /// Returns the position if it is before `head`, and no older binary has moved the head since.
     pub(super) fn before(self, head: u64) -> Option<Position> {
         let Self { sequence, stored_at, fingerprint, .. } = self;
         (self.head == head && sequence < head).then_some(Position { sequence, stored_at, fingerprint })
@@ -42,8 +43,8 @@ impl JournaledHead {
 
 /// Returns the statements that displace the rows after a position, if a condition holds for `waljet.delivery`.
 ///
-/// The instructions that are not applied yet would hit other events. A retry or a discard has changed its row already,
-/// and an event that should be sent again comes anyway.
+/// Pending instructions are deleted, because their sequences now belong to other events. A retry or a discard has
+/// already changed its row, and an event to resend is sent again anyway.
 pub(super) fn displace_after(position: Position, is_mine: &str) -> String {
     let (after, stored_at) = (position.sequence, Time(position.stored_at));
     format!(
@@ -56,7 +57,7 @@ pub(super) fn displace_after(position: Position, is_mine: &str) -> String {
     )
 }
 
-impl Database {
+impl WebhookDatabase {
     /// Reads the end of the journal of a stream, if there is one that the role may read.
     pub(crate) async fn journal_end(&self, stream: &str) -> Result<Option<JournalEnd>, Fault> {
         let context = "read the end of the journal";
@@ -82,7 +83,7 @@ impl Database {
     pub(crate) async fn displaced(&self) -> Result<Vec<(TargetId, Box<str>)>, Fault> {
         let sql = format!(
             "SELECT json_build_array(target, event_id) FROM waljet.target_event
-            WHERE sequence BETWEEN {DISPLACED} AND -1 AND length(event_id) < {LONGEST_TEXT}"
+            WHERE sequence BETWEEN {DISPLACED} AND -1 AND length(event_id) < {MAX_STORED_TEXT_BYTES}"
         );
         self.rows("read the waiting events", &sql).await
     }

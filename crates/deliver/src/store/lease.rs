@@ -1,4 +1,6 @@
-//! Who delivers. The others stand by.
+//! Leader election for deliverers, with a lease in `waljet.delivery`. One process delivers, and the others stand by.
+//! Each takeover writes a new random token, which acts as a fencing token: the database ignores the writes of a former
+//! owner.
 
 use std::time::Duration;
 
@@ -9,40 +11,40 @@ use waljet_postgres::add_given_up;
 use waljet_postgres::sql::quote_literal;
 use waljet_stream::reader::{Gap, Position};
 
-use super::database::{Database, json};
+use super::database::{WebhookDatabase, json};
 use super::journaled::{JournaledHead, displace_after};
 use crate::rules::{Handover, Sequence, Time};
 
 /// Another process takes over when the owner has not saved for this long.
 pub(crate) const LEASE: Duration = Duration::from_secs(5);
 
-/// The members of a [`Lease`], for the row `d`.
+/// The select list for the fields of a [`DeliveryLease`], from the row `d`.
 const COLUMNS: &str = "d.*, clock_timestamp() AS now, (SELECT owner IS NOT NULL FROM waljet.delivery) AS crashed,
     (SELECT min(created_at) FROM waljet.target) AS first_target_at,
     ARRAY[(SELECT oid FROM pg_database WHERE datname = current_database()), d.tableoid]::bigint[] AS object_ids";
 
-/// How far the deliverer has come. It never decreases, unless the database or the stream goes back.
+/// How far the deliverer has saved. It never decreases, unless the database or the stream is rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub(crate) struct SavedProgress {
     pub(crate) head: u64,
     pub(super) head_stored_at: Time,
     /// The highest number of a change that was applied; `None` if the schema cannot store it.
     pub(super) applied: Option<i64>,
 }
 
-impl Progress {
-    /// Returns whether it has read further in the stream.
+impl SavedProgress {
+    /// Returns whether this progress is further in the stream than `other`.
     pub(crate) fn has_more_deliveries_than(&self, other: &Self) -> bool {
         // A stream that was replaced has lower sequences, but later times.
         self.head > other.head && self.head_stored_at > other.head_stored_at
     }
 
-    /// Returns the number of its last change of a target, if `other` has not applied that.
+    /// Returns the number of the last applied change to a target, if `other` has not applied it.
     pub(crate) fn change_beyond(&self, other: &Self) -> Option<i64> {
         self.applied.filter(|applied| !other.has_applied(*applied))
     }
 
-    /// Returns whether it has applied the change of a target with this number.
+    /// Returns whether the change with this number was applied.
     pub(crate) fn has_applied(&self, number: i64) -> bool {
         number <= self.applied.unwrap_or(0)
     }
@@ -50,10 +52,11 @@ impl Progress {
 
 /// The right to deliver, and where the last owner has stopped.
 #[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Lease {
+pub(crate) struct DeliveryLease {
     pub(crate) installation: String,
-    /// Names the database and its table. A standby has the same ids, and a restored dump has others.
+    /// The OIDs of the database and of the table. A physical standby has the same OIDs, and a restored dump has others.
     pub(crate) object_ids: (u32, u32),
+    /// The fencing token of this owner.
     token: String,
     crashed: bool,
     /// The database's time at the takeover. All owners count by its clock.
@@ -66,7 +69,7 @@ pub(crate) struct Lease {
     head_stored_at: Option<Time>,
     /// `None` if the tables are older than version 7.
     head_fingerprint: Option<i64>,
-    /// `None` if they are older than version 9.
+    /// `None` if the tables are older than version 9.
     journaled: Option<JournaledHead>,
     applied: Option<i64>,
     key_fingerprint: Option<IgnoredAny>,
@@ -74,9 +77,9 @@ pub(crate) struct Lease {
     pub(crate) first_target_at: Option<Time>,
 }
 
-impl Lease {
+impl DeliveryLease {
     /// Becomes the owner, unless there is one.
-    pub(crate) async fn take(database: &Database, owner: &str) -> Result<Option<Self>, Fault> {
+    pub(crate) async fn take(database: &WebhookDatabase, owner: &str) -> Result<Option<Self>, Fault> {
         // A lease far in the future is from a clock that was set back.
         let sql = format!(
             "{CREATE_ROW};
@@ -92,7 +95,7 @@ impl Lease {
     }
 
     /// Reads where the last owner has stopped, without becoming the owner. `None` if there has never been one.
-    pub(crate) async fn read(database: &Database) -> Result<Option<Self>, Fault> {
+    pub(crate) async fn read(database: &WebhookDatabase) -> Result<Option<Self>, Fault> {
         let query = format!("SELECT {COLUMNS} FROM waljet.delivery d WHERE token IS NOT NULL");
         Ok(database.select("read the position of the webhooks", &query).await?.pop())
     }
@@ -106,7 +109,7 @@ impl Lease {
         Position { sequence: self.head, stored_at: self.head_stored_at.unwrap_or_default().0, fingerprint }
     }
 
-    /// Takes the fingerprint of the head, which an older program has not stored. The first save stores it.
+    /// Sets the fingerprint of the head, which an older binary has not stored. The first save stores it.
     pub(crate) fn identify_head(&mut self, head: Position) {
         self.head_fingerprint = self.head_fingerprint.map(|_| head.fingerprint);
     }
@@ -128,8 +131,12 @@ impl Lease {
         assignments
     }
 
-    pub(crate) fn progress(&self) -> Progress {
-        Progress { head: self.head, head_stored_at: self.head_stored_at.unwrap_or_default(), applied: self.applied }
+    pub(crate) fn progress(&self) -> SavedProgress {
+        SavedProgress {
+            head: self.head,
+            head_stored_at: self.head_stored_at.unwrap_or_default(),
+            applied: self.applied,
+        }
     }
 
     /// Returns whether the tables had the columns of version 3 at the takeover.
@@ -137,23 +144,23 @@ impl Lease {
         self.applied.is_some()
     }
 
-    /// The same for version 5.
+    /// Returns whether the tables had the columns of version 5 at the takeover.
     pub(super) fn has_version_5(&self) -> bool {
         self.key_fingerprint.is_some()
     }
 
-    /// The same for version 7, which has the notes about gaps.
+    /// Returns whether the tables had the columns of version 7, which record accepted gaps.
     pub(super) fn has_version_7(&self) -> bool {
         self.head_fingerprint.is_some()
     }
 
-    /// Returns the condition under which the row is still this owner's.
+    /// Returns the fencing condition: the row still has this owner's token.
     pub(super) fn is_mine(&self) -> String {
         format!("token = {}", quote_literal(&self.token))
     }
 
     /// Extends the lease. If it is lost, the first save finds that out.
-    pub(crate) async fn renew(&self, database: &Database) -> Result<(), Fault> {
+    pub(crate) async fn renew(&self, database: &WebhookDatabase) -> Result<(), Fault> {
         database
             .run("renew the lease", &format!("UPDATE waljet.delivery SET {} WHERE {}", renewal(), self.is_mine()))
             .await
@@ -161,7 +168,7 @@ impl Lease {
     }
 
     /// Gives up a lease under which nothing was sent.
-    pub(crate) async fn give_up(&self, database: &Database) -> Result<(), Fault> {
+    pub(crate) async fn give_up(&self, database: &WebhookDatabase) -> Result<(), Fault> {
         let ended = if self.crashed { "lease_until = '-infinity'" } else { RELEASE };
         database
             .run("give up the lease", &format!("UPDATE waljet.delivery SET {ended} WHERE {}", self.is_mine()))
@@ -170,7 +177,7 @@ impl Lease {
     }
 
     /// Notes that the deliverer continues after a gap, so that `waljet status` and `waljet trace` show it.
-    pub(crate) async fn note_given_up(&self, database: &Database, gap: Gap) -> Result<(), Fault> {
+    pub(crate) async fn note_given_up(&self, database: &WebhookDatabase, gap: Gap) -> Result<(), Fault> {
         if !self.has_version_7() {
             return Ok(());
         }
@@ -188,14 +195,15 @@ impl Lease {
         database.run("note that webhooks are given up", &sql).await.map(drop)
     }
 
-    /// Sets the position, at the first start and after a gap. The sequences after it may belong to other events now.
+    /// Sets the position, at the first start and after a gap. The sequences after the position may now belong to other
+    /// events.
     ///
-    /// So their rows are deleted, except those with a copy: these get sequences before all others. If one of them was never
-    /// tried, the earlier copies of its target move, too, so that they stay in order. A changed `filter`
+    /// So their rows are deleted, except for rows with a copy, which get sequences before all others. If one of those
+    /// was never attempted, the earlier copies of its target move too, so that they stay in order. Resetting `filter`
     /// makes each target count its waiting events again.
     pub(crate) async fn begin_at(
         &mut self,
-        database: &Database,
+        database: &WebhookDatabase,
         created: Time,
         position: Position,
     ) -> Result<(), Fault> {
@@ -205,7 +213,7 @@ impl Lease {
     /// Goes back to the [journaled](Self::journaled) position, after which the same events come at other sequences.
     pub(crate) async fn return_to(
         &mut self,
-        database: &Database,
+        database: &WebhookDatabase,
         created: Time,
         position: Position,
     ) -> Result<(), Fault> {
@@ -213,7 +221,7 @@ impl Lease {
         database.run("return to the end of the journal", &sql).await.map(drop)
     }
 
-    /// Takes a position, and returns the statement that stores it.
+    /// Sets the position in memory, and returns the statement that stores it.
     fn move_to(&mut self, created: Time, position: Position) -> String {
         let (head, stored_at) = (position.sequence.cast_signed(), Time(position.stored_at));
         self.began_after = if self.stream_created.is_some() { self.began_after.min(head) } else { head };

@@ -1,27 +1,27 @@
-//! The note that targets have lost events. It is a problem in the status until an operator accepts it.
+//! Records that targets have lost events. `waljet status` reports the loss as a problem until an operator accepts it.
 //!
-//! The deliverer does not stop for these, since one erased message must not hold up all targets. The note is one of
-//! those about gaps, and keeps a fixed id for as long as it is open.
+//! The deliverer does not stop for these losses, because one erased message must not block all targets. The record is a
+//! note in the `given_up` column, like those about gaps, and has a fixed id until it is accepted.
 
 use waljet_fault::Fault;
 use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::{FULL_TARGETS, add_given_up};
 
-use super::lease::Lease;
-use super::targets::Targets;
+use super::lease::DeliveryLease;
+use super::targets::TargetStore;
 
-/// The id of the open note, and the notes that contain it.
+/// The id of the note while it is not accepted (*open*), and the JSON pattern that matches it.
 const OPEN: &str = "removed";
 const WITH_OPEN: &str = r#"'[{"gave_up": "removed"}]'"#;
 
 /// Returns a statement that adds the note, unless it is open already.
-pub(super) fn note_loss(lease: &Lease) -> String {
+pub(super) fn note_loss(lease: &DeliveryLease) -> String {
     let (note, is_mine) = (add_given_up(OPEN, None, "NULL::timestamptz"), lease.is_mine());
     format!("UPDATE waljet.delivery SET {note} WHERE {is_mine} AND NOT given_up @> {WITH_OPEN};")
 }
 
 /// Each method fails with any fault of the connection or of its statement.
-impl Targets {
+impl TargetStore {
     /// If the note is open, returns the five targets that have lost most events so far, each with that number.
     pub async fn open_loss(&self) -> Result<Option<Vec<(String, u64)>>, Fault> {
         // Tables before version 7 lack the column.
@@ -43,7 +43,7 @@ impl Targets {
             WHERE s.pause_cause IS NOT NULL AND (s.blocked OR s.target IN ({FULL_TARGETS})) AND t.paused AND beyond > 0
             ORDER BY beyond DESC, name LIMIT {count}"
         );
-        match self.0.cached("read which targets have no room for copies", &sql).await {
+        match self.0.cached("read which targets have reached the limit for copied events", &sql).await {
             Err(fault) if fault.code == PRIVILEGE => Ok(Vec::new()),
             found => found,
         }

@@ -1,4 +1,4 @@
-//! Remembers which master key the receivers have their secrets from. With another one, they refuse every signature.
+//! Detects a changed master key, by storing its fingerprint. With another key, receivers would reject every signature.
 
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint};
@@ -6,17 +6,17 @@ use waljet_postgres::sql::quote_literal;
 
 use super::lease::CREATE_ROW;
 use super::rows::{TARGETS, TargetRow};
-use super::targets::Targets;
+use super::targets::TargetStore;
 use crate::error::MASTER_KEY;
-use crate::registry::Prepared;
+use crate::registry::PreparedSettings;
 
 /// Without a fingerprint, the credentials of this many targets are tried.
 const SAMPLE: usize = 100;
 
 /// Each method fails with any fault of the connection or of its statement.
-impl Targets {
+impl TargetStore {
     /// Returns a description of the problem, if the targets have their secrets from another master key.
-    pub async fn other_key(&self, prepared: &Prepared) -> Result<Option<Fault>, Fault> {
+    pub async fn other_key(&self, prepared: &PreparedSettings) -> Result<Option<Fault>, Fault> {
         // These queries name no column that tables of an older version lack.
         let known = "SELECT to_json(d) -> 'key_fingerprint' FROM waljet.delivery d
             WHERE to_json(d) ->> 'key_fingerprint' <> '' AND EXISTS (SELECT FROM waljet.target)";
@@ -33,14 +33,14 @@ impl Targets {
             let what = "deliver.master_key_file has another master key than before: the secrets of all targets differ \
                         from those that receivers have, and stored credentials cannot be decrypted";
             Fault::new(MASTER_KEY, what).hint(hint!(
-                "put the earlier key back; if the change is intended: {}",
+                "restore the earlier key; if the change is intended: {}",
                 command("targets accept-key --yes")
             ))
         }))
     }
 
     /// Records that the targets have their secrets from this master key.
-    pub async fn record_key(&self, prepared: &Prepared) -> Result<(), Fault> {
+    pub async fn record_key(&self, prepared: &PreparedSettings) -> Result<(), Fault> {
         let fingerprint = quote_literal(&prepared.key_fingerprint());
         let sql = format!(
             "{CREATE_ROW}; UPDATE waljet.delivery SET key_fingerprint = {fingerprint} WHERE key_fingerprint <> {fingerprint}"

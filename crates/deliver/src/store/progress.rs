@@ -1,5 +1,5 @@
-//! How far the targets are: all together, and each with some events. A success leaves no row, so it follows from the
-//! positions.
+//! Queries for delivery progress: the totals of all targets, and each target's progress with given events. A successful
+//! delivery leaves no row, so it is derived from the positions.
 
 use std::collections::HashMap;
 
@@ -11,20 +11,20 @@ use waljet_postgres::sql::{array_literal, quote_literal};
 use waljet_stream::{Event, StoredHead, StreamPosition};
 
 use super::database::decoded;
-use super::{TargetRow, TargetStatus, Targets};
-use crate::message::{LONGEST_TEXT, short};
-use crate::options::Options;
+use super::{TargetRow, TargetStatus, TargetStore};
+use crate::message::{MAX_STORED_TEXT_BYTES, short};
+use crate::options::DelivererOptions;
 use crate::registry::Mismatch;
-use crate::rules::{AfterDeadLetter, Ordering, Reason, Time};
+use crate::rules::{AfterDeadLetter, FailureReason, Ordering, Time};
 
 /// The sums over all targets.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub struct Totals {
-    /// The events that they have accepted.
+pub struct DeliveryTotals {
+    /// The number of events that targets have accepted.
     pub delivered: u64,
-    /// The events that wait.
+    /// The number of events that wait.
     pub waiting: u64,
-    /// When the oldest of those was stored.
+    /// When the oldest waiting event was stored.
     pub waiting_since: Option<Time>,
 }
 
@@ -32,37 +32,37 @@ pub struct Totals {
 #[derive(Default, Deserialize)]
 struct Saved {
     target: i64,
-    /// It has finished its events up to this sequence, except those with a row.
+    /// The target has finished its events up to this sequence, except those that have a row.
     position: u64,
     /// The newest row comes first.
-    rows: Vec<Row>,
+    rows: Vec<ProgressRow>,
 }
 
 #[derive(Deserialize)]
-struct Row {
+struct ProgressRow {
     number: u64,
     sequence: i64,
     event_id: Box<str>,
     state: String,
     attempts: u32,
     due: Option<Time>,
-    reason: Option<Reason>,
+    reason: Option<FailureReason>,
     status: Option<u16>,
-    /// The id and the copied head of the event for which it waits.
+    /// The id and the copied head of the event that this one waits for.
     behind: Option<(String, Option<String>)>,
 }
 
 impl TargetStatus {
-    /// Returns whether a request has failed since its oldest waiting event was stored.
+    /// Returns whether a request has failed since the target's oldest waiting event was stored.
     #[must_use]
     pub fn is_retrying(&self) -> bool {
         self.waiting > 0 && self.waiting_since.is_some_and(|since| self.last_failure_at >= Some(since))
     }
 }
 
-impl Targets {
+impl TargetStore {
     /// Reads the sums.
-    pub async fn totals(&self) -> Result<Totals, Fault> {
+    pub async fn totals(&self) -> Result<DeliveryTotals, Fault> {
         let query = "SELECT coalesce(sum(delivered), 0) AS delivered, coalesce(sum(waiting), 0) AS waiting,
                 min(waiting_since) AS waiting_since
             FROM waljet.target_status";
@@ -103,20 +103,22 @@ impl Targets {
         Ok(events.find(|event| pasted::is_id(id, event.original_id())))
     }
 
-    /// Gives each target to `each`, with how far it is with each of these events, or why it does not take one.
+    /// Calls `each` for every target, with its progress for each of `events`, or the reason why an event does not
+    /// match.
     ///
     /// An event that the stream has lost has no position, but may still have a row.
     pub async fn progress(
         &self,
-        options: &Options,
+        options: &DelivererOptions,
         events: &[(&Event, Option<StreamPosition>)],
         mut each: impl FnMut(TargetRow, TargetStatus, Vec<Result<EventProgress, Mismatch>>),
     ) -> Result<(), Fault> {
         let ids: Vec<_> = events.iter().map(|(event, _)| short(event.original_id())).collect();
         let id_list = array_literal(ids.iter().map(|id| Some(&**id)));
         let parks = options.limits.after_dead_letter == AfterDeadLetter::Park;
-        // One statement, so that the rows belong to the positions. Repeats and other events wait only for their own
-        // kind. If the table is too old to have `is_repeat`, that name means the column of `older`.
+        // One statement, so that rows and positions come from the same snapshot. Repeats wait only for repeats, and
+        // other events only for other events. If the table is too old to have `is_repeat`, that name resolves to the
+        // column of `older`.
         let query = format!(
             "SELECT t.id AS target, coalesce(found.rows, '[]') AS rows,
                 least(coalesce(d.head, 0), (coalesce(s.behind #> '{{resend,others}}', s.behind) ->> 'after')::bigint,
@@ -159,15 +161,15 @@ impl Targets {
 
 impl Saved {
     /// Finds the row of an event. Long ids are cut off, so only the sequence tells two of them apart.
-    fn row(&self, id: &str, position: Option<StreamPosition>) -> Option<&Row> {
+    fn row(&self, id: &str, position: Option<StreamPosition>) -> Option<&ProgressRow> {
         let sequence = position.map(|position| position.sequence.cast_signed());
         let mut rows = self.rows.iter().filter(|row| *row.event_id == *id);
-        let is_whole = id.len() < LONGEST_TEXT;
+        let is_whole = id.len() < MAX_STORED_TEXT_BYTES;
         rows.clone().find(|row| Some(row.sequence) == sequence).or_else(|| rows.next().filter(|_| is_whole))
     }
 }
 
-impl Row {
+impl ProgressRow {
     fn open(&self, ordering: Ordering) -> OpenRow {
         let behind = self.behind.as_ref().filter(|_| ordering == Ordering::Aggregate);
         OpenRow {
@@ -185,7 +187,8 @@ impl Row {
     }
 }
 
-/// The column has only the beginning of a long id, by which no command would find the event.
+/// Returns the full event id from the copied head. The column has only the beginning of a long id, with which no
+/// command would find the event.
 fn whole_id(column: &str, head: Option<&str>) -> String {
     let head = head.and_then(|head| StoredHead::parse(&decoded(head)).ok());
     head.map_or_else(|| headers::decoded_start(column).into(), |head| head.with_payload("").original_id().to_owned())

@@ -1,5 +1,5 @@
-//! The last deliveries of each target, for a page that a service shows to its customer. Their cost is limited, whatever
-//! the load.
+//! Buffers the last deliveries of each target for `waljet.target_recent`, a ring buffer that a service can show to its
+//! customers. The write cost is limited under any load.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::rules::{TargetId, Time};
 
 /// How many deliveries of a target the table has.
 const KEPT: u64 = 10;
-/// The most rows in one save, and the most that wait for one.
+/// The maximum number of rows in one save, and of rows that wait for a save.
 const IN_A_SAVE: usize = 100;
 const UNSAVED: usize = 20_000;
 
@@ -30,7 +30,7 @@ pub(crate) struct Delivered {
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     unsaved: BTreeMap<(TargetId, u64), Delivered>,
-    /// The targets take turns. The next save begins here.
+    /// The key at which the next save begins. Targets are served round-robin.
     next: (TargetId, u64),
 }
 
@@ -50,8 +50,8 @@ impl Recent {
     }
 
     pub(crate) fn take(&mut self) -> Vec<Delivered> {
-        let in_turn = self.unsaved.range(self.next..).chain(self.unsaved.range(..self.next));
-        let places: Vec<_> = in_turn.take(IN_A_SAVE).map(|(place, _)| *place).collect();
+        let round_robin = self.unsaved.range(self.next..).chain(self.unsaved.range(..self.next));
+        let places: Vec<_> = round_robin.take(IN_A_SAVE).map(|(place, _)| *place).collect();
         self.next = places.last().map_or(self.next, |(target, place)| (*target, place + 1));
         places.iter().filter_map(|place| self.unsaved.remove(place)).collect()
     }

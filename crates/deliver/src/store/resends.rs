@@ -5,12 +5,12 @@ use waljet_fault::Fault;
 use super::database::json;
 use super::decisions::has_id;
 use super::rows::{ResentEvent, TargetRow};
-use super::targets::Targets;
+use super::targets::TargetStore;
 use crate::rules::{Sequence, Summary, Time};
 
 /// Each method fails with any fault of the connection or of its statement.
-impl Targets {
-    /// Lets a target get its events after a sequence again.
+impl TargetStore {
+    /// Asks the deliverer to resend a target's events after a sequence.
     pub async fn resend(&self, TargetRow { id, .. }: &TargetRow, after: u64) -> Result<(), Fault> {
         let sql = format!("INSERT INTO waljet.target_change (target, kind, sequence) VALUES ({id}, 'resend', {after})");
         self.0.run("send the events again", &sql).await.map(drop)

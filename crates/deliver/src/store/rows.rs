@@ -1,4 +1,4 @@
-//! What the owner reads: everything at its start, and then the changes.
+//! The rows that the owner reads: all targets and unfinished events at startup, and afterwards the changes to targets.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use waljet_event::{InvalidPattern, check_pattern};
 use waljet_fault::Fault;
 use waljet_postgres::sql::array_literal;
 
-use super::database::{Database, json, numbers};
-use super::lease::Lease;
+use super::database::{WebhookDatabase, json, numbers};
+use super::lease::DeliveryLease;
 use crate::error::SETTINGS;
-use crate::options::{Options, TargetOptions};
+use crate::options::{DelivererOptions, TargetOptions};
 use crate::rules::{EventRecord, Instruction, Sequence, Summary, TargetId, TargetRecord, Time};
 
 /// The column `event` of `waljet.target_change`.
@@ -42,25 +42,25 @@ const COMMIT_LOCK: i64 = 6_075_997_274_842_942_538;
 /// A row of `waljet.target`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct TargetRow {
-    /// Its number.
+    /// The target's id.
     pub id: i64,
-    /// Its name.
+    /// The target's name.
     pub name: String,
-    /// Its settings.
+    /// The target's settings.
     #[serde(flatten)]
     pub options: TargetOptions,
-    /// Whether its events wait.
+    /// Whether the target is paused, so that its events wait.
     pub paused: bool,
-    /// Whether its settings are in the configuration.
+    /// Whether the target's settings are in the configuration file.
     pub configured: bool,
-    /// The version of its secret.
+    /// The version of the target's signing secret.
     pub secret_version: i32,
-    /// Encrypted. Tables of an older version do not have it.
+    /// The encrypted credentials. Older tables lack this column.
     #[serde(default)]
     pub(crate) credentials: Option<String>,
     pub(crate) previous_version: Option<i32>,
     pub(crate) rotated_at: Option<Time>,
-    /// When it was inserted.
+    /// When the row was inserted.
     pub created_at: Time,
     #[serde(rename = "created_position")]
     pub(crate) created_lsn: u64,
@@ -69,16 +69,17 @@ pub struct TargetRow {
 }
 
 impl TargetRow {
-    /// Returns its first pattern that looks like a mistake. An older schema or a backup also lets a refused one in.
+    /// Returns the target's first pattern that looks like a mistake. An invalid pattern can get in through an older
+    /// schema or a backup.
     #[must_use]
     pub fn suspect_pattern(&self) -> Option<(&str, InvalidPattern)> {
         self.options.events.iter().find_map(|pattern| Some((pattern.as_str(), check_pattern(pattern).err()?)))
     }
 
-    /// Gives a target of the configuration its settings. If it is missing there, it has no URL and all events wait for
-    /// it.
+    /// Fills in the settings of a target that is defined in the configuration. If the configuration lacks the target,
+    /// it has no URL, and all events wait for it.
     #[must_use]
-    pub fn with(mut self, options: &Options) -> Self {
+    pub fn with(mut self, options: &DelivererOptions) -> Self {
         if self.configured {
             self.options = match options.targets.iter().find(|target| target.name == self.name) {
                 Some(target) => target.options.clone(),
@@ -102,7 +103,7 @@ pub(crate) struct ChangeId {
 
 /// A row of `waljet.target_change`.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Change {
+pub(crate) struct TargetChange {
     pub(crate) number: i64,
     xid: u32,
     pub(crate) target: TargetId,
@@ -114,7 +115,7 @@ pub(crate) struct Change {
     pub(crate) current: Option<TargetRow>,
 }
 
-impl Change {
+impl TargetChange {
     pub(crate) fn id(&self) -> ChangeId {
         ChangeId { number: self.number, xid: self.xid }
     }
@@ -138,12 +139,12 @@ impl Change {
 /// The changes that the owner has not applied yet.
 #[derive(Debug, Default)]
 pub(crate) struct NewChanges {
-    pub(crate) changes: Vec<Change>,
-    /// Whether another one was being committed. Its events may be in the stream already.
+    pub(crate) changes: Vec<TargetChange>,
+    /// Whether another change was being committed. Its events may already be in the stream.
     pub(crate) is_committing: bool,
 }
 
-impl Database {
+impl WebhookDatabase {
     /// Reads the next targets with their state.
     pub(crate) async fn targets_after(&self, id: TargetId) -> Result<Vec<(TargetRow, Option<TargetRecord>)>, Fault> {
         let sql = format!(
@@ -156,7 +157,7 @@ impl Database {
     /// Reads the next unfinished events.
     pub(crate) async fn events_after(
         &self,
-        lease: &Lease,
+        lease: &DeliveryLease,
         (target, sequence): (TargetId, Sequence),
     ) -> Result<Vec<EventRecord>, Fault> {
         // Without the column, any crash may be a repeated one.
@@ -173,10 +174,10 @@ impl Database {
     }
 
     /// Like [`new_changes`](Self::new_changes), in fewer bytes. It may miss a change that is committed just now.
-    pub(crate) async fn glance_at_changes(&self) -> Result<NewChanges, Fault> {
-        let has_news =
+    pub(crate) async fn quick_check_changes(&self) -> Result<NewChanges, Fault> {
+        let has_changes =
             format!("NOT pg_try_advisory_xact_lock({COMMIT_LOCK}) OR EXISTS (SELECT FROM waljet.target_change)");
-        if self.holds("look for changes of targets", &has_news).await? {
+        if self.is_true("look for changes of targets", &has_changes).await? {
             self.new_changes(&[]).await
         } else {
             Ok(NewChanges::default())
@@ -191,19 +192,19 @@ impl Database {
             SELECT to_json(EXISTS (SELECT FROM waljet.target_change WHERE number <> ALL ({})))",
             numbers(applied.iter().copied())
         );
-        let answers: Vec<bool> = self.rows("look for changes of targets", &sql).await?;
-        let changes = if answers.last() == Some(&true) { self.changes(applied).await? } else { Vec::new() };
-        Ok(NewChanges { changes, is_committing: answers.first() == Some(&false) })
+        let results: Vec<bool> = self.rows("look for changes of targets", &sql).await?;
+        let changes = if results.last() == Some(&true) { self.changes(applied).await? } else { Vec::new() };
+        Ok(NewChanges { changes, is_committing: results.first() == Some(&false) })
     }
 
-    pub(super) async fn changes(&self, applied: &[i64]) -> Result<Vec<Change>, Fault> {
+    pub(super) async fn changes(&self, applied: &[i64]) -> Result<Vec<TargetChange>, Fault> {
         let query = format!(
             "SELECT c.*, c.xmin::text::bigint AS xid,
                 (SELECT to_json(t) FROM ({TARGETS}) t WHERE id = c.target) AS current
             FROM waljet.target_change c WHERE number <> ALL ({}) ORDER BY number LIMIT {PAGE}",
             numbers(applied.iter().copied())
         );
-        let read = || self.select::<Change>("read the changes of targets", &query);
+        let read = || self.select::<TargetChange>("read the changes of targets", &query);
         let changes = read().await?;
         if changes.iter().all(|change| change.current.is_some()) {
             return Ok(changes);
@@ -213,15 +214,16 @@ impl Database {
         read().await
     }
 
-    /// Like [`register`](Self::register), for a process that repeats it. As the owner, each call would create a function.
-    pub(crate) async fn register_missing(&self, options: &Options) -> Result<(), Fault> {
+    /// Like [`register`](Self::register), for a process that calls it repeatedly. It checks first, because running as
+    /// the table's owner creates a function each time.
+    pub(crate) async fn register_missing(&self, options: &DelivererOptions) -> Result<(), Fault> {
         let names = array_literal(options.targets.iter().map(|target| Some(target.name.as_str())));
         let has_all = format!("ARRAY(SELECT name::text FROM waljet.target WHERE configured) @> {names}");
-        if self.holds("read the targets", &has_all).await? { Ok(()) } else { self.register(options).await }
+        if self.is_true("read the targets", &has_all).await? { Ok(()) } else { self.register(options).await }
     }
 
     /// Gives each target of the configuration a row. From then on, its events wait for it.
-    pub(crate) async fn register(&self, options: &Options) -> Result<(), Fault> {
+    pub(crate) async fn register(&self, options: &DelivererOptions) -> Result<(), Fault> {
         let names = json(&options.targets.iter().map(|target| &target.name).collect::<Vec<_>>());
         let sql = format!(
             "WITH wanted AS (SELECT json_array_elements_text({names}) AS name),

@@ -1,32 +1,32 @@
-//! One statement saves the position and everything that has changed, and renews the lease.
+//! The save: one fenced statement that stores the position and all changed rows, and renews the lease.
 
 use serde::Serialize;
 use waljet_fault::Fault;
 use waljet_stream::reader::Position;
 
-use super::database::{Database, numbers, push_json};
-use super::lease::{Lease, Progress, RELEASE, renewal};
+use super::database::{WebhookDatabase, numbers, push_json};
+use super::lease::{DeliveryLease, RELEASE, SavedProgress, renewal};
 use super::losses::note_loss;
 use super::recent::Delivered;
-use super::rows::Change;
-use crate::rules::{Changes, Time};
+use super::rows::TargetChange;
+use crate::rules::{Time, UnsavedChanges};
 
 /// Most rows have fewer bytes in JSON.
 const ROW_BYTES: usize = 512;
 
 /// A table, and how its rows are written.
-struct Table {
+struct UpsertTable {
     name: &'static str,
     conflict: &'static str,
-    /// The columns that are only set in a new row, and the others.
+    /// The columns that are set only on insert (`fixed`), and those that are also updated (`changing`).
     fixed: &'static str,
     changing: &'static str,
-    /// More of the others, from version 3 and from version 5 of the schema on.
+    /// Further updated columns, which exist from schema version 3 and from version 5.
     newer: (&'static str, &'static str),
     also: &'static str,
 }
 
-const STATE: Table = Table {
+const STATE: UpsertTable = UpsertTable {
     name: "target_state",
     conflict: "(target)",
     fixed: "target",
@@ -35,7 +35,7 @@ const STATE: Table = Table {
     newer: ("", ""),
     also: "",
 };
-const EVENT: Table = Table {
+const EVENT: UpsertTable = UpsertTable {
     name: "target_event",
     conflict: "(target, sequence) WHERE state <> 'discarded'",
     fixed: "target, sequence, stored_at, key, event_id, event_type",
@@ -43,7 +43,7 @@ const EVENT: Table = Table {
     newer: (", failing_ms, suspect, bytes", ", is_repeat"),
     also: ", changed_at = now()",
 };
-const RECENT: Table = Table {
+const RECENT: UpsertTable = UpsertTable {
     name: "target_recent",
     conflict: "(target, place)",
     fixed: "target, place",
@@ -52,9 +52,9 @@ const RECENT: Table = Table {
     also: "",
 };
 
-impl Table {
+impl UpsertTable {
     /// Adds the step that writes these rows. They may have megabytes, so they are not copied.
-    fn write(&self, rows: &[impl Serialize], lease: &Lease, sql: &mut String) {
+    fn write(&self, rows: &[impl Serialize], lease: &DeliveryLease, sql: &mut String) {
         if rows.is_empty() {
             return;
         }
@@ -85,7 +85,7 @@ pub(crate) enum Next {
     Stop,
 }
 
-/// Running it twice has the same result as running it once, so it is repeated if its answer is lost.
+/// One save. It is idempotent, so it is repeated if its response is lost.
 #[derive(Debug)]
 pub(crate) struct Save {
     /// The number of the last save, which the database must have.
@@ -95,11 +95,11 @@ pub(crate) struct Save {
     pub(crate) head: Position,
     /// The last head that the journal covers.
     pub(crate) journaled: Position,
-    pub(crate) changes: Changes,
+    pub(crate) changes: UnsavedChanges,
     pub(crate) recent: Vec<Delivered>,
     /// The rows of `waljet.target_change` whose effects are in `changes`.
     pub(crate) applied: Vec<i64>,
-    /// Whether events were passed that a target may have wanted, because they are gone.
+    /// Whether the position has passed removed events that a target may have wanted.
     pub(crate) has_loss: bool,
     pub(crate) next: Next,
 }
@@ -114,31 +114,35 @@ impl Save {
     }
 
     /// Returns the progress after this save.
-    pub(crate) fn advance(&self, before: Progress) -> Progress {
+    pub(crate) fn advance(&self, before: SavedProgress) -> SavedProgress {
         let applied = before.applied.map(|before| self.applied.iter().copied().fold(before, i64::max));
-        Progress { head: self.head.sequence, head_stored_at: Time(self.head.stored_at), applied }
+        SavedProgress { head: self.head.sequence, head_stored_at: Time(self.head.stored_at), applied }
     }
 
     /// Saves, and reads what others have changed.
     ///
     /// Returns `None` if another process has taken over, or if the database has lost an earlier save, as in a failover.
     /// A save contains only differences, so the owner then has to begin again from what the database has.
-    pub(crate) async fn run(&self, database: &Database, lease: &Lease) -> Result<Option<Vec<Change>>, Fault> {
+    pub(crate) async fn run(
+        &self,
+        database: &WebhookDatabase,
+        lease: &DeliveryLease,
+    ) -> Result<Option<Vec<TargetChange>>, Fault> {
         const CONTEXT: &str = "save the state of the deliveries";
         let sql = self.statement(lease);
-        let mut answer = if self.is_empty() {
+        let mut rows = if self.is_empty() {
             database.repeated(CONTEXT, &sql).await?
         } else {
             database.rows(CONTEXT, &sql).await?
         };
-        match answer.pop() {
+        match rows.pop() {
             None => Ok(None),
             Some(false) => Ok(Some(Vec::new())),
             Some(true) => database.changes(&[]).await.map(Some),
         }
     }
 
-    fn statement(&self, lease: &Lease) -> String {
+    fn statement(&self, lease: &DeliveryLease) -> String {
         let Self { before, number, head, journaled, .. } = self;
         let applied = self.applied.iter().max().filter(|_| lease.has_version_3());
         let applied = applied.map(|last| format!("applied = greatest(applied, {last}),")).unwrap_or_default();
@@ -150,8 +154,8 @@ impl Save {
             if self.next == Next::Stop { RELEASE.to_owned() } else { renewal() },
             lease.is_mine(),
         );
-        let Changes { targets, events, finished, .. } = &self.changes;
-        // It must not grow by doubling: the allocator keeps each earlier buffer for a second.
+        let UnsavedChanges { targets, events, finished, .. } = &self.changes;
+        // Reserve once instead of growing by doubling, because the allocator keeps each earlier buffer for a second.
         sql.reserve(ROW_BYTES * (targets.len() + events.len() + self.recent.len()) + 32 * finished.len());
         STATE.write(targets, lease, &mut sql);
         EVENT.write(events, lease, &mut sql);
@@ -164,7 +168,7 @@ impl Save {
 
     /// Each step joins `mine`, which has no row if the lease is lost.
     fn other_steps(&self) -> Vec<String> {
-        let (Changes { finished, removed, paused, .. }, mut steps) = (&self.changes, Vec::new());
+        let (UnsavedChanges { finished, removed, paused, .. }, mut steps) = (&self.changes, Vec::new());
         let applied = numbers(self.applied.iter().copied());
         if !self.applied.is_empty() {
             steps.push(format!("DELETE FROM waljet.target_change USING mine WHERE number = ANY ({applied})"));

@@ -1,4 +1,5 @@
-//! What an operator reads and changes. The deliverer acts on a change within a second, or at its next start.
+//! The operations with which operators read and change targets. The deliverer applies a change within a second, or at
+//! its next start.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -9,11 +10,11 @@ use waljet_postgres::error::PRIVILEGE;
 use waljet_postgres::sql::quote_literal;
 use waljet_postgres::{ConnectOptions, ServerError};
 
-use super::database::Database;
+use super::database::WebhookDatabase;
 use super::rows::{PAGE, TARGETS, TargetRow};
 use crate::error::TARGET;
-use crate::options::Options;
-use crate::rules::{PauseCause, Reason, Time};
+use crate::options::DelivererOptions;
+use crate::rules::{FailureReason, PauseCause, Time};
 
 /// The SQLSTATE for a character that the database's encoding does not have.
 const NOT_IN_ENCODING: &str = "22P05";
@@ -34,7 +35,7 @@ pub struct TargetStatus {
     pub next_request_at: Option<Time>,
     pub last_success_at: Option<Time>,
     pub last_failure_at: Option<Time>,
-    pub last_reason: Option<Reason>,
+    pub last_reason: Option<FailureReason>,
     pub last_status: Option<u16>,
 }
 
@@ -55,22 +56,23 @@ pub struct Overview {
 
 /// The targets of a database. It connects when it is first used, and again after a fault.
 #[derive(Clone, Debug)]
-pub struct Targets(pub(super) Database);
+pub struct TargetStore(pub(super) WebhookDatabase);
 
 /// Each method fails with any fault of the connection or of its statement.
-impl Targets {
-    /// Names the database.
+impl TargetStore {
+    /// Creates a store for a database, without connecting yet.
     #[must_use]
     pub fn new(options: &ConnectOptions) -> Self {
-        Self(Database::sharing(options))
+        Self(WebhookDatabase::sharing(options))
     }
 
     /// Gives each target of the configuration a row.
-    pub fn register<'a>(&'a self, options: &'a Options) -> BoxFuture<'a, Result<(), Fault>> {
+    pub fn register<'a>(&'a self, options: &'a DelivererOptions) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move { if options.targets.is_empty() { Ok(()) } else { self.0.register(options).await } })
     }
 
-    /// Reads who delivers. For a role that may not read it, nobody does until a target has been added.
+    /// Reads which process is delivering. If the role may not read that and no target was ever added, reports that none
+    /// is.
     pub fn overview(&self) -> BoxFuture<'_, Result<Overview, Fault>> {
         Box::pin(async move {
             let query = "SELECT (SELECT owner FROM waljet.delivery WHERE lease_until >= now()),
@@ -90,7 +92,7 @@ impl Targets {
         self.0.run("look for waljet.target", sql).await
     }
 
-    /// The size of a table needs no privilege.
+    /// Returns whether `waljet.target` has ever had a row. This uses the table's size, which needs no privilege.
     pub(super) async fn has_had_targets(&self) -> Result<bool, Fault> {
         let sql = "SELECT to_json(pg_relation_size(oid) > 0) FROM pg_class
             WHERE relname = 'target' AND relnamespace = to_regnamespace('waljet')";
@@ -152,7 +154,7 @@ impl Targets {
         }
     }
 
-    pub(crate) fn database(&self) -> &Database {
+    pub(crate) fn database(&self) -> &WebhookDatabase {
         &self.0
     }
 
@@ -164,7 +166,7 @@ impl Targets {
         self.0.cached("read the targets", &sql).await
     }
 
-    /// Lets the events of a target wait.
+    /// Pauses a target, so that its events wait.
     pub fn pause<'a>(&'a self, TargetRow { id, .. }: &'a TargetRow) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move {
             self.change("pause the target", &format!("UPDATE waljet.target SET paused = true WHERE id = {id}")).await

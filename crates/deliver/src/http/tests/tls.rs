@@ -1,4 +1,4 @@
-//! How many handshakes requests cost, and what is said about certificates.
+//! Tests of how many TLS handshakes requests cost, and of the messages about invalid certificates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -16,26 +16,26 @@ use tokio_rustls::TlsAcceptor;
 use waljet_testbed::{Authority, Validity};
 
 use super::stop_clock;
-use crate::http::{Answer, Client, Resolver, most_requests};
-use crate::options::Access;
-use crate::rules::Reason;
+use crate::http::{Client, HttpResponse, Resolver, max_requests};
+use crate::options::NetworkAccess;
+use crate::rules::FailureReason;
 
 /// Few enough for a limit of 1,024 open files, since both ends of each connection are in this process.
 const TARGETS: usize = 200;
 
-struct Server {
+struct MockTlsServer {
     port: u16,
     /// The full handshakes, and the resumed ones.
     handshakes: Arc<[AtomicUsize; 2]>,
 }
 
-impl Server {
-    /// It answers when this many requests are there, so they are certain to be in flight together.
+impl MockTlsServer {
+    /// Starts a server that responds only when `together` requests have arrived, so they are certain to be concurrent.
     fn start(authority: &Authority, together: usize) -> Self {
         Self::with_chain(authority, together, 1)
     }
 
-    /// It repeats its certificate until the chain has about this many bytes.
+    /// Starts a server that repeats its certificate until the chain has about `bytes` bytes.
     fn with_chain(authority: &Authority, together: usize, bytes: usize) -> Self {
         let certificate = CertificateDer::from_pem_file(authority.path("server.crt")).unwrap();
         let chain = vec![certificate.clone(); bytes.div_ceil(certificate.len())];
@@ -70,14 +70,14 @@ impl Server {
         server
     }
 
-    async fn send(&self, client: &Client, host: &str, path: &str) -> Answer {
+    async fn send(&self, client: &Client, host: &str, path: &str) -> HttpResponse {
         let uri = format!("https://{host}:{}/{path}", self.port).parse().unwrap();
         client.send(client.request(&uri, [].into_iter(), b"")).await
     }
 
     async fn send_all(&self, client: &Client, hosts: &[String], path: &str) {
-        let answers = join_all(hosts.iter().map(|host| self.send(client, host, path))).await;
-        answers.iter().for_each(|answer| assert_eq!(answer.status, Some(204), "{answer:?}"));
+        let responses = join_all(hosts.iter().map(|host| self.send(client, host, path))).await;
+        responses.iter().for_each(|response| assert_eq!(response.status, Some(204), "{response:?}"));
     }
 
     fn handshakes(&self) -> [usize; 2] {
@@ -92,11 +92,11 @@ fn authority(validity: Validity) -> Authority {
 }
 
 fn client(trusted: &Authority) -> Client {
-    let access = Access {
+    let access = NetworkAccess {
         allow_networks: vec!["127.0.0.1/32".parse().unwrap()],
         authorities: Some(trusted.path("ca.crt")),
         timeout: Duration::from_secs(120),
-        ..Access::default()
+        ..NetworkAccess::default()
     };
     Client::new(&access, Resolver { resolve: |_| Ok(vec![[127, 0, 0, 1].into()]), ..Resolver::SYSTEM }).unwrap()
 }
@@ -104,13 +104,13 @@ fn client(trusted: &Authority) -> Client {
 #[tokio::test(start_paused = true)]
 async fn connections_with_huge_chains_take_turns_and_leave_no_session() {
     let (_stopped, authority) = (stop_clock(), authority(Validity::InForce));
-    let (server, client) = (Server::with_chain(&authority, 1, 60_000), client(&authority));
+    let (server, client) = (MockTlsServer::with_chain(&authority, 1, 60_000), client(&authority));
     // This raises the limit of open files.
-    assert!(most_requests() >= 300);
+    assert!(max_requests() >= 300);
     let hosts: Vec<_> = (0..300).map(|number| format!("h{number}.hooks.test")).collect();
     server.send_all(&client, &hosts, "").await;
     server.send_all(&client, &hosts, "").await;
-    // 12 MiB have room for 260 of them.
+    // 12 MiB are enough for 260 of them.
     let [full, resumed] = server.handshakes();
     assert!((340..600).contains(&full) && resumed == 0, "{full} full, {resumed} resumed");
 }
@@ -119,7 +119,7 @@ async fn connections_with_huge_chains_take_turns_and_leave_no_session() {
 async fn many_targets_on_one_host_or_on_many_keep_their_connections_and_resume_their_sessions() {
     let (_stopped, authority) = (stop_clock(), authority(Validity::InForce));
     for count in [1, TARGETS] {
-        let (server, client) = (Server::start(&authority, TARGETS), client(&authority));
+        let (server, client) = (MockTlsServer::start(&authority, TARGETS), client(&authority));
         let hosts: Vec<_> = (0..TARGETS).map(|number| format!("h{}.hooks.test", number % count)).collect();
         for _ in 0..10 {
             server.send_all(&client, &hosts, "").await;
@@ -142,8 +142,8 @@ async fn each_fault_of_a_certificate_has_its_text() {
         (&good, &good, "other.test", "issue one with other.test"),
         (&good, &expired, "a.hooks.test", "chain"),
     ] {
-        let answer = Server::start(issuer, 1).send(&client(trusted), host, "").await;
-        assert_eq!(answer.failure, Some(Reason::TlsCertificate.into()));
-        assert!(answer.explanation.as_ref().unwrap().contains(text), "{answer:?}");
+        let response = MockTlsServer::start(issuer, 1).send(&client(trusted), host, "").await;
+        assert_eq!(response.failure, Some(FailureReason::TlsCertificate.into()));
+        assert!(response.explanation.as_ref().unwrap().contains(text), "{response:?}");
     }
 }

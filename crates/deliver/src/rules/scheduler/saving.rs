@@ -1,4 +1,4 @@
-//! What the next process has to know, and what it makes of it.
+//! Collects the scheduler's changes for the next save, and restores its state from the database after a takeover.
 
 use std::mem::take;
 
@@ -6,7 +6,7 @@ use super::Scheduler;
 use super::crashes::Interruption;
 use crate::rules::lanes::{EventRecord, Stage};
 use crate::rules::policy::Policy;
-use crate::rules::target::{Request, Target, TargetRecord};
+use crate::rules::target::{ScheduledRequest, TargetRecord, TargetState};
 use crate::rules::{Sequence, TargetId};
 
 /// With this many new rows, the next save begins at once, and reading slows down until then.
@@ -14,7 +14,7 @@ const LARGE_SAVE: usize = 4000;
 
 /// What has changed since the last save. It is saved together with the position of the main reader, or not at all.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct UnsavedChanges {
     pub(crate) targets: Vec<TargetRecord>,
     pub(crate) events: Vec<EventRecord>,
     pub(crate) finished: Vec<(TargetId, Sequence)>,
@@ -29,9 +29,9 @@ pub(super) struct Saving<B> {
     rows: usize,
     pub(super) changed: Vec<TargetId>,
     pub(super) removed: Vec<TargetId>,
-    /// Requests that wait for the next save, and for the one that has begun.
-    pub(super) unsaved: Vec<Request<B>>,
-    being_saved: Vec<Request<B>>,
+    /// The requests that wait for the next save, and those that wait for the save in progress.
+    pub(super) unsaved: Vec<ScheduledRequest<B>>,
+    being_saved: Vec<ScheduledRequest<B>>,
 }
 
 impl<B> Saving<B> {
@@ -44,8 +44,8 @@ impl<B> Saving<B> {
 impl<B: Clone> Scheduler<B> {
     /// Adds a target as the last owner has saved it.
     pub(crate) fn restore_target(&mut self, policy: Policy, record: &TargetRecord) {
-        let (id, head) = (record.target, self.reading.head);
-        self.insert(id, Target::new(id, Policy { filter: record.filter, ..policy }, Some(record)));
+        let (id, head) = (record.target, self.readers.head);
+        self.insert(id, TargetState::new(id, Policy { filter: record.filter, ..policy }, Some(record)));
         self.update(id, |target, _| target.set_policy(policy, head));
         // Otherwise the first save would write every target.
         if let Some(slot) =
@@ -58,9 +58,9 @@ impl<B: Clone> Scheduler<B> {
 
     /// Adds an event as the last owner has saved it. [`restored`](Self::restored) has to follow the last one.
     pub(crate) fn restore_event(&mut self, record: &EventRecord) {
-        let EventRecord { target, sequence, tries, .. } = *record;
+        let EventRecord { target, sequence, retry_state, .. } = *record;
         if record.state == Stage::Sending {
-            self.crashes.interruptions.push(Interruption { target, sequence, tries });
+            self.crashes.interruptions.push(Interruption { target, sequence, retry_state });
         }
         self.update(target, |target, shared| {
             if record.is_repeat {
@@ -71,7 +71,7 @@ impl<B: Clone> Scheduler<B> {
         });
     }
 
-    /// Lets a target pass over an event of the stream, because it has a row for it from before a restore.
+    /// Makes a target skip an event of the stream, because the event already has a row from before a restore.
     pub(crate) fn restore_displaced(&mut self, id: TargetId, event_id: Box<str>) {
         self.update(id, |target, _| target.displaced.insert(event_id));
     }
@@ -86,8 +86,8 @@ impl<B: Clone> Scheduler<B> {
     }
 
     /// Begins a save. It has to succeed before the next one begins.
-    pub(crate) fn take_changes(&mut self) -> Changes {
-        let mut changes = Changes { removed: take(&mut self.saving.removed), ..Changes::default() };
+    pub(crate) fn take_changes(&mut self) -> UnsavedChanges {
+        let mut changes = UnsavedChanges { removed: take(&mut self.saving.removed), ..UnsavedChanges::default() };
         // After a crash, the rows have to show whether a suspect is alone.
         let needs_all_rows = !self.saving.unsaved.is_empty() || self.has_suspects();
         for id in take(&mut self.saving.changed) {
@@ -99,7 +99,7 @@ impl<B: Clone> Scheduler<B> {
             target.backlog.tail.begin_save();
             changes.targets.push(target.record(&self.shared));
             target.take_changes(&mut changes.events, &mut changes.finished);
-            // The row may be locked, so this is repeated until the row says it.
+            // The row may be locked, so the pause is requested again until the row shows it.
             let must_pause = target.is_paused() && !target.policy.paused;
             changes.paused.extend(must_pause.then_some(id));
             slot.is_changed = must_pause || target.backlog.tail.first().is_some();
@@ -112,7 +112,7 @@ impl<B: Clone> Scheduler<B> {
         changes
     }
 
-    /// The last changes are saved.
+    /// Records that the last changes are saved, and releases the requests that waited for them.
     pub(crate) fn saved(&mut self) {
         self.released.extend(self.saving.being_saved.drain(..));
     }

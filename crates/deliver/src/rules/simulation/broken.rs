@@ -1,19 +1,20 @@
-//! Endpoints of which a part is down.
+//! Simulations of endpoints that work only partly.
 
 use std::time::Duration;
 
-use super::world::{Answer, World};
-use crate::rules::{Instruction, Limits};
+use super::world::{SimResponse, SimWorld};
+use crate::rules::{DeliveryLimits, Instruction};
 
-const RETRY_FOR: Duration = Duration::from_secs(600);
+const RETRY_PERIOD: Duration = Duration::from_secs(600);
 
 /// Event 1 fails with this status.
-fn one_fails(status: u16) -> World {
-    let limits = Limits { retry_for: RETRY_FOR, longest_pause: Duration::from_secs(30), ..Limits::default() };
-    World::of(limits, 1, move |sequence, _| Answer::Status(if sequence == 1 { status } else { 200 }))
+fn one_fails(status: u16) -> SimWorld {
+    let limits =
+        DeliveryLimits { retry_for: RETRY_PERIOD, longest_pause: Duration::from_secs(30), ..DeliveryLimits::default() };
+    SimWorld::of(limits, 1, move |sequence, _| SimResponse::Status(if sequence == 1 { status } else { 200 }))
 }
 
-fn others_arrive(world: &mut World, seconds: u32) {
+fn others_arrive(world: &mut SimWorld, seconds: u32) {
     for key in 0..seconds / 2 {
         world.publish(1 + key, &[0]);
         world.run(2);
@@ -30,7 +31,7 @@ fn an_event_that_fails_while_others_arrive_is_a_dead_letter_after_retry_for() {
         assert_eq!((world.dead_letters(), world.missing()), (vec![], vec![(0, 1)]));
         others_arrive(&mut world, 80);
         assert_eq!(world.dead_letters(), [(0, 1)]);
-        assert!(world.tries(1) < 35, "the pauses grow: {} tries", world.tries(1));
+        assert!(world.attempts(1) < 35, "the pauses grow: {} tries", world.attempts(1));
     }
 }
 
@@ -42,7 +43,7 @@ fn retry_for_does_not_run_while_the_target_is_paused_or_down() {
     world.run(700);
     world.instruct(0, Instruction::Resume);
     others_arrive(&mut world, 60);
-    let partly = std::mem::replace(&mut world.endpoint, Box::new(|_, _, _| Answer::Status(500)));
+    let partly = std::mem::replace(&mut world.endpoint, Box::new(|_, _, _| SimResponse::Status(500)));
     others_arrive(&mut world, 700);
     world.endpoint = partly;
     others_arrive(&mut world, 120);
@@ -51,8 +52,9 @@ fn retry_for_does_not_run_while_the_target_is_paused_or_down() {
 
 #[test]
 fn retries_that_keep_failing_do_not_make_a_new_event_wait_for_a_probe() {
-    let mut world =
-        World::of(Limits::default(), 3, |sequence, _| Answer::Status(if sequence <= 3 { 500 } else { 200 }));
+    let mut world = SimWorld::of(DeliveryLimits::default(), 3, |sequence, _| {
+        SimResponse::Status(if sequence <= 3 { 500 } else { 200 })
+    });
     world.run(1000);
     assert!(world.is_unhealthy());
     world.publish(3, &[0]);
@@ -66,12 +68,12 @@ fn the_half_that_works_is_not_slowed_by_the_half_that_is_broken() {
         let mut random = fastrand::Rng::with_seed(3);
         let works: Vec<bool> = (0..=2000).map(|_| random.bool()).collect();
         let count = works[1..].iter().filter(|works| **works).count();
-        let answer = move |sequence, _| Answer::Status(if works[sequence as usize] { 200 } else { status });
-        let mut world = World::of(Limits::default(), 2000, answer);
+        let response = move |sequence, _| SimResponse::Status(if works[sequence as usize] { 200 } else { status });
+        let mut world = SimWorld::of(DeliveryLimits::default(), 2000, response);
         world.step = Duration::from_millis(5);
         world.run(15);
         assert_eq!(world.arrived.len(), count, "status {status}");
-        world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+        world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
         world.finish();
     }
 }
@@ -80,8 +82,8 @@ fn the_half_that_works_is_not_slowed_by_the_half_that_is_broken() {
 fn failures_at_random_are_no_reason_to_send_slowly() {
     for percent in [2, 5, 10, 33] {
         let mut random = fastrand::Rng::with_seed(1);
-        let answer = move |_, _| Answer::Status(if random.u8(..100) < percent { 503 } else { 200 });
-        let mut world = World::of(Limits::default(), 3000, answer);
+        let response = move |_, _| SimResponse::Status(if random.u8(..100) < percent { 503 } else { 200 });
+        let mut world = SimWorld::of(DeliveryLimits::default(), 3000, response);
         world.step = Duration::from_millis(5);
         world.run(40);
         assert!(world.arrived.len() >= 2900, "{percent} %: {}", world.arrived.len());
@@ -90,9 +92,9 @@ fn failures_at_random_are_no_reason_to_send_slowly() {
 
 #[test]
 fn status_503_for_everything_is_an_outage_that_leaves_no_low_rate_behind() {
-    let mut world = World::of(Limits::default(), 1000, |_, _| Answer::Status(503));
+    let mut world = SimWorld::of(DeliveryLimits::default(), 1000, |_, _| SimResponse::Status(503));
     world.run(10);
     assert!(world.is_unhealthy() && world.seen.len() < 20, "{} requests", world.seen.len());
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     assert!(world.finish() <= 25);
 }

@@ -1,26 +1,26 @@
-//! Single rules, with the default limits and exact times.
+//! Simulations of individual rules, with the default limits and exact times.
 
 use std::time::Duration;
 
-use super::world::{Answer, POLICY, World};
-use crate::rules::{Instruction, Limits, PauseCause, Policy, Sequence};
+use super::world::{POLICY, SimResponse, SimWorld};
+use crate::rules::{DeliveryLimits, Instruction, PauseCause, Policy, Sequence};
 
 /// One target, with one event for each key.
-fn world(keys: u32, mut endpoint: impl FnMut(Sequence) -> Answer + 'static) -> World {
-    World::of(Limits::default(), keys, move |sequence, _| endpoint(sequence))
+fn world(keys: u32, mut endpoint: impl FnMut(Sequence) -> SimResponse + 'static) -> SimWorld {
+    SimWorld::of(DeliveryLimits::default(), keys, move |sequence, _| endpoint(sequence))
 }
 
-fn sent(world: &World) -> Vec<Sequence> {
+fn sent(world: &SimWorld) -> Vec<Sequence> {
     world.seen.iter().map(|seen| seen.sequence).collect()
 }
 
-fn pauses(world: &World) -> Vec<u64> {
+fn pauses(world: &SimWorld) -> Vec<u64> {
     world.seen.windows(2).map(|pair| pair[1].at.since(pair[0].at).as_secs()).collect()
 }
 
 #[test]
 fn a_target_that_fails_all_gets_single_probes_and_then_more_and_more_requests() {
-    let mut world = world(10_000, |_| Answer::Status(404));
+    let mut world = world(10_000, |_| SimResponse::Status(404));
     world.run(3600);
     let probes = sent(&world);
     assert!(probes.iter().copied().eq(1..=probes.len() as i64), "each uses the next key: {probes:?}");
@@ -30,7 +30,7 @@ fn a_target_that_fails_all_gets_single_probes_and_then_more_and_more_requests() 
     assert_eq!((world.dead_letters(), world.database.events.len()), (vec![], probes.len()));
 
     world.seen.clear();
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.run(600);
     assert_eq!(world.missing(), []);
     assert!(sent(&world)[1..].is_sorted(), "waiting events come first");
@@ -40,7 +40,7 @@ fn a_target_that_fails_all_gets_single_probes_and_then_more_and_more_requests() 
 
 #[test]
 fn an_event_that_was_discarded_before_a_restore_comes_only_with_a_resend() {
-    let mut world = world(3, |_| Answer::Status(200));
+    let mut world = world(3, |_| SimResponse::Status(200));
     world.database.displaced.push((0, 2));
     world.run(5);
     assert_eq!(sent(&world), [1, 3]);
@@ -53,18 +53,18 @@ fn an_event_that_was_discarded_before_a_restore_comes_only_with_a_resend() {
 
 #[test]
 fn five_events_that_always_fail_do_not_keep_a_target_unhealthy() {
-    let mut world = world(100, |sequence| Answer::Status(if sequence <= 5 { 500 } else { 200 }));
+    let mut world = world(100, |sequence| SimResponse::Status(if sequence <= 5 { 500 } else { 200 }));
     world.run(60);
     assert_eq!(world.missing(), (1..=5).map(|sequence| (0, sequence)).collect::<Vec<_>>());
 }
 
 #[test]
 fn targets_that_are_down_do_not_use_the_memory_for_failed_events_of_others() {
-    let mut world = World::new(1, Limits { failed_events: 100, ..Limits::default() });
+    let mut world = SimWorld::new(1, DeliveryLimits { failed_events: 100, ..DeliveryLimits::default() });
     let all: Vec<i64> = (0..30).collect();
     all.iter().for_each(|id| world.add_target(*id, POLICY));
     world.endpoint =
-        Box::new(|target, sequence, _| Answer::Status(if target == 0 && sequence != 201 { 200 } else { 500 }));
+        Box::new(|target, sequence, _| SimResponse::Status(if target == 0 && sequence != 201 { 200 } else { 500 }));
     for events in [1, 199] {
         (0..events).for_each(|_| world.publish(0, &all[1..]));
         world.run(60);
@@ -76,7 +76,7 @@ fn targets_that_are_down_do_not_use_the_memory_for_failed_events_of_others() {
 
 #[test]
 fn no_request_comes_before_retry_after_even_after_a_crash() {
-    let mut world = world(1000, |_| Answer::RetryAfter(Duration::from_secs(300)));
+    let mut world = world(1000, |_| SimResponse::RetryAfter(Duration::from_secs(300)));
     for _ in 0..10 {
         world.run(170);
         world.crash();
@@ -86,22 +86,22 @@ fn no_request_comes_before_retry_after_even_after_a_crash() {
 
 #[test]
 fn a_huge_retry_after_counts_as_six_hours() {
-    let mut world = world(1, |_| Answer::RetryAfter(Duration::MAX));
+    let mut world = world(1, |_| SimResponse::RetryAfter(Duration::MAX));
     world.run(2);
     assert_eq!(world.database.targets[&0].health.not_before.since(world.seen[0].at).as_secs(), 6 * 3600);
 }
 
 #[test]
 fn a_target_that_fails_for_seven_days_is_paused_and_loses_nothing() {
-    let mut world = world(50, |_| Answer::Status(503));
+    let mut world = world(50, |_| SimResponse::Status(503));
     world.run(60);
-    world.now = world.now + Limits::default().longest_outage;
+    world.now = world.now + DeliveryLimits::default().longest_outage;
     world.run(2);
     assert_eq!(
         (world.policy(0).paused, world.database.targets[&0].health.pause_cause),
         (true, Some(PauseCause::Outage))
     );
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.instruct(0, Instruction::Resume);
     world.run(5);
     assert_eq!(world.missing(), []);
@@ -110,9 +110,9 @@ fn a_target_that_fails_for_seven_days_is_paused_and_loses_nothing() {
 #[test]
 fn an_event_that_crashes_the_process_becomes_a_dead_letter_and_takes_no_other_with_it() {
     let mut world = world(200, |sequence| match sequence {
-        150 => Answer::Crash,
-        141..150 if sequence % 2 == 0 => Answer::After(Duration::from_secs(10)),
-        _ => Answer::Status(200),
+        150 => SimResponse::Crash,
+        141..150 if sequence % 2 == 0 => SimResponse::After(Duration::from_secs(10)),
+        _ => SimResponse::Status(200),
     });
     world.run(180);
     assert_eq!((world.dead_letters(), world.missing()), (vec![(0, 150)], vec![(0, 150)]));
@@ -121,11 +121,11 @@ fn an_event_that_crashes_the_process_becomes_a_dead_letter_and_takes_no_other_wi
 
 #[test]
 fn crashes_do_not_count_against_a_slow_event_beside_quick_ones() {
-    let mut world = World::new(1, Limits::default());
+    let mut world = SimWorld::new(1, DeliveryLimits::default());
     (0..2).for_each(|id| world.add_target(id, POLICY));
     world.publish(0, &[0]);
     (0..5000).for_each(|key| world.publish(key, &[1]));
-    world.endpoint = Box::new(|id, _, _| Answer::After(Duration::from_millis(if id == 0 { 10_000 } else { 100 })));
+    world.endpoint = Box::new(|id, _, _| SimResponse::After(Duration::from_millis(if id == 0 { 10_000 } else { 100 })));
     for _ in 0..6 {
         world.run(7);
         world.crash();
@@ -136,17 +136,17 @@ fn crashes_do_not_count_against_a_slow_event_beside_quick_ones() {
 
 #[test]
 fn crashes_do_not_count_against_events_that_are_in_flight_together() {
-    let mut world = World::new(1, Limits::default());
+    let mut world = SimWorld::new(1, DeliveryLimits::default());
     for id in 0..40 {
         world.add_target(id, POLICY);
         world.publish(0, &[id]);
     }
-    world.endpoint = Box::new(|_, _, _| Answer::Never);
+    world.endpoint = Box::new(|_, _, _| SimResponse::Never);
     for _ in 0..10 {
         world.run(10);
         world.crash();
     }
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.finish();
     assert_eq!(world.dead_letters(), []);
 }
@@ -154,12 +154,12 @@ fn crashes_do_not_count_against_events_that_are_in_flight_together() {
 #[test]
 fn slow_targets_leave_permits_and_bytes_to_one_that_is_fast() {
     for (requests, bytes) in [(16, None), (512, Some(900_000))] {
-        let mut world = World::new(1, Limits { requests, ..Limits::default() });
+        let mut world = SimWorld::new(1, DeliveryLimits { requests, ..DeliveryLimits::default() });
         for id in 0..=64 {
             world.add_target(id, POLICY);
             world.bytes.extend(bytes.map(|bytes| (id, bytes)));
         }
-        world.endpoint = Box::new(|id, _, _| Answer::After(Duration::from_secs(if id == 0 { 0 } else { 3 })));
+        world.endpoint = Box::new(|id, _, _| SimResponse::After(Duration::from_secs(if id == 0 { 0 } else { 3 })));
         (0..30 * 64).for_each(|number| world.publish(0, &[1 + number % 64]));
         world.run(20);
         for sequence in 30 * 64 + 1..30 * 64 + 20 {
@@ -172,9 +172,9 @@ fn slow_targets_leave_permits_and_bytes_to_one_that_is_fast() {
 
 #[test]
 fn slow_requests_use_their_half_of_the_permits_and_do_not_start_in_waves() {
-    let mut world = World::new(1, Limits { requests: 16, ..Limits::default() });
+    let mut world = SimWorld::new(1, DeliveryLimits { requests: 16, ..DeliveryLimits::default() });
     (0..64).for_each(|id| world.add_target(id, POLICY));
-    world.endpoint = Box::new(|_, _, _| Answer::After(Duration::from_secs(3)));
+    world.endpoint = Box::new(|_, _, _| SimResponse::After(Duration::from_secs(3)));
     (0..640).for_each(|number| world.publish(0, &[number % 64]));
     world.run(30);
     world.seen.clear();
@@ -184,10 +184,10 @@ fn slow_requests_use_their_half_of_the_permits_and_do_not_start_in_waves() {
 
 #[test]
 fn a_backlog_of_many_busy_targets_is_read_as_fast_as_it_is_sent() {
-    let mut world = World::new(1, Limits { requests: 256, window: 64, ..Limits::default() });
+    let mut world = SimWorld::new(1, DeliveryLimits { requests: 256, window: 64, ..DeliveryLimits::default() });
     (0..100).for_each(|id| world.add_target(id, POLICY));
     world.step = Duration::from_millis(2);
-    world.endpoint = Box::new(|_, _, _| Answer::After(Duration::from_millis(100)));
+    world.endpoint = Box::new(|_, _, _| SimResponse::After(Duration::from_millis(100)));
     (0..5000).for_each(|key| world.publish(key, &[(key % 100).into()]));
     for _ in 0..1500 {
         world.step();
@@ -199,9 +199,9 @@ fn a_backlog_of_many_busy_targets_is_read_as_fast_as_it_is_sent() {
 #[test]
 fn among_many_busy_targets_a_long_backlog_gets_more_requests_and_a_burst_does_not() {
     let at_once = |events: u32| {
-        let mut world = World::new(1, Limits { requests: 64, ..Limits::default() });
+        let mut world = SimWorld::new(1, DeliveryLimits { requests: 64, ..DeliveryLimits::default() });
         (0..30).for_each(|id| world.add_target(id, POLICY));
-        world.endpoint = Box::new(|_, _, _| Answer::After(Duration::from_millis(200)));
+        world.endpoint = Box::new(|_, _, _| SimResponse::After(Duration::from_millis(200)));
         (0..20).for_each(|key| world.publish(key, &[0]));
         world.run(5);
         let others: Vec<_> = (1..30).collect();
@@ -219,7 +219,7 @@ fn among_many_busy_targets_a_long_backlog_gets_more_requests_and_a_burst_does_no
 
 #[test]
 fn a_rate_is_used_and_not_exceeded() {
-    let mut world = world(1000, |_| Answer::Status(200));
+    let mut world = world(1000, |_| SimResponse::Status(200));
     *world.policy(0) = Policy { interval: Duration::from_millis(200), ..POLICY };
     world.run(100);
     assert!((495..=501).contains(&world.seen.len()), "{}", world.seen.len());
@@ -227,10 +227,10 @@ fn a_rate_is_used_and_not_exceeded() {
 
 #[test]
 fn more_silent_targets_than_permits_do_not_delay_one_that_answers() {
-    let mut world = World::new(1, Limits { requests: 16, ..Limits::default() });
+    let mut world = SimWorld::new(1, DeliveryLimits { requests: 16, ..DeliveryLimits::default() });
     let all: Vec<i64> = (0..40).collect();
     all.iter().for_each(|id| world.add_target(*id, POLICY));
-    world.endpoint = Box::new(|target, _, _| if target == 0 { Answer::Status(200) } else { Answer::Never });
+    world.endpoint = Box::new(|target, _, _| if target == 0 { SimResponse::Status(200) } else { SimResponse::Never });
     (0..2000).for_each(|key| world.publish(key, &all[1..]));
     world.run(180);
     for sequence in 2001..2060 {
@@ -242,18 +242,19 @@ fn more_silent_targets_than_permits_do_not_delay_one_that_answers() {
 
 #[test]
 fn events_that_leave_the_stream_are_counted_and_the_others_arrive() {
-    let mut world = world(3000, |_| Answer::Status(503));
+    let mut world = world(3000, |_| SimResponse::Status(503));
     world.run(30);
     world.expired_to = 2000;
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.run(120);
     assert_eq!((world.database.targets[&0].expired, world.arrived.len()), (2000, 1000));
 }
 
 #[test]
 fn a_request_gets_a_row_only_if_it_lasts_for_two_saves_or_is_overtaken() {
-    let rows = |answer: fn(Sequence) -> Answer| {
-        let (mut world, mut rows) = (World::of(Limits::default(), 0, move |event, _| answer(event)), Vec::new());
+    let rows = |response: fn(Sequence) -> SimResponse| {
+        let (mut world, mut rows) =
+            (SimWorld::of(DeliveryLimits::default(), 0, move |event, _| response(event)), Vec::new());
         (0..300).for_each(|key| world.publish(key, &[0]));
         world.step = Duration::from_millis(10);
         while !world.missing().is_empty() {
@@ -263,16 +264,16 @@ fn a_request_gets_a_row_only_if_it_lasts_for_two_saves_or_is_overtaken() {
         rows.dedup();
         rows
     };
-    const QUICK: Answer = Answer::After(Duration::from_millis(100));
-    const SLOW: Answer = Answer::After(Duration::from_millis(450));
+    const QUICK: SimResponse = SimResponse::After(Duration::from_millis(100));
+    const SLOW: SimResponse = SimResponse::After(Duration::from_millis(450));
     assert_eq!(rows(|_| QUICK), [0; 0]);
     assert_eq!(rows(|event| if event == 1 { SLOW } else { QUICK }), [1]);
     assert_eq!(rows(|event| if event == 100 { SLOW } else { QUICK }), [100]);
 }
 
 /// A paused target whose 300 events have waited for a minute, which is twice as long as it may use the stream.
-fn after_long_pause(limits: Limits) -> World {
-    let mut world = World::new(1, limits);
+fn after_long_pause(limits: DeliveryLimits) -> SimWorld {
+    let mut world = SimWorld::new(1, limits);
     world.now = crate::rules::Time(1000);
     world.add_target(0, Policy { paused: true, copy_after: Some(Duration::from_secs(30)), ..POLICY });
     (0..300).for_each(|number| world.publish(number % 7, &[0]));
@@ -284,7 +285,7 @@ fn after_long_pause(limits: Limits) -> World {
 
 #[test]
 fn after_a_long_pause_a_target_has_rows_in_place_of_a_position() {
-    let mut world = after_long_pause(Limits::default());
+    let mut world = after_long_pause(DeliveryLimits::default());
     world.crash();
     world.publish(1, &[0]);
     world.run(2);
@@ -297,7 +298,7 @@ fn after_a_long_pause_a_target_has_rows_in_place_of_a_position() {
 
 #[test]
 fn a_paused_target_keeps_its_position_for_the_events_that_do_not_fit_into_memory() {
-    let mut world = after_long_pause(Limits { failed_events: 100, ..Limits::default() });
+    let mut world = after_long_pause(DeliveryLimits { failed_events: 100, ..DeliveryLimits::default() });
     assert_eq!((world.database.events.len(), world.database.targets[&0].behind.is_some()), (99, true));
     world.instruct(0, Instruction::Resume);
     world.finish();

@@ -1,36 +1,37 @@
-//! Endpoints that limit the rate, or have few workers.
+//! Simulations of endpoints that limit their rate, or have few workers.
 
 use std::time::Duration;
 
-use super::world::{Answer, World};
-use crate::rules::{Limits, Sequence, Time};
+use super::world::{SimResponse, SimWorld};
+use crate::rules::{DeliveryLimits, Sequence, Time};
 
 /// The limiter of nginx: a bucket that leaks at the rate.
-fn bucket(rate: u32, burst: u32, rejection: Answer) -> impl FnMut(Sequence, Time) -> Answer {
+fn bucket(rate: u32, burst: u32, rejection: SimResponse) -> impl FnMut(Sequence, Time) -> SimResponse {
     let (interval, mut empty_at) = (Duration::from_secs(1) / rate, Time::default());
     move |_, now| {
         if empty_at > now + interval * burst {
             return rejection;
         }
         empty_at = empty_at.max(now) + interval;
-        Answer::Status(200)
+        SimResponse::Status(200)
     }
 }
 
-/// A counter that begins anew with each period.
-fn window(requests: u32, seconds: i64, rejection: Answer) -> impl FnMut(Sequence, Time) -> Answer {
+/// A fixed-window rate limiter: a counter that is reset in each period.
+fn window(requests: u32, seconds: i64, rejection: SimResponse) -> impl FnMut(Sequence, Time) -> SimResponse {
     let (mut period, mut count) = (0, 0);
     move |_, now| {
         let current = now.0 / 1_000_000 / seconds;
         count = if std::mem::replace(&mut period, current) == current { count + 1 } else { 1 };
-        if count > requests { rejection } else { Answer::Status(200) }
+        if count > requests { rejection } else { SimResponse::Status(200) }
     }
 }
 
-/// Returns the percentage of the rate at which 400 events arrive, and that of further requests.
-fn sent_through(rate: f64, millis: u64, endpoint: impl FnMut(Sequence, Time) -> Answer + 'static) -> (u64, usize) {
+/// Returns the achieved throughput for 400 events as a percentage of `rate`, and the percentage of extra requests.
+fn sent_through(rate: f64, millis: u64, endpoint: impl FnMut(Sequence, Time) -> SimResponse + 'static) -> (u64, usize) {
     // An event that is blamed soon becomes a dead letter, and never arrives.
-    let mut world = World::of(Limits { retry_for: Duration::from_secs(1), ..Limits::default() }, 400, endpoint);
+    let mut world =
+        SimWorld::of(DeliveryLimits { retry_for: Duration::from_secs(1), ..DeliveryLimits::default() }, 400, endpoint);
     world.step = Duration::from_millis(millis);
     ((100.0 * 400.0 / rate) as u64 / world.finish(), world.seen.len() / 4 - 100)
 }
@@ -38,35 +39,36 @@ fn sent_through(rate: f64, millis: u64, endpoint: impl FnMut(Sequence, Time) -> 
 #[test]
 fn most_of_a_limited_rate_is_used_and_few_requests_are_rejected() {
     let mut results = Vec::new();
-    for rejection in [Answer::Status(429), Answer::Status(503)] {
+    for rejection in [SimResponse::Status(429), SimResponse::Status(503)] {
         for (rate, burst, millis) in [(20, 5, 1), (20, 5, 10), (20, 5, 40), (20, 0, 2), (2, 0, 10), (5, 20, 10)] {
             let result = sent_through(rate.into(), millis, bucket(rate, burst, rejection));
             results.push((result, format!("{rejection:?} above {rate}/s and {burst}, steps of {millis} ms")));
         }
         results.push((sent_through(20.0, 5, window(20, 1, rejection)), format!("{rejection:?} in a second")));
     }
-    let wait = Answer::RetryAfter(Duration::from_secs(1));
+    let wait = SimResponse::RetryAfter(Duration::from_secs(1));
     results.push((sent_through(20.0, 5, bucket(20, 5, wait)), "Retry-After".into()));
-    results.push((sent_through(1.0, 20, window(60, 60, Answer::Status(429))), "429 in a minute".into()));
+    results.push((sent_through(1.0, 20, window(60, 60, SimResponse::Status(429))), "429 in a minute".into()));
     assert!(results.iter().all(|((used, rejected), _)| *used >= 70 && *rejected <= 25), "{results:#?}");
 }
 
 #[test]
 fn the_rate_rises_again_when_the_limit_is_gone() {
-    let mut world = World::of(Limits::default(), 4000, bucket(20, 5, Answer::Status(429)));
+    let mut world = SimWorld::of(DeliveryLimits::default(), 4000, bucket(20, 5, SimResponse::Status(429)));
     world.step = Duration::from_millis(5);
     world.run(20);
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     assert!(world.finish() <= 15);
 }
 
 #[test]
 fn an_event_that_alone_gets_429_is_not_blamed_and_holds_nobody_back() {
-    let limits = Limits { retry_for: Duration::from_secs(1), ..Limits::default() };
-    let mut world = World::of(limits, 500, |sequence, _| Answer::Status(if sequence == 20 { 429 } else { 200 }));
+    let limits = DeliveryLimits { retry_for: Duration::from_secs(1), ..DeliveryLimits::default() };
+    let mut world =
+        SimWorld::of(limits, 500, |sequence, _| SimResponse::Status(if sequence == 20 { 429 } else { 200 }));
     world.run(20);
     assert_eq!((world.missing(), world.dead_letters()), (vec![(0, 20)], vec![]));
-    assert!(world.tries(20) < 12, "{} tries", world.tries(20));
+    assert!(world.attempts(20) < 12, "{} tries", world.attempts(20));
 }
 
 #[test]
@@ -74,9 +76,9 @@ fn a_receiver_with_one_worker_gets_at_most_a_tenth_twice() {
     let mut results = Vec::new();
     for millis in [500, 1600, 2000, 3000, 3700, 5000, 7000, 9000, 13_000] {
         let mut free_at = Time::default();
-        let mut world = World::of(Limits::default(), 100, move |_, now| {
+        let mut world = SimWorld::of(DeliveryLimits::default(), 100, move |_, now| {
             free_at = free_at.max(now) + Duration::from_millis(millis);
-            Answer::After(free_at.since(now))
+            SimResponse::After(free_at.since(now))
         });
         let percent_of_time = world.finish() * 1000 / millis;
         world.run(60);
@@ -87,6 +89,6 @@ fn a_receiver_with_one_worker_gets_at_most_a_tenth_twice() {
 
 #[test]
 fn a_slow_receiver_with_many_workers_gets_many_requests_at_once() {
-    let mut world = World::of(Limits::default(), 200, |_, _| Answer::After(Duration::from_secs(9)));
+    let mut world = SimWorld::of(DeliveryLimits::default(), 200, |_, _| SimResponse::After(Duration::from_secs(9)));
     assert!(world.finish() <= 9 * 200 / 7);
 }

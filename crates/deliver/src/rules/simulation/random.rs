@@ -1,9 +1,10 @@
-//! Random answers, crashes and operators. In the end, everything has to arrive.
+//! Randomized simulations with arbitrary responses, crashes and operator commands. Every event must be delivered in the
+//! end.
 
 use std::time::Duration;
 
-use super::world::{Answer, POLICY, World};
-use crate::rules::{AfterDeadLetter, Instruction, Limits, Ordering, Policy, TargetId};
+use super::world::{POLICY, SimResponse, SimWorld};
+use crate::rules::{AfterDeadLetter, DeliveryLimits, Instruction, Ordering, Policy, TargetId};
 
 #[test]
 fn every_event_arrives_in_order_whatever_targets_and_operators_do() {
@@ -19,7 +20,7 @@ fn every_event_arrives_in_order_whatever_targets_and_operators_do() {
 
 #[test]
 fn a_successor_that_does_not_read_the_rows_or_the_positions_is_found() {
-    let flaws: [fn(&mut World); 2] = [
+    let flaws: [fn(&mut SimWorld); 2] = [
         |world| world.database.events.clear(),
         |world| world.database.targets.values_mut().for_each(|record| record.behind = None),
     ];
@@ -31,9 +32,9 @@ fn a_successor_that_does_not_read_the_rows_or_the_positions_is_found() {
 }
 
 /// Runs a minute with faults. The limits are small, so that they are reached.
-fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
+fn disturbed(seed: u64, after_crash: fn(&mut SimWorld)) -> SimWorld {
     let mut random = fastrand::Rng::with_seed(!seed);
-    let limits = Limits {
+    let limits = DeliveryLimits {
         requests: random.usize(1..20),
         first_pause: Duration::from_millis(100),
         longest_pause: Duration::from_secs(2),
@@ -43,16 +44,16 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
         window: random.usize(1..30),
         failed_events: random.usize(5..100),
     };
-    let (mut world, keys, mut targets) = (World::new(seed, limits), random.u32(1..30), 0);
-    let (mut answers, mut retried) = (random.fork(), Vec::new());
-    world.endpoint = Box::new(move |target, sequence, _| match (target % 5, answers.u8(..100)) {
-        (1, _) if sequence % 17 == 0 => Answer::Status(400),
-        (2, 0) => Answer::Status(410),
-        (2, 1) | (4, _) => Answer::Never,
-        (2, 2..5) => Answer::RetryAfter(Duration::from_secs(1)),
-        (2, 5..15) => Answer::Status(503),
-        (2, 15..40) | (3, _) => Answer::Status(500),
-        _ => Answer::Status(200),
+    let (mut world, keys, mut targets) = (SimWorld::new(seed, limits), random.u32(1..30), 0);
+    let (mut responses, mut retried) = (random.fork(), Vec::new());
+    world.endpoint = Box::new(move |target, sequence, _| match (target % 5, responses.u8(..100)) {
+        (1, _) if sequence % 17 == 0 => SimResponse::Status(400),
+        (2, 0) => SimResponse::Status(410),
+        (2, 1) | (4, _) => SimResponse::Never,
+        (2, 2..5) => SimResponse::RetryAfter(Duration::from_secs(1)),
+        (2, 5..15) => SimResponse::Status(503),
+        (2, 15..40) | (3, _) => SimResponse::Status(500),
+        _ => SimResponse::Status(200),
     });
     for _ in 0..1200 {
         if targets < 2 || targets < 8 && random.u8(..100) == 0 {
@@ -97,7 +98,7 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
     }
     // One that was retried gets only one try.
     for (id, sequence) in world.dead_letters().into_iter().filter(|letter| !retried.contains(letter)) {
-        let is_from_crashes = world.database.events[&(id, sequence)].tries.crashes == 3;
+        let is_from_crashes = world.database.events[&(id, sequence)].retry_state.crashes == 3;
         assert!(
             is_from_crashes || id % 5 == 2 || id % 5 == 1 && sequence % 17 == 0,
             "{sequence} of target {id} is not at fault"
@@ -108,8 +109,8 @@ fn disturbed(seed: u64, after_crash: fn(&mut World)) -> World {
 
 /// Lets all endpoints work. An operator resumes what is paused and retries dead letters; all else has to recover by
 /// itself.
-fn repaired(mut world: World) -> World {
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+fn repaired(mut world: SimWorld) -> SimWorld {
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     for _ in 0..200 {
         world.run(5);
         let is_idle =

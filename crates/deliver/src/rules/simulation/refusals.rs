@@ -1,22 +1,22 @@
-//! Endpoints that are up, and refuse some or all events.
+//! Simulations of endpoints that are up, and reject some or all events with a 4xx status.
 
 use std::time::Duration;
 
-use super::world::{Answer, World};
-use crate::rules::{Instruction, Limits, Sequence};
+use super::world::{SimResponse, SimWorld};
+use crate::rules::{DeliveryLimits, Instruction, Sequence};
 
-fn refusing(limits: Limits, keys: u32, refuses: impl Fn(Sequence) -> bool + 'static) -> World {
-    World::of(limits, keys, move |sequence, _| Answer::Status(if refuses(sequence) { 400 } else { 200 }))
+fn refusing(limits: DeliveryLimits, keys: u32, refuses: impl Fn(Sequence) -> bool + 'static) -> SimWorld {
+    SimWorld::of(limits, keys, move |sequence, _| SimResponse::Status(if refuses(sequence) { 400 } else { 200 }))
 }
 
 #[test]
 fn five_refusals_between_which_others_arrive_make_a_dead_letter_and_only_its_aggregate_waits() {
-    let mut world = refusing(Limits::default(), 1, |sequence| sequence == 1);
+    let mut world = refusing(DeliveryLimits::default(), 1, |sequence| sequence == 1);
     for key in 0..400 {
         world.publish(key, &[0]);
         world.run(1);
     }
-    assert_eq!((world.tries(1), world.dead_letters(), world.missing()), (5, vec![(0, 1)], vec![(0, 1), (0, 2)]));
+    assert_eq!((world.attempts(1), world.dead_letters(), world.missing()), (5, vec![(0, 1)], vec![(0, 1), (0, 2)]));
     world.instruct(0, Instruction::Discard(1));
     world.run(1);
     assert_eq!(world.missing(), []);
@@ -24,7 +24,7 @@ fn five_refusals_between_which_others_arrive_make_a_dead_letter_and_only_its_agg
 
 #[test]
 fn wanted_events_do_not_wait_for_an_endpoint_that_refuses_most() {
-    let mut world = refusing(Limits::default(), 0, |sequence| sequence % 41 != 0);
+    let mut world = refusing(DeliveryLimits::default(), 0, |sequence| sequence % 41 != 0);
     for round in 1..=60 {
         (0..41).for_each(|key| world.publish(41 * round + key, &[0]));
         world.run(2);
@@ -35,8 +35,13 @@ fn wanted_events_do_not_wait_for_an_endpoint_that_refuses_most() {
 #[test]
 fn one_refused_event_of_a_quiet_target_is_no_outage_and_ends_after_retry_for() {
     let second = Duration::from_secs(1);
-    let limits = Limits { first_pause: second, longest_pause: second, longest_outage: second, ..Limits::default() };
-    let mut world = refusing(Limits { retry_for: 200 * second, ..limits }, 1, |_| true);
+    let limits = DeliveryLimits {
+        first_pause: second,
+        longest_pause: second,
+        longest_outage: second,
+        ..DeliveryLimits::default()
+    };
+    let mut world = refusing(DeliveryLimits { retry_for: 200 * second, ..limits }, 1, |_| true);
     world.run(195);
     assert!(!world.is_unhealthy() && !world.policy(0).paused && world.dead_letters().is_empty());
     world.run(10);
@@ -45,32 +50,33 @@ fn one_refused_event_of_a_quiet_target_is_no_outage_and_ends_after_retry_for() {
 
 #[test]
 fn a_wrong_secret_blames_no_event_and_the_first_success_makes_all_due() {
-    let limits = Limits { retry_for: Duration::from_secs(60), ..Limits::default() };
+    let limits = DeliveryLimits { retry_for: Duration::from_secs(60), ..DeliveryLimits::default() };
     let mut world = refusing(limits, 300, |_| true);
     world.run(600);
     world.crash();
     world.run(5);
     assert!(world.is_unhealthy() && world.dead_letters().is_empty());
-    assert!(world.seen.len() < 330 && (1..=300).all(|sequence| world.tries(sequence) > 0), "{}", world.seen.len());
+    assert!(world.seen.len() < 330 && (1..=300).all(|sequence| world.attempts(sequence) > 0), "{}", world.seen.len());
 
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.publish(300, &[0]);
     assert!(world.finish() <= 5);
 }
 
 #[test]
 fn probes_find_a_corrected_secret_without_a_new_event() {
-    let mut world = refusing(Limits::default(), 120, |_| true);
+    let mut world = refusing(DeliveryLimits::default(), 120, |_| true);
     world.run(30);
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     assert!(world.is_unhealthy() && world.finish() <= 60);
 }
 
 #[test]
 fn a_final_status_makes_a_dead_letter_at_once() {
-    let mut world =
-        World::of(Limits::default(), 3, |sequence, _| Answer::Status([422, 400, 200][sequence as usize - 1]));
+    let mut world = SimWorld::of(DeliveryLimits::default(), 3, |sequence, _| {
+        SimResponse::Status([422, 400, 200][sequence as usize - 1])
+    });
     world.policy(0).final_statuses = [422].into_iter().collect();
     world.run(60);
-    assert_eq!((world.dead_letters(), world.tries(1)), (vec![(0, 1)], 1));
+    assert_eq!((world.dead_letters(), world.attempts(1)), (vec![(0, 1)], 1));
 }

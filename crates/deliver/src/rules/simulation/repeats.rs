@@ -1,24 +1,25 @@
-//! Events that had arrived and are sent again, and the new events beside them.
+//! Simulations of resent events, and of the new events that are delivered alongside them.
 
 use std::time::Duration;
 
-use super::world::{Answer, POLICY, World};
-use crate::rules::{AfterDeadLetter, Instruction, Limits, Policy, Sequence, Time};
+use super::world::{POLICY, SimResponse, SimWorld};
+use crate::rules::{AfterDeadLetter, DeliveryLimits, Instruction, Policy, Sequence, Time};
 
-/// One target that has accepted this many events of ten keys. It gives this answer to them from now on.
-fn finished(limits: Limits, events: u32, to_repeats: Answer) -> World {
-    let mut world = World::of(limits, 0, |_, _| Answer::Status(200));
+/// Returns a world in which one target has accepted `events` events of ten keys. It responds with `to_repeats` if they
+/// are resent.
+fn finished(limits: DeliveryLimits, events: u32, to_repeats: SimResponse) -> SimWorld {
+    let mut world = SimWorld::of(limits, 0, |_, _| SimResponse::Status(200));
     (0..events).for_each(|number| world.publish(number % 10, &[0]));
     world.finish();
     world.run(1);
     world.seen.clear();
     world.endpoint =
-        Box::new(move |_, sequence, _| if sequence <= events.into() { to_repeats } else { Answer::Status(200) });
+        Box::new(move |_, sequence, _| if sequence <= events.into() { to_repeats } else { SimResponse::Status(200) });
     world
 }
 
 /// Publishes an event every two seconds, and expects each before the next.
-fn expect_new_events_to_flow(world: &mut World, count: u32, case: &str) {
+fn expect_new_events_to_arrive(world: &mut SimWorld, count: u32, case: &str) {
     for number in 0..count {
         world.publish(number % 10, &[0]);
         world.run(2);
@@ -27,56 +28,57 @@ fn expect_new_events_to_flow(world: &mut World, count: u32, case: &str) {
     }
 }
 
-fn is_idle(world: &World) -> bool {
+fn is_idle(world: &SimWorld) -> bool {
     world.database.events.is_empty() && world.database.targets[&0].behind.is_none()
 }
 
 #[test]
 fn no_answer_to_a_repeat_holds_back_a_new_event() {
-    for answer in [409, 422, 404, 500, 503].map(Answer::Status).into_iter().chain([Answer::Never]) {
-        let mut world = finished(Limits { failed_events: 5, ..Limits::default() }, 300, answer);
+    for response in [409, 422, 404, 500, 503].map(SimResponse::Status).into_iter().chain([SimResponse::Never]) {
+        let mut world = finished(DeliveryLimits { failed_events: 5, ..DeliveryLimits::default() }, 300, response);
         world.resend_event(0, 1);
-        expect_new_events_to_flow(&mut world, 10, &format!("{answer:?} to one event"));
+        expect_new_events_to_arrive(&mut world, 10, &format!("{response:?} to one event"));
         world.instruct(0, Instruction::Resend(0));
-        expect_new_events_to_flow(&mut world, 50, &format!("{answer:?} to all events"));
+        expect_new_events_to_arrive(&mut world, 50, &format!("{response:?} to all events"));
         world.crash();
         world.run(20);
-        expect_new_events_to_flow(&mut world, 10, &format!("{answer:?} after a crash"));
+        expect_new_events_to_arrive(&mut world, 10, &format!("{response:?} after a crash"));
     }
 }
 
 #[test]
 fn a_repeat_that_the_endpoint_knows_is_sent_once_and_leaves_nothing() {
-    let mut world = finished(Limits::default(), 300, Answer::Status(409));
+    let mut world = finished(DeliveryLimits::default(), 300, SimResponse::Status(409));
     world.instruct(0, Instruction::Resend(100));
     world.resend_event(0, 7);
     world.run(60);
-    assert!(is_idle(&world) && world.seen.len() == 201 && world.tries(7) == 1, "{}", world.seen.len());
+    assert!(is_idle(&world) && world.seen.len() == 201 && world.attempts(7) == 1, "{}", world.seen.len());
 }
 
 #[test]
 fn any_other_refusal_of_a_repeat_leaves_a_dead_letter_that_holds_back_nothing() {
     for status in [400, 422, 501] {
-        let mut world = finished(Limits::default(), 30, Answer::Status(status));
+        let mut world = finished(DeliveryLimits::default(), 30, SimResponse::Status(status));
         world.policy(0).final_statuses = [501].into_iter().collect();
         world.instruct(0, Instruction::Resend(0));
         world.run(20);
         assert_eq!((world.dead_letters().len(), world.seen.len()), (30, 30), "{status}");
-        expect_new_events_to_flow(&mut world, 10, "beside the dead letters");
-        world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+        expect_new_events_to_arrive(&mut world, 10, "beside the dead letters");
+        world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
         (1..=30).for_each(|sequence| world.instruct(0, Instruction::Retry(sequence)));
         world.run(20);
-        assert!(is_idle(&world) && (1..=30).all(|sequence| world.tries(sequence) == 2), "{status}");
+        assert!(is_idle(&world) && (1..=30).all(|sequence| world.attempts(sequence) == 2), "{status}");
     }
 }
 
 #[test]
 fn new_events_pass_a_long_resend_which_keeps_its_order_and_survives_crashes() {
-    let mut world = finished(Limits { window: 64, ..Limits::default() }, 1000, Answer::Status(200));
+    let mut world =
+        finished(DeliveryLimits { window: 64, ..DeliveryLimits::default() }, 1000, SimResponse::Status(200));
     *world.policy(0) = Policy { interval: Duration::from_millis(100), ..POLICY };
     world.instruct(0, Instruction::Resend(0));
     for _ in 0..3 {
-        expect_new_events_to_flow(&mut world, 10, "during the resend");
+        expect_new_events_to_arrive(&mut world, 10, "during the resend");
         world.crash();
         world.run(5);
     }
@@ -99,28 +101,33 @@ fn new_events_pass_a_long_resend_which_keeps_its_order_and_survives_crashes() {
 
 #[test]
 fn repeats_outlast_an_outage_with_few_requests() {
-    let mut world = finished(Limits::default(), 300, Answer::Status(503));
+    let mut world = finished(DeliveryLimits::default(), 300, SimResponse::Status(503));
     world.instruct(0, Instruction::Resend(0));
     world.run(900);
     assert!(world.seen.len() < 30, "{}", world.seen.len());
     world.seen.clear();
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.run(700);
-    assert!(is_idle(&world) && (1..=300).all(|sequence| world.tries(sequence) == 1));
+    assert!(is_idle(&world) && (1..=300).all(|sequence| world.attempts(sequence) == 1));
 }
 
 #[test]
 fn a_repeat_that_always_fails_holds_back_only_the_repeats_of_its_aggregate_until_it_is_a_dead_letter() {
-    let mut world = finished(Limits { retry_for: Duration::from_secs(30), ..Limits::default() }, 50, Answer::Never);
-    world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 1 { 500 } else { 200 }));
+    let mut world = finished(
+        DeliveryLimits { retry_for: Duration::from_secs(30), ..DeliveryLimits::default() },
+        50,
+        SimResponse::Never,
+    );
+    world.endpoint = Box::new(|_, sequence, _| SimResponse::Status(if sequence == 1 { 500 } else { 200 }));
     world.instruct(0, Instruction::Resend(0));
     world.run(4);
-    let unsent = |world: &World| (1..=50).filter(|sequence| world.tries(*sequence) == 0).collect::<Vec<Sequence>>();
+    let unsent =
+        |world: &SimWorld| (1..=50).filter(|sequence| world.attempts(*sequence) == 0).collect::<Vec<Sequence>>();
     assert_eq!(unsent(&world), [11, 21, 31, 41]);
     world.crash();
     world.run(4);
     assert_eq!(unsent(&world), [11, 21, 31, 41]);
-    expect_new_events_to_flow(&mut world, 100, "beside the failing repeat");
+    expect_new_events_to_arrive(&mut world, 100, "beside the failing repeat");
     assert_eq!(world.dead_letters(), [(0, 1)]);
     let of_its_key =
         world.seen.iter().map(|seen| seen.sequence).filter(|sequence| *sequence <= 50 && sequence % 10 == 1);
@@ -132,11 +139,11 @@ fn a_repeat_that_always_fails_holds_back_only_the_repeats_of_its_aggregate_until
 
 #[test]
 fn repeats_follow_the_rate_that_the_endpoint_allows() {
-    let (mut world, mut next) = (finished(Limits::default(), 300, Answer::Never), Time::default());
+    let (mut world, mut next) = (finished(DeliveryLimits::default(), 300, SimResponse::Never), Time::default());
     world.endpoint = Box::new(move |_, _, now| {
         let is_allowed = now >= next;
         next = if is_allowed { now + Duration::from_millis(200) } else { next };
-        Answer::Status(if is_allowed { 200 } else { 429 })
+        SimResponse::Status(if is_allowed { 200 } else { 429 })
     });
     world.instruct(0, Instruction::Resend(0));
     world.run(150);
@@ -145,31 +152,32 @@ fn repeats_follow_the_rate_that_the_endpoint_allows() {
 
 #[test]
 fn a_discarded_event_that_is_sent_again_does_not_pass_an_earlier_one() {
-    let mut world =
-        World::of(Limits::default(), 0, |sequence, _| Answer::Status(if sequence == 1 { 500 } else { 200 }));
+    let mut world = SimWorld::of(DeliveryLimits::default(), 0, |sequence, _| {
+        SimResponse::Status(if sequence == 1 { 500 } else { 200 })
+    });
     (0..2).for_each(|_| world.publish(0, &[0]));
     world.run(2);
     world.instruct(0, Instruction::Discard(2));
     world.resend_event(0, 2);
     world.run(10);
-    assert_eq!(world.tries(2), 0);
-    world.endpoint = Box::new(|_, _, _| Answer::Status(200));
+    assert_eq!(world.attempts(2), 0);
+    world.endpoint = Box::new(|_, _, _| SimResponse::Status(200));
     world.run(30);
-    assert_eq!(world.tries(2), 1);
+    assert_eq!(world.attempts(2), 1);
 }
 
 #[test]
 fn an_event_that_has_passed_a_dead_letter_is_a_repeat_while_that_one_is_retried() {
-    let limits = Limits { after_dead_letter: AfterDeadLetter::Pass, ..Limits::default() };
-    let mut world = World::of(limits, 0, |sequence, _| Answer::Status(if sequence == 1 { 422 } else { 200 }));
+    let limits = DeliveryLimits { after_dead_letter: AfterDeadLetter::Pass, ..DeliveryLimits::default() };
+    let mut world = SimWorld::of(limits, 0, |sequence, _| SimResponse::Status(if sequence == 1 { 422 } else { 200 }));
     world.policy(0).final_statuses = [422].into_iter().collect();
     (0..2).for_each(|_| world.publish(0, &[0]));
     world.run(3);
-    assert_eq!((world.dead_letters(), world.tries(2)), (vec![(0, 1)], 1));
-    world.endpoint = Box::new(|_, sequence, _| Answer::Status(if sequence == 2 { 409 } else { 200 }));
+    assert_eq!((world.dead_letters(), world.attempts(2)), (vec![(0, 1)], 1));
+    world.endpoint = Box::new(|_, sequence, _| SimResponse::Status(if sequence == 2 { 409 } else { 200 }));
     world.instruct(0, Instruction::Retry(1));
     world.resend_event(0, 2);
     world.run(3);
-    expect_new_events_to_flow(&mut world, 1, "after the repeat");
-    assert_eq!(world.tries(2), 2);
+    expect_new_events_to_arrive(&mut world, 1, "after the repeat");
+    assert_eq!(world.attempts(2), 2);
 }

@@ -1,4 +1,4 @@
-//! The servers around a deliverer, and what must be true whatever they do.
+//! The simulated stream, database and endpoints around a deliverer, and the invariants that must hold whatever they do.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,11 +9,12 @@ use crate::rules::lanes::Stage;
 use crate::rules::permits::{LARGE_BYTES, SMALL};
 use crate::rules::policy::Statuses;
 use crate::rules::{
-    AfterDeadLetter, Arrival, Changes, EventRecord, Failure, Handover, Instruction, Limits, Matched, Ordering, Outcome,
-    Policy, Reason, Request, Scheduler, Sequence, Summary, TargetId, TargetRecord, Time,
+    AfterDeadLetter, Arrival, DeliveryLimits, EventRecord, FailureReason, Handover, Instruction, Matched, Ordering,
+    Policy, RequestFailure, RequestOutcome, ScheduledRequest, Scheduler, Sequence, Summary, TargetId, TargetRecord,
+    Time, UnsavedChanges,
 };
 
-const SAVE_EVERY: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) const POLICY: Policy = Policy {
     ordering: Ordering::Aggregate,
@@ -28,17 +29,17 @@ pub(super) const POLICY: Policy = Policy {
 
 /// What an endpoint does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum SimResponse {
     Status(u16),
     RetryAfter(Duration),
-    /// It accepts the event, and answers after this time. That may be too late.
+    /// The endpoint accepts the event, and responds after this time, which may exceed the timeout.
     After(Duration),
     Never,
-    /// The answer makes the deliverer crash.
+    /// The response makes the deliverer crash.
     Crash,
 }
 
-pub(super) type Endpoint = Box<dyn FnMut(TargetId, Sequence, Time) -> Answer>;
+pub(super) type Endpoint = Box<dyn FnMut(TargetId, Sequence, Time) -> SimResponse>;
 
 /// A request as its endpoint has seen it.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +49,7 @@ pub(super) struct Seen {
 }
 
 #[derive(Default)]
-pub(super) struct Database {
+pub(super) struct SimDatabase {
     pub(super) head: Sequence,
     /// Each target, with the sequence after which it begins.
     pub(super) rows: BTreeMap<TargetId, (Policy, Sequence)>,
@@ -56,12 +57,12 @@ pub(super) struct Database {
     pub(super) events: BTreeMap<(TargetId, Sequence), EventRecord>,
     /// The events that have a row from before a restore. The id of an event is its sequence.
     pub(super) displaced: Vec<(TargetId, Sequence)>,
-    instructions: Vec<(TargetId, Wish)>,
+    instructions: Vec<(TargetId, PendingChange)>,
 }
 
 /// A row of `waljet.target_change`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum PendingChange {
     Instruction(Instruction),
     Event(Sequence),
 }
@@ -69,15 +70,15 @@ enum Wish {
 /// A save on its way to the database.
 struct Save {
     head: Sequence,
-    changes: Changes,
+    changes: UnsavedChanges,
     instructions: usize,
     delivered: Vec<(TargetId, Sequence)>,
 }
 
-struct Process {
+struct SimProcess {
     scheduler: Scheduler<()>,
     head: Sequence,
-    in_flight: Vec<(Time, Request<()>, Answer)>,
+    in_flight: Vec<(Time, ScheduledRequest<()>, SimResponse)>,
     scan: Option<Sequence>,
     save: Option<Save>,
     saved_at: Time,
@@ -85,19 +86,19 @@ struct Process {
     delivered: Vec<(TargetId, Sequence)>,
 }
 
-pub(super) struct World {
+pub(super) struct SimWorld {
     pub(super) now: Time,
-    /// Most answers take one or two steps.
+    /// The simulated time for each step. Most responses take one or two steps.
     pub(super) step: Duration,
     /// The size of the events for each target, if it is not small.
     pub(super) bytes: BTreeMap<TargetId, u32>,
     pub(super) random: fastrand::Rng,
-    limits: Limits,
+    limits: DeliveryLimits,
     /// The key and the targets of each message. The first one has sequence 1.
     stream: Vec<(u32, Vec<TargetId>)>,
     pub(super) expired_to: Sequence,
-    pub(super) database: Database,
-    process: Option<Process>,
+    pub(super) database: SimDatabase,
+    process: Option<SimProcess>,
     handover: Handover,
     pub(super) endpoint: Endpoint,
     pub(super) seen: Vec<Seen>,
@@ -110,8 +111,8 @@ pub(super) struct World {
     pub(super) crashes: u32,
 }
 
-impl World {
-    pub(super) fn new(seed: u64, limits: Limits) -> Self {
+impl SimWorld {
+    pub(super) fn new(seed: u64, limits: DeliveryLimits) -> Self {
         let (stream, database, seen, arrived, recorded, discarded, resent) = Default::default();
         Self {
             now: Time(1 << 40),
@@ -124,7 +125,7 @@ impl World {
             database,
             process: None,
             handover: Handover::Clean,
-            endpoint: Box::new(|_, _, _| Answer::Status(200)),
+            endpoint: Box::new(|_, _, _| SimResponse::Status(200)),
             seen,
             arrived,
             recorded,
@@ -135,7 +136,11 @@ impl World {
     }
 
     /// One target, with one event for each key.
-    pub(super) fn of(limits: Limits, keys: u32, mut endpoint: impl FnMut(Sequence, Time) -> Answer + 'static) -> Self {
+    pub(super) fn of(
+        limits: DeliveryLimits,
+        keys: u32,
+        mut endpoint: impl FnMut(Sequence, Time) -> SimResponse + 'static,
+    ) -> Self {
         let mut world = Self::new(1, limits);
         world.add_target(0, POLICY);
         (0..keys).for_each(|key| world.publish(key, &[0]));
@@ -162,14 +167,14 @@ impl World {
             Instruction::Discard(sequence) => drop(self.discarded.insert((id, sequence))),
             Instruction::Retry(_) => {}
         }
-        self.database.instructions.push((id, Wish::Instruction(instruction)));
+        self.database.instructions.push((id, PendingChange::Instruction(instruction)));
     }
 
     /// Asks for one event again, if it is for this target.
     pub(super) fn resend_event(&mut self, id: TargetId, sequence: Sequence) {
         if self.stream[sequence as usize - 1].1.contains(&id) {
             self.resent.insert(id);
-            self.database.instructions.push((id, Wish::Event(sequence)));
+            self.database.instructions.push((id, PendingChange::Event(sequence)));
         }
     }
 
@@ -193,11 +198,11 @@ impl World {
         self.now = self.now + self.step;
         let mut process = self.process.take().unwrap_or_else(|| self.take_over());
         process.scheduler.advance(self.now);
-        let survives = self.answer(&mut process);
+        let survives = self.deliver_responses(&mut process);
         if survives {
             self.read(&mut process);
             self.save(&mut process);
-            while let Some(request) = process.scheduler.start() {
+            while let Some(request) = process.scheduler.start_next_request() {
                 self.send(&mut process, request);
             }
         }
@@ -207,7 +212,7 @@ impl World {
         }
     }
 
-    fn take_over(&mut self) -> Process {
+    fn take_over(&mut self) -> SimProcess {
         let head = self.database.head;
         let mut scheduler = Scheduler::new(self.limits, head, self.handover, self.random.u64(..));
         scheduler.advance(self.now);
@@ -224,7 +229,7 @@ impl World {
         scheduler.restored();
         let (in_flight, scan, save, instructions, delivered) = Default::default();
         let mut process =
-            Process { scheduler, head, in_flight, scan, save, saved_at: self.now, instructions, delivered };
+            SimProcess { scheduler, head, in_flight, scan, save, saved_at: self.now, instructions, delivered };
         self.follow_rows(&mut process);
         process
     }
@@ -246,17 +251,17 @@ impl World {
         Arc::new(Summary { sequence, stored_at: Time(sequence), event_id, event_type, key, bytes })
     }
 
-    fn read(&mut self, process: &mut Process) {
+    fn read(&mut self, process: &mut SimProcess) {
         if process.scheduler.reader_waits_until().is_none() && self.random.bool() {
             let (messages, to) = self.page(process.head);
-            process.scheduler.read(messages.into_iter(), to);
+            process.scheduler.on_page(messages.into_iter(), to);
             process.head = to;
         }
         match process.scan.take() {
             Some(after) if after < self.expired_to => process.scheduler.expired(self.expired_to),
             Some(after) => {
                 let (messages, to) = self.page(after);
-                process.scheduler.scanned(after, messages.into_iter(), to);
+                process.scheduler.on_scan_page(after, messages.into_iter(), to);
             }
             None => {}
         }
@@ -264,27 +269,27 @@ impl World {
         assert!(process.scan.is_none_or(|after| after < process.head), "a scan would wait for ever");
     }
 
-    fn save(&mut self, process: &mut Process) {
+    fn save(&mut self, process: &mut SimProcess) {
         if let Some(save) = process.save.take() {
             self.commit(save);
             process.scheduler.saved();
             self.follow_rows(process);
         }
-        if process.scheduler.needs_save() || self.now.since(process.saved_at) >= SAVE_EVERY {
+        if process.scheduler.needs_save() || self.now.since(process.saved_at) >= SAVE_INTERVAL {
             let (changes, delivered) = (process.scheduler.take_changes(), std::mem::take(&mut process.delivered));
             process.save = Some(Save { head: process.head, changes, instructions: process.instructions, delivered });
             process.saved_at = self.now;
         }
     }
 
-    fn follow_rows(&self, process: &mut Process) {
+    fn follow_rows(&self, process: &mut SimProcess) {
         for (id, (policy, start_after)) in &self.database.rows {
             process.scheduler.set_target(*id, *policy, *start_after);
         }
         for (id, wish) in &self.database.instructions {
             match *wish {
-                Wish::Instruction(instruction) => process.scheduler.instruct(*id, instruction),
-                Wish::Event(sequence) => process.scheduler.resend_event(*id, self.summary(sequence)),
+                PendingChange::Instruction(instruction) => process.scheduler.instruct(*id, instruction),
+                PendingChange::Event(sequence) => process.scheduler.resend_event(*id, self.summary(sequence)),
             }
         }
         process.instructions = self.database.instructions.len();
@@ -307,17 +312,17 @@ impl World {
             assert!(database.events.remove(&at).is_some());
         }
         for id in changes.paused {
-            if !self.database.instructions.contains(&(id, Wish::Instruction(Instruction::Resume))) {
+            if !self.database.instructions.contains(&(id, PendingChange::Instruction(Instruction::Resume))) {
                 self.policy(id).paused = true;
             }
         }
         self.recorded.extend(delivered);
     }
 
-    fn send(&mut self, process: &mut Process, request: Request<()>) {
-        let Request { target, sequence, .. } = request;
+    fn send(&mut self, process: &mut SimProcess, request: ScheduledRequest<()>) {
+        let ScheduledRequest { target, sequence, .. } = request;
         if request.body.is_none() && sequence <= self.expired_to {
-            return process.scheduler.finished(&request, Outcome::Expired);
+            return process.scheduler.finish_request(&request, RequestOutcome::Expired);
         }
         let policy = *self.policy(target);
         let others = process.in_flight.iter().filter(|(_, other, _)| other.target == target).count();
@@ -346,35 +351,39 @@ impl World {
             );
         }
         self.seen.push(Seen { sequence, at: self.now });
-        let answer = (self.endpoint)(target, sequence, self.now);
-        if matches!(answer, Answer::Status(200) | Answer::After(_)) {
+        let response = (self.endpoint)(target, sequence, self.now);
+        if matches!(response, SimResponse::Status(200) | SimResponse::After(_)) {
             self.arrived.insert((target, sequence));
         }
-        let (takes, answer) = match answer {
-            Answer::After(time) if time < policy.timeout => (time, answer),
-            Answer::After(_) | Answer::Never => (policy.timeout, Answer::Never),
-            _ => (self.step * self.random.u32(1..=2), answer),
+        let (takes, response) = match response {
+            SimResponse::After(time) if time < policy.timeout => (time, response),
+            SimResponse::After(_) | SimResponse::Never => (policy.timeout, SimResponse::Never),
+            _ => (self.step * self.random.u32(1..=2), response),
         };
-        process.in_flight.push((self.now + takes, request, answer));
+        process.in_flight.push((self.now + takes, request, response));
     }
 
-    /// Returns false if an answer has crashed the process.
-    fn answer(&self, process: &mut Process) -> bool {
-        for (_, request, answer) in process.in_flight.extract_if(.., |(at, ..)| *at <= self.now) {
+    /// Delivers the responses that are due. Returns false if one of them has crashed the process.
+    fn deliver_responses(&self, process: &mut SimProcess) -> bool {
+        for (_, request, response) in process.in_flight.extract_if(.., |(at, ..)| *at <= self.now) {
             let failed = |status, retry_after| {
-                Outcome::Failed(Failure { reason: Reason::Status, status: Some(status), retry_after })
+                RequestOutcome::Failed(RequestFailure {
+                    reason: FailureReason::Status,
+                    status: Some(status),
+                    retry_after,
+                })
             };
-            let outcome = match answer {
-                Answer::Status(200) | Answer::After(_) => {
+            let outcome = match response {
+                SimResponse::Status(200) | SimResponse::After(_) => {
                     process.delivered.push((request.target, request.sequence));
-                    Outcome::Delivered
+                    RequestOutcome::Delivered
                 }
-                Answer::Status(status) => failed(status, None),
-                Answer::RetryAfter(pause) => failed(429, Some(pause)),
-                Answer::Never => Outcome::Failed(Reason::Timeout.into()),
-                Answer::Crash => return false,
+                SimResponse::Status(status) => failed(status, None),
+                SimResponse::RetryAfter(pause) => failed(429, Some(pause)),
+                SimResponse::Never => RequestOutcome::Failed(FailureReason::Timeout.into()),
+                SimResponse::Crash => return false,
             };
-            process.scheduler.finished(&request, outcome);
+            process.scheduler.finish_request(&request, outcome);
         }
         true
     }
@@ -402,7 +411,7 @@ impl World {
     }
 
     /// Returns how often an event was sent, to any target.
-    pub(super) fn tries(&self, sequence: Sequence) -> usize {
+    pub(super) fn attempts(&self, sequence: Sequence) -> usize {
         self.seen.iter().filter(|seen| seen.sequence == sequence).count()
     }
 

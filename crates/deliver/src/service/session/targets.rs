@@ -1,4 +1,4 @@
-//! Keeps the targets in memory as the database and the configuration have them.
+//! Keeps the targets in memory in sync with the database and the configuration.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use tokio::sync::watch;
 use waljet_fault::hint::command;
 use waljet_fault::{Fault, hint, shell_operand};
 
-use super::Session;
+use super::OwnerSession;
 use crate::error::SETTINGS;
-use crate::registry::{Prepared, Registry};
+use crate::registry::{PreparedSettings, Registry};
 use crate::rules::Instruction;
-use crate::store::{Change, Database, Lease, TargetRow};
+use crate::store::{DeliveryLease, TargetChange, TargetRow, WebhookDatabase};
 
-impl Session {
+impl OwnerSession {
     /// Reads all targets and their events, page by page. This may take longer than a lease.
-    pub(super) async fn restore(&mut self, database: &Database, lease: &Lease) -> Result<(), Fault> {
+    pub(super) async fn restore(&mut self, database: &WebhookDatabase, lease: &DeliveryLease) -> Result<(), Fault> {
         let mut after = Some(-1);
         while let Some(id) = after.take() {
             self.advance();
@@ -49,7 +49,7 @@ impl Session {
         self.scheduler.set_target(id, self.registry.set(row), start_after);
     }
 
-    pub(super) fn apply(&mut self, mut change: Change) {
+    pub(super) fn apply(&mut self, mut change: TargetChange) {
         let event = change.take_event();
         let (id, instruction) = (change.target, change.instruction());
         self.applied.push(change.number);
@@ -71,7 +71,7 @@ impl Session {
     }
 
     /// Prepares all targets again if the configuration or one of its files has changed.
-    pub(super) fn follow_settings(&mut self, settings: &mut watch::Receiver<Arc<Prepared>>) {
+    pub(super) fn follow_settings(&mut self, settings: &mut watch::Receiver<Arc<PreparedSettings>>) {
         if !settings.has_changed().unwrap_or(false) {
             return;
         }
@@ -89,7 +89,7 @@ impl Session {
     fn warn_of_unknown_targets(&self) {
         for TargetRow { name, .. } in self.registry.rows().filter(|row| row.options.url.is_none()) {
             let hint = hint!(
-                "add it again, or drop its events: {}",
+                "add the target to the configuration again, or drop its events: {}",
                 command(format!("targets remove {}", shell_operand(name)))
             );
             tracing::warn!(

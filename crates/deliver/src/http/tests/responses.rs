@@ -1,4 +1,4 @@
-//! Answers that are untidy, slow, early or endless.
+//! Tests with responses that are malformed, slow, early or endless.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::http::wire::{Head, read_body};
-use crate::http::{Answer, Client, Resolver};
-use crate::mask::READ_OF_ANSWER;
-use crate::options::Access;
-use crate::rules::Reason;
+use crate::http::{Client, HttpResponse, Resolver};
+use crate::mask::BODY_PREFIX_BYTES;
+use crate::options::NetworkAccess;
+use crate::rules::FailureReason;
 
 /// Returns status and body, and whether the connection can be used again.
 async fn parse(mut bytes: &[u8]) -> Option<(u16, String, bool)> {
     let (head, mut body) = (Head::read(&mut bytes).await.ok()?, Vec::new());
     let is_whole = read_body(&mut bytes, head.framing, &mut body).await.is_ok() && bytes.is_empty();
-    assert!(body.len() <= READ_OF_ANSWER);
+    assert!(body.len() <= BODY_PREFIX_BYTES);
     Some((head.status, String::from_utf8_lossy(&body).into(), is_whole && !head.keep_alive.is_zero()))
 }
 
@@ -34,14 +34,14 @@ async fn untidy_headers_change_neither_status_nor_body() {
         cookies.as_bytes(),
         long.as_bytes(),
     ] {
-        let answer = [b"HTTP/1.1 200 OK\r\n", untidy, b"Content-Length : 2\r\n\r\nok"].concat();
-        assert_eq!(parse(&answer).await, Some((200, "ok".into(), true)), "{:.80}", untidy.escape_ascii().to_string());
+        let response = [b"HTTP/1.1 200 OK\r\n", untidy, b"Content-Length : 2\r\n\r\nok"].concat();
+        assert_eq!(parse(&response).await, Some((200, "ok".into(), true)), "{:.80}", untidy.escape_ascii().to_string());
     }
 }
 
 #[tokio::test]
 async fn a_connection_is_used_again_only_if_the_end_of_its_answer_is_certain() {
-    for (answer, is_certain) in [
+    for (response, is_certain) in [
         ("HTTP/1.1 100\r\n\r\nHTTP/1.1 103\r\ncontent-length: 9\r\n\r\nHTTP/1.1 200\ncontent-length:2\n\nok", true),
         ("\r\nhttp/1.1  200 OK\r\ncontent-length: 2\r\nkeep-alive: timeout=2, max=9\r\n\r\nok", true),
         ("HTTP/1.1 200 OK\r\nTransfer-Encoding: Chunked\r\n\r\n1;a=b\r\no\r\n01 \r\nk\r\n0\r\nx: y\r\n\r\n", true),
@@ -54,13 +54,15 @@ async fn a_connection_is_used_again_only_if_the_end_of_its_answer_is_certain() {
         ("HTTP/1.0 200 OK\r\ncontent-length: 2\r\n\r\nok", false),
         ("HTTP/1.1 200 OK\r\n\r\nok", false),
     ] {
-        assert_eq!(parse(answer.as_bytes()).await, Some((200, "ok".into(), is_certain)), "{answer:?}");
+        assert_eq!(parse(response.as_bytes()).await, Some((200, "ok".into(), is_certain)), "{response:?}");
     }
     assert_eq!(parse(b"HTTP/1.1 204 \r\n\r\n").await, Some((204, String::new(), true)));
     assert_eq!(parse(b"HTTP/1.1 204 \r\ncontent-length: 2\r\n\r\n").await, Some((204, String::new(), false)));
     assert_eq!(parse(b"HTTP/1.1 200 OK\r\nx: y\r\n").await, Some((200, String::new(), false)));
-    for no_answer in ["", "ok\r\n", "HTTP/1.1 20", "HTTP/1.1 2000\r\n\r\n", "HTTP/1.1 100\r\n\r\n", "ICY 200\r\n\r\n"] {
-        assert_eq!(parse(no_answer.as_bytes()).await, None, "{no_answer:?}");
+    for invalid_response in
+        ["", "ok\r\n", "HTTP/1.1 20", "HTTP/1.1 2000\r\n\r\n", "HTTP/1.1 100\r\n\r\n", "ICY 200\r\n\r\n"]
+    {
+        assert_eq!(parse(invalid_response.as_bytes()).await, None, "{invalid_response:?}");
     }
 }
 
@@ -72,8 +74,8 @@ async fn a_connection_is_not_used_again_if_the_last_coding_of_its_answer_is_not_
         ("transfer-encoding: chunked\r\ntransfer-encoding: gzip\r\n\r\n2\r\nok\r\n0\r\n\r\n", false),
         ("transfer-encoding: gzip\r\ncontent-length: 2\r\n\r\nok", false),
     ] {
-        let answer = format!("HTTP/1.1 200 OK\r\n{rest}");
-        assert_eq!(parse(answer.as_bytes()).await, Some((200, "ok".into(), is_certain)), "{answer:?}");
+        let response = format!("HTTP/1.1 200 OK\r\n{rest}");
+        assert_eq!(parse(response.as_bytes()).await, Some((200, "ok".into(), is_certain)), "{response:?}");
     }
 }
 
@@ -87,8 +89,8 @@ async fn a_connection_is_not_used_again_if_the_skipped_rest_of_a_long_line_may_m
         (format!("transfer-encoding: chunked\r\n\r\n{zeros}2\r\n\r\n"), false),
         (format!("transfer-encoding: chunked\r\n\r\n0;a={zeros}\r\n\r\n"), true),
     ] {
-        let answer = format!("HTTP/1.1 200 OK\r\n{rest}");
-        assert_eq!(parse(answer.as_bytes()).await, Some((200, String::new(), is_certain)), "{answer:.70}");
+        let response = format!("HTTP/1.1 200 OK\r\n{rest}");
+        assert_eq!(parse(response.as_bytes()).await, Some((200, String::new(), is_certain)), "{response:.70}");
     }
 }
 
@@ -100,9 +102,9 @@ async fn no_answer_is_a_success_without_its_status_line() {
     let (parts, mut successes): (Vec<&str>, _) = (parts.split('|').collect(), 0);
     for seed in 0..10_000 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let answer: String = (0..12).map(|index| parts[random.usize(..parts.len().min(3 + 9 * index))]).collect();
-        if let Some((200, ..)) = parse(answer.as_bytes()).await {
-            assert!(answer.contains("HTTP/1.1 200"), "{answer:?}");
+        let response: String = (0..12).map(|index| parts[random.usize(..parts.len().min(3 + 9 * index))]).collect();
+        if let Some((200, ..)) = parse(response.as_bytes()).await {
+            assert!(response.contains("HTTP/1.1 200"), "{response:?}");
             successes += 1;
         }
     }
@@ -111,12 +113,12 @@ async fn no_answer_is_a_success_without_its_status_line() {
 
 fn client() -> Client {
     let allow_networks = vec!["127.0.0.1/32".parse().unwrap()];
-    let access = Access { allow_networks, timeout: Duration::from_secs(3600), ..Access::default() };
+    let access = NetworkAccess { allow_networks, timeout: Duration::from_secs(3600), ..NetworkAccess::default() };
     Client::new(&access, Resolver::SYSTEM).unwrap()
 }
 
-/// Sends a request to a server that has read its first bytes. Returns the answer, and the result of the server.
-async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (Answer, T) {
+/// Sends a request to a server that has read its first bytes. Returns the response, and the result of the server.
+async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (HttpResponse, T) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
     let client = client();
@@ -130,20 +132,20 @@ async fn exchange<T>(body: Bytes, serve: impl AsyncFnOnce(TcpStream) -> T) -> (A
 
 #[tokio::test]
 async fn a_body_that_is_written_while_the_handler_works_is_read_to_its_end() {
-    let (answer, ()) = exchange(Bytes::new(), async |mut socket| {
+    let (response, ()) = exchange(Bytes::new(), async |mut socket| {
         socket.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await.unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         socket.write_all(b"4\r\ndone\r\n0\r\n\r\n").await.unwrap();
     })
     .await;
-    assert_eq!((answer.failure, &*answer.body), (None, &b"done"[..]));
+    assert_eq!((response.failure, &*response.body), (None, &b"done"[..]));
 }
 
 /// Without a limit on the bytes, each would take until the deadline of an hour.
 #[tokio::test]
 async fn an_endless_answer_is_not_read_to_its_end() {
     const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
-    let invalid = Some(Reason::InvalidResponse);
+    let invalid = Some(FailureReason::InvalidResponse);
     for (first, again, reason) in [
         ("", "HTTP/1.1 100 Continue\r\n\r\n", invalid),
         ("", "\r\n", invalid),
@@ -153,12 +155,12 @@ async fn an_endless_answer_is_not_read_to_its_end() {
         (CHUNKED, "1\r\nx\r\n", None),
         ("HTTP/1.1 200 OK\r\n\r\n", "x", None),
     ] {
-        let (answer, ()) = exchange(Bytes::new(), async |mut socket| {
+        let (response, ()) = exchange(Bytes::new(), async |mut socket| {
             socket.write_all(first.as_bytes()).await.unwrap();
             while socket.write_all(again.repeat(4096).as_bytes()).await.is_ok() {}
         })
         .await;
-        assert_eq!(answer.failure.map(|failure| failure.reason), reason, "{again:?}");
+        assert_eq!(response.failure.map(|failure| failure.reason), reason, "{again:?}");
     }
 }
 
@@ -178,17 +180,17 @@ async fn a_server_may_answer_before_it_has_read_a_large_request() {
     assert!(read as usize >= body.len() - 1024);
 }
 
-/// Sends two requests. The server answers the first, and ends the connection with these bytes when it has got the
-/// second. Returns the result of the second request. A new connection gets this answer.
-async fn after_reuse(last_bytes: &'static [u8], on_new_connection: &'static [u8]) -> Option<Reason> {
+/// Sends two requests. The server responds to the first. When it has received the second, it sends `last_bytes` and
+/// closes the connection. A new connection gets `on_new_connection`. Returns the result of the second request.
+async fn after_reuse(last_bytes: &'static [u8], on_new_connection: &'static [u8]) -> Option<FailureReason> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
     tokio::spawn(async move {
-        for answers in [&[NO_CONTENT, last_bytes][..], &[on_new_connection], &[NO_CONTENT]] {
+        for responses in [&[NO_CONTENT, last_bytes][..], &[on_new_connection], &[NO_CONTENT]] {
             let (mut socket, _) = listener.accept().await.unwrap();
-            for answer in answers {
+            for response in responses {
                 assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
-                socket.write_all(answer).await.unwrap();
+                socket.write_all(response).await.unwrap();
             }
         }
     });
@@ -203,6 +205,6 @@ const NO_CONTENT: &[u8] = b"HTTP/1.1 204 \r\n\r\n";
 #[tokio::test]
 async fn only_a_reused_connection_that_ends_without_a_byte_is_replaced_at_once() {
     assert_eq!(after_reuse(b"", NO_CONTENT).await, None);
-    assert_eq!(after_reuse(b"", b"").await, Some(Reason::ConnectionClosed));
-    assert_eq!(after_reuse(b"H", NO_CONTENT).await, Some(Reason::ConnectionClosed));
+    assert_eq!(after_reuse(b"", b"").await, Some(FailureReason::ConnectionClosed));
+    assert_eq!(after_reuse(b"H", NO_CONTENT).await, Some(FailureReason::ConnectionClosed));
 }

@@ -1,4 +1,5 @@
-//! The addresses of names, remembered for a short time. Whoever connects to one has to check it first.
+//! A short-lived DNS cache that serves stale entries while the resolver is slow. Callers must check an address before
+//! they connect to it.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,19 +12,19 @@ use tokio::time::{Instant, timeout};
 
 /// The system's resolver cannot be cancelled, and each lookup keeps a thread.
 static LOOKUPS: Semaphore = Semaphore::const_new(256);
-/// If a lookup takes this long, the addresses from the last one are used, unless they are older than `USABLE`.
-const PATIENCE: Duration = Duration::from_millis(500);
-const USABLE: Duration = Duration::from_secs(600);
-/// The most names that are remembered, and the most addresses of each.
-const NAMES: usize = 16_384;
-const ADDRESSES: usize = 32;
+/// If a lookup takes this long, the previous addresses are used, unless they expired more than `MAX_STALE_AGE` ago.
+const STALE_FALLBACK_DELAY: Duration = Duration::from_millis(500);
+const MAX_STALE_AGE: Duration = Duration::from_secs(600);
+/// The maximum number of cached names, and of addresses for each.
+const MAX_NAMES: usize = 16_384;
+const MAX_ADDRESSES: usize = 32;
 
 /// Where addresses come from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Resolver {
-    /// It may block.
+    /// Resolves a name. The function may block.
     pub(super) resolve: fn(&str) -> io::Result<Vec<IpAddr>>,
-    /// For how long a name is not looked up again.
+    /// How long a result is cached.
     pub(super) valid: Duration,
 }
 
@@ -49,17 +50,17 @@ struct Addresses {
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct CacheEntry {
     addresses: Option<Addresses>,
     /// Closed when the lookup has ended. All requests for the name wait for the same one.
     lookup: Option<watch::Receiver<()>>,
 }
 
-/// Clones share what they know.
+/// The DNS cache. Clones share the entries.
 #[derive(Clone, Debug)]
 pub(super) struct NameCache {
     resolver: Resolver,
-    entries: Arc<Mutex<HashMap<String, Entry>>>,
+    entries: Arc<Mutex<HashMap<String, CacheEntry>>>,
 }
 
 impl NameCache {
@@ -67,14 +68,14 @@ impl NameCache {
         Self { resolver, entries: Arc::default() }
     }
 
-    /// Returns the addresses of a name, and waits at most for `limit`. A failure is not remembered.
+    /// Returns the addresses of a name, waiting at most `limit`. Failures are not cached.
     pub(super) async fn addresses(&self, name: &str, limit: Duration) -> Result<Arc<[IpAddr]>, Unresolved> {
         let now = Instant::now();
         let earlier = match self.known(name) {
             Some(known) if now < known.valid_until => return Ok(known.list),
-            known => known.filter(|known| now < known.valid_until + USABLE),
+            known => known.filter(|known| now < known.valid_until + MAX_STALE_AGE),
         };
-        let limit = if earlier.is_some() { limit.min(PATIENCE) } else { limit };
+        let limit = if earlier.is_some() { limit.min(STALE_FALLBACK_DELAY) } else { limit };
         match timeout(limit, self.lookup(name).changed()).await {
             Ok(_) => self.known(name).ok_or(Unresolved::Unknown),
             Err(_) => earlier.ok_or(Unresolved::Slow),
@@ -82,8 +83,8 @@ impl NameCache {
         .map(|addresses| addresses.list)
     }
 
-    /// Lets the next connection look the name up again: its host may have moved.
-    pub(super) fn doubt(&self, name: &str) {
+    /// Expires a name, so that the next connection looks it up again: the host may have moved.
+    pub(super) fn invalidate(&self, name: &str) {
         if let Some(addresses) = self.entries().get_mut(name).and_then(|entry| entry.addresses.as_mut()) {
             addresses.valid_until = addresses.valid_until.min(Instant::now());
         }
@@ -96,7 +97,7 @@ impl NameCache {
     /// Begins a lookup, unless one is under way.
     fn lookup(&self, name: &str) -> watch::Receiver<()> {
         let mut entries = self.entries();
-        if entries.len() >= NAMES && !entries.contains_key(name) {
+        if entries.len() >= MAX_NAMES && !entries.contains_key(name) {
             entries.clear();
         }
         let lookup = &mut entries.entry(name.to_owned()).or_default().lookup;
@@ -114,13 +115,13 @@ impl NameCache {
         let (Resolver { resolve, valid }, asked) = (self.resolver, name.clone());
         let found = tokio::task::spawn_blocking(move || resolve(&asked)).await;
         let addresses = found.ok().and_then(Result::ok).map(|found| Addresses {
-            list: found.into_iter().take(ADDRESSES).collect(),
+            list: found.into_iter().take(MAX_ADDRESSES).collect(),
             valid_until: Instant::now() + valid,
         });
-        self.entries().insert(name, Entry { addresses, lookup: None });
+        self.entries().insert(name, CacheEntry { addresses, lookup: None });
     }
 
-    fn entries(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
+    fn entries(&self) -> MutexGuard<'_, HashMap<String, CacheEntry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -146,21 +147,21 @@ mod tests {
         let names = NameCache::new(Resolver { resolve, valid: HOUR });
         assert_eq!(join_all((0..50).map(|_| names.addresses("a.test", HOUR))).await, vec![address(1); 50]);
         assert_eq!(names.addresses("a.test", HOUR).await, address(1));
-        names.doubt("a.test");
+        names.invalidate("a.test");
         // On a busy machine, the earlier address comes once more.
         while names.addresses("a.test", HOUR).await != address(2) {}
     }
 
     #[tokio::test]
     async fn a_resolver_that_hangs_stops_only_names_that_it_has_never_resolved() {
-        static GATE: Semaphore = Semaphore::const_new(1);
+        static RESOLVER_LOCK: Semaphore = Semaphore::const_new(1);
         let resolve = |_: &str| {
-            tokio::runtime::Handle::current().block_on(GATE.acquire()).map(drop).unwrap();
+            tokio::runtime::Handle::current().block_on(RESOLVER_LOCK.acquire()).map(drop).unwrap();
             Ok(vec![[127, 0, 0, 1].into()])
         };
         let names = NameCache::new(Resolver { resolve, valid: Duration::ZERO });
         assert_eq!(names.addresses("known.test", HOUR).await, address(1));
-        let closed = GATE.acquire().await.unwrap();
+        let closed = RESOLVER_LOCK.acquire().await.unwrap();
         assert_eq!(names.addresses("known.test", HOUR).await, address(1));
         assert_eq!(names.addresses("new.test", Duration::from_millis(1)).await, Err(Unresolved::Slow));
         drop(closed);

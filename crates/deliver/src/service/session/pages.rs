@@ -1,4 +1,5 @@
-//! Passes the pages of the stream to the rules.
+//! Passes pages from the main reader and from catch-up scans to the scheduler. A page of the main reader is buffered
+//! until all changes to targets that were committed before it are known.
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
@@ -8,25 +9,26 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use waljet_stream::reader::{Gap, Page};
 
-use super::Session;
-use crate::message::{Memory, Message};
+use super::OwnerSession;
+use crate::message::{MemoryGauge, WebhookMessage};
 use crate::registry::Registry;
 use crate::rules::{Arrival, Matched, Time};
 use crate::stream::Scans;
 
-/// The most events, and the most bytes of their payloads, that wait for the changes of targets.
-const HELD: (usize, usize) = (2048, 2 << 20);
+/// The maximum number of buffered events, and of their payload bytes. A full buffer applies backpressure to the main
+/// reader.
+const MAX_PENDING: (usize, usize) = (2048, 2 << 20);
 
-/// The pages of the main reader that wait for the changes of targets, each with the time of its arrival. One question
-/// serves all of them.
+/// The pages of the main reader that wait for the changes to targets, each with its arrival time. One poll serves all
+/// of them.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct PendingPages {
     pages: VecDeque<(Page, Instant)>,
     events: usize,
     bytes: usize,
 }
 
-impl Held {
+impl PendingPages {
     pub(super) fn push(&mut self, page: Page) {
         self.events += page.events.len().max(1);
         self.bytes += payload_bytes(&page);
@@ -51,7 +53,7 @@ type ScanResult = Result<Arc<Page>, Gap>;
 /// Reads one page at a time for the targets that are behind.
 #[derive(Default)]
 pub(super) struct Scanner {
-    /// Empty while a page is being read: the future has them.
+    /// The open scans. Empty while a page is being read, because the future owns them.
     scans: Scans,
     under_way: Option<BoxFuture<'static, (Scans, ScanResult)>>,
 }
@@ -74,20 +76,23 @@ impl Scanner {
     }
 }
 
-impl Session {
+impl OwnerSession {
     pub(super) fn takes_page(&self) -> bool {
-        let has_room = self.held.events < HELD.0 && self.held.bytes < HELD.1 && !self.scheduler.has_read_enough();
-        (has_room || self.held.pages.is_empty()) && self.scheduler.reader_waits_until().is_none()
+        let has_capacity = self.pending.events < MAX_PENDING.0
+            && self.pending.bytes < MAX_PENDING.1
+            && !self.scheduler.has_read_enough();
+        (has_capacity || self.pending.pages.is_empty()) && self.scheduler.reader_waits_until().is_none()
     }
 
-    /// Passes the pages of the main reader to the rules, and asks for the changes that others wait for.
+    /// Passes the buffered pages to the scheduler as far as possible, and polls for the changes that the remaining
+    /// pages wait for.
     ///
-    /// A change of a target applies to the events that are committed with it. It was committed before they arrived
-    /// here, so a question after their arrival finds it.
-    pub(super) fn read(&mut self, now: Instant) {
-        while let Some(page) = self.held.pop_if(|arrived| self.saver.knows_changes_until(arrived)) {
+    /// A change to a target applies to the events that are committed with it. The change was committed before those
+    /// events arrived here, so a poll after their arrival finds it.
+    pub(super) fn release_pages(&mut self, now: Instant) {
+        while let Some(page) = self.pending.pop_if(|arrived| self.saver.knows_changes_until(arrived)) {
             let messages = matched(&page, &mut self.registry, &self.sender.memory);
-            self.scheduler.read(messages, page.to.sequence.cast_signed());
+            self.scheduler.on_page(messages, page.to.sequence.cast_signed());
             self.head = page.to;
             self.has_loss |= page.removed.is_some() && self.registry.rows().next().is_some();
         }
@@ -97,11 +102,11 @@ impl Session {
     }
 
     pub(super) fn poll_at(&self) -> Option<Instant> {
-        self.held.pages.front().and(self.saver.poll_at())
+        self.pending.pages.front().and(self.saver.poll_at())
     }
 
     /// Begins to read the page that the rules want next.
-    pub(super) fn scan(&mut self) {
+    pub(super) fn start_scan(&mut self) {
         if self.scanner.under_way.is_none()
             && let Some(after) = self.scheduler.next_scan()
         {
@@ -113,15 +118,16 @@ impl Session {
         }
     }
 
-    /// Old messages that have expired concern only the targets that are behind. Any other gap concerns all.
-    pub(super) fn scanned(&mut self, page: ScanResult) -> Result<(), Gap> {
+    /// Handles the result of a scan. Expired old messages affect only the targets that are behind. Any other gap
+    /// affects all targets, and is returned.
+    pub(super) fn on_scan_page(&mut self, page: ScanResult) -> Result<(), Gap> {
         match page {
             Ok(page) => {
                 if let Some((_, last)) = page.removed {
                     self.scheduler.removed(page.after.cast_signed(), last.cast_signed());
                 }
                 let messages = matched(&page, &mut self.registry, &self.sender.memory);
-                self.scheduler.scanned(page.after.cast_signed(), messages, page.to.sequence.cast_signed());
+                self.scheduler.on_scan_page(page.after.cast_signed(), messages, page.to.sequence.cast_signed());
             }
             Err(Gap::Expired { to, .. }) => self.scheduler.expired(to.cast_signed()),
             Err(gap) => return Err(gap),
@@ -133,12 +139,12 @@ impl Session {
 fn matched<'a>(
     page: &'a Page,
     registry: &mut Registry,
-    memory: &'a Memory,
-) -> impl Iterator<Item = Matched<Arc<Message>, impl FnOnce() -> Arrival<Arc<Message>> + use<'a>>> {
+    memory: &'a MemoryGauge,
+) -> impl Iterator<Item = Matched<Arc<WebhookMessage>, impl FnOnce() -> Arrival<Arc<WebhookMessage>> + use<'a>>> {
     page.events.iter().map(move |(position, event)| {
         let (sequence, stored_at) = (position.sequence.cast_signed(), Time(position.stored_at));
         let arrival = LazyCell::new(move || {
-            let message = Message::new(event, (sequence, stored_at), memory);
+            let message = WebhookMessage::new(event, (sequence, stored_at), memory);
             Arrival { summary: message.summary.clone(), body: Some(Arc::new(message)) }
         });
         Matched { sequence, stored_at, targets: registry.matching(event, stored_at), memory: memory.used(), arrival }

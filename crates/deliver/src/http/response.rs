@@ -1,4 +1,5 @@
-//! What an answer or an error means. Reasons come from types, never from the text of an error.
+//! Classifies an HTTP response or an I/O error as a success or a failure with a reason. Reasons are derived from error
+//! types, never from error text.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, SystemTime};
@@ -9,69 +10,69 @@ use rustls::pki_types::UnixTime;
 use url::Url;
 
 use super::wire::Head;
-use crate::rules::{Failure, Reason};
+use crate::rules::{FailureReason, RequestFailure};
 
 /// The result of a request.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: Option<u16>,
-    pub(crate) failure: Option<Failure>,
+    pub(crate) failure: Option<RequestFailure>,
     /// The beginning of the body.
     pub(crate) body: Vec<u8>,
-    /// What is shown instead of the body. It has no secrets.
+    /// A description that is displayed instead of the body. It contains no secrets.
     pub(crate) explanation: Option<Box<str>>,
     /// How much the endpoint's clock differs from ours.
     pub(crate) clock_difference: Option<Duration>,
-    /// Whether the connection has ended before the first byte of an answer.
-    pub(crate) is_unanswered: bool,
+    /// Whether the connection closed before the first byte of a response.
+    pub(crate) closed_without_response: bool,
 }
 
-impl From<Reason> for Answer {
-    fn from(reason: Reason) -> Self {
+impl From<FailureReason> for HttpResponse {
+    fn from(reason: FailureReason) -> Self {
         Self { failure: Some(reason.into()), ..Self::default() }
     }
 }
 
-impl Answer {
+impl HttpResponse {
     pub(super) fn new(head: &Head, body: Vec<u8>, now: SystemTime) -> Self {
         let date = head.date.as_deref().and_then(|text| httpdate::parse_http_date(text).ok());
         let (status, is_redirect) = (Some(head.status), (300..400).contains(&head.status));
-        // Its body often repeats the whole URL.
+        // The body of a redirect often repeats the whole URL, which may be secret.
         let explanation = is_redirect.then(|| {
             let location = head.location.as_deref().and_then(|text| Url::parse(text).ok());
             format!("redirect to {}", location.as_ref().and_then(Url::host_str).unwrap_or("the same host")).into()
         });
-        let failure = (!(200..300).contains(&head.status)).then(|| Failure {
-            reason: if is_redirect { Reason::Redirect } else { Reason::Status },
+        let failure = (!(200..300).contains(&head.status)).then(|| RequestFailure {
+            reason: if is_redirect { FailureReason::Redirect } else { FailureReason::Status },
             status,
-            // A date is meant by the endpoint's own clock.
+            // A date in `Retry-After` is relative to the endpoint's own clock.
             retry_after: head.retry_after.as_deref().and_then(|text| retry_after(text, date.unwrap_or(now))),
         });
         let clock_difference = date.map(|date| now.duration_since(date).unwrap_or_else(|ahead| ahead.duration()));
-        Self { status, failure, body, explanation, clock_difference, is_unanswered: false }
+        Self { status, failure, body, explanation, clock_difference, closed_without_response: false }
     }
 
-    /// A failure without an answer, about which more is known than its reason.
-    pub(crate) fn explained(reason: Reason, explanation: impl Into<Box<str>>) -> Self {
+    /// Returns a failure without a response, with an explanation in addition to its reason.
+    pub(crate) fn explained(reason: FailureReason, explanation: impl Into<Box<str>>) -> Self {
         Self { explanation: Some(explanation.into()), ..reason.into() }
     }
 
-    /// Says why a request got no answer. `otherwise` is the reason for the step in which it has failed.
-    pub(super) fn of_error(error: &io::Error, otherwise: Reason) -> Self {
+    /// Classifies an error that prevented a response. `otherwise` is the default reason for the step that failed.
+    pub(super) fn of_error(error: &io::Error, otherwise: FailureReason) -> Self {
         let reason = match (error.get_ref().and_then(|inner| inner.downcast_ref()), error.kind()) {
             (Some(rustls::Error::InvalidCertificate(fault)), _) => {
-                return Self::explained(Reason::TlsCertificate, certificate_fault(fault));
+                return Self::explained(FailureReason::TlsCertificate, certificate_fault(fault));
             }
             (Some(rustls::Error::PeerIncompatible(_)), _)
             | (Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion)), _) => {
-                Reason::TlsNoCommonCipher
+                FailureReason::TlsNoCommonCipher
             }
-            (Some(_), _) => Reason::Tls,
-            (None, ErrorKind::InvalidData) => Reason::InvalidResponse,
-            (None, ErrorKind::ConnectionRefused) => Reason::ConnectionRefused,
-            (None, ErrorKind::TimedOut) => Reason::ConnectTimeout,
+            (Some(_), _) => FailureReason::Tls,
+            (None, ErrorKind::InvalidData) => FailureReason::InvalidResponse,
+            (None, ErrorKind::ConnectionRefused) => FailureReason::ConnectionRefused,
+            (None, ErrorKind::TimedOut) => FailureReason::ConnectTimeout,
             (None, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof) => {
-                Reason::ConnectionClosed
+                FailureReason::ConnectionClosed
             }
             (None, _) => otherwise,
         };
@@ -79,7 +80,7 @@ impl Answer {
     }
 }
 
-/// Reads seconds, also with a fraction, or a date. `None` for the past and for anything else.
+/// Parses `Retry-After`: seconds, possibly fractional, or a date. Returns `None` for a past date or an invalid value.
 fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return Some(Duration::try_from_secs_f64(text.parse().ok()?).unwrap_or(Duration::MAX));
@@ -104,7 +105,7 @@ fn certificate_fault(fault: &CertificateError) -> String {
             the intermediate certificates of its chain (use fullchain.pem), or the authority is a private one"
             .to_owned(),
         CertificateError::BadSignature => {
-            "the signature of the certificate is wrong; its key or its chain may belong to another one".to_owned()
+            "the certificate's signature is wrong; the key or the chain may belong to another certificate".to_owned()
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "the certificate is not for servers; issue one with extendedKeyUsage = serverAuth".to_owned()

@@ -1,65 +1,68 @@
-//! The rate of a target that does not take requests as fast as they come.
+//! An adaptive rate limiter, for a target that signals backpressure with status 429 or 503.
 //!
 //! ```text
 //!  ✓ ✓ ✓ ✓ ✓ ✗   ✗     ✗         ✓   ✓   ✓  ✓  ✓  ✓ ✓ ✓ ✓ ✗   ✓   ✓   ✓
 //!            └──── an overload ──┘   └─ the rate rises ─┘
 //! ```
 //!
-//! An overload begins with a rejected request and ends with an accepted one. Meanwhile single requests are sent, with
-//! growing pauses. Afterwards the rate is what the target has taken, and it rises with each answer.
+//! An *overload* begins with a rejected request and ends with an accepted one. During an overload, single requests are
+//! sent with exponential backoff. Afterwards, the rate is set to what the target has accepted, and rises with each
+//! response.
 //!
-//! 429 says that the rate is the reason. 503 may also mean that these events fail at any rate. So during an overload,
-//! a rejected event and an untried one take turns. Only a success of the rejected one shows that waiting helps.
+//! Status 429 says that the rate is the cause. Status 503 may also mean that these events fail at any rate. So during
+//! an overload, a rejected event and an untried one alternate. Only a success of the rejected event shows that waiting
+//! helps.
 
 use std::time::Duration;
 
-use super::outcome::Failure;
-use super::policy::Limits;
+use super::outcome::RequestFailure;
+use super::policy::DeliveryLimits;
 use super::{Sequence, Time};
 
-/// The first pause of an overload.
-const FIRST_PAUSE: Duration = Duration::from_millis(25);
-/// How long a request of an overload is the only one, if it gets no answer.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// Status 503 for this long, in this many rounds, is an outage.
-const OUTAGE: (Duration, u32) = (Duration::from_millis(2500), 5);
-/// Rejections that are further apart say nothing about a rate. 503 is ignored for as long, if waiting has not helped.
-const MEMORY: Duration = Duration::from_secs(60);
-/// The range of the time between two requests. Below it there is no limit.
+/// The first backoff of an overload.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
+/// During an overload, how long to wait for a response before another request may start.
+const RESPONSE_WAIT_PERIOD: Duration = Duration::from_millis(500);
+/// Status 503 for this long, and for this many rounds, is an outage rather than an overload.
+const OUTAGE_THRESHOLD: (Duration, u32) = (Duration::from_millis(2500), 5);
+/// Rejections that are further apart than this say nothing about a rate. If waiting has not helped, 503 is ignored for
+/// the same time.
+const REJECTION_WINDOW: Duration = Duration::from_secs(60);
+/// The minimum and maximum interval between two requests. Below the minimum, the rate is unlimited.
 const INTERVALS: (Duration, Duration) = (Duration::from_micros(20), Duration::from_secs(5));
 /// Each overload lowers the rate at least by this factor.
-const SLOWER: f64 = 1.15;
+const SLOWDOWN_FACTOR: f64 = 1.15;
 /// Requests may start this much earlier, since timers are not exact.
-const SLACK: Duration = Duration::from_millis(2);
-/// How often an event may be rejected while others arrive, before it is suspected itself.
-const OVERTAKEN: u8 = 3;
-/// The first and the highest value of [`Pace::credit`].
+const EARLY_START_WINDOW: Duration = Duration::from_millis(2);
+/// How often an event may be rejected while others are delivered, before the event itself is suspected.
+const MAX_OVERTAKEN: u8 = 3;
+/// The first and the highest value of [`AdaptiveRateLimiter::credit`].
 const CREDIT: (u8, u8) = (4, 8);
 /// If the rate has fallen this many times and the rejections continue, they do not depend on it.
-const FUTILE: u8 = 12;
+const MAX_FUTILE_SLOWDOWNS: u8 = 12;
 
-/// When a request was started, and its number among those of its target.
+/// When a request was started, and its serial number for its target.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Start {
+pub(super) struct RequestStart {
     pub(super) number: u64,
     pub(super) at: Time,
 }
 
-/// An answer with status 429 or 503.
+/// A response with status 429 or 503.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rejection {
-    pub(super) failure: Failure,
-    pub(super) start: Start,
+    pub(super) failure: RequestFailure,
+    pub(super) start: RequestStart,
     pub(super) sequence: Sequence,
-    /// How often other events have arrived between two rejections of this one.
+    /// How often other events were delivered between two rejections of this event.
     pub(super) overtaken: u8,
 }
 
-/// What has caused a failure, as far as the rate shows it.
+/// The cause of a failure, as far as the rate limiter can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(super) enum FailureCause {
     Rate,
-    /// The target takes nothing, however slowly it comes.
+    /// The target accepts nothing, at any rate.
     Outage,
     Other,
 }
@@ -71,33 +74,35 @@ struct Overload {
     rounds: u32,
     /// Requests up to this number belong to earlier rounds.
     after: u64,
-    /// Whether the target has answered with 429.
+    /// Whether the target has responded with 429, and so has stated that the rate is the cause.
     is_stated: bool,
-    /// The part of its duration that says nothing about the rate.
+    /// The part of the overload's duration that is due to the rounding of `Retry-After`, and says nothing about the
+    /// rate.
     rounding: Duration,
 }
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct AdaptiveRateLimiter {
     /// The time between two requests; zero for no limit.
     interval: Duration,
     next_at: Time,
-    last_start: Start,
+    last_start: RequestStart,
     overload: Option<Overload>,
     /// When the last overload has ended, and the interval that had led to it.
     previous: Option<(Time, Duration)>,
-    /// The answers since then, and after how many the rate begins to rise.
+    /// The number of responses since the last overload, and the number after which the rate begins to rise.
     accepted: u32,
     calm: u32,
     last_rejected: Option<(Sequence, Time)>,
-    /// Rises when waiting ends an overload, and falls when another event does.
+    /// The confidence that 503 means overload. It rises when waiting ends an overload, and falls when another event
+    /// does.
     credit: u8,
     /// Rises when an overload begins at a lower rate than the one before.
     futile: u8,
     ignores_503_until: Time,
 }
 
-impl Pace {
+impl AdaptiveRateLimiter {
     pub(super) fn new() -> Self {
         let (interval, next_at, last_start, overload, previous, accepted, calm, last_rejected) = Default::default();
         let (credit, futile, ignores_503_until) = (CREDIT.0, 0, Time::default());
@@ -116,13 +121,13 @@ impl Pace {
         }
     }
 
-    /// Forgets what it has learned.
+    /// Forgets the learned rate.
     pub(super) fn reset(&mut self) {
         *self = Self { last_start: self.last_start, ..Self::new() };
     }
 
     pub(super) fn next_start(&self) -> Time {
-        self.next_at.before(SLACK)
+        self.next_at.before(EARLY_START_WINDOW)
     }
 
     pub(super) fn last_start(&self) -> Time {
@@ -133,48 +138,48 @@ impl Pace {
         self.overload.is_some()
     }
 
-    /// Returns whether it is the turn of a rejected event.
+    /// Returns whether the next request should retry a rejected event rather than send an untried one.
     pub(super) fn wants_retry(&self) -> bool {
         self.overload.is_some_and(|overload| overload.rounds % 2 == 1)
     }
 
-    pub(super) fn start(&mut self, now: Time) -> Start {
-        self.last_start = Start { number: self.last_start.number + 1, at: now };
-        let pause = if self.is_overloaded() { self.interval.max(ANSWER_WITHIN) } else { self.interval };
+    pub(super) fn start(&mut self, now: Time) -> RequestStart {
+        self.last_start = RequestStart { number: self.last_start.number + 1, at: now };
+        let pause = if self.is_overloaded() { self.interval.max(RESPONSE_WAIT_PERIOD) } else { self.interval };
         self.next_at = self.next_at.max(now) + pause;
         self.last_start
     }
 
-    pub(super) fn rejected(&mut self, rejection: Rejection, now: Time, limits: &Limits) -> Cause {
+    pub(super) fn on_rejected(&mut self, rejection: Rejection, now: Time, limits: &DeliveryLimits) -> FailureCause {
         let Rejection { failure, start, sequence, overtaken } = rejection;
         let is_stated = failure.is_throttled();
         let is_limited = !self.interval.is_zero();
         let before = self.last_rejected.replace((sequence, now));
-        let has_others = before.is_some_and(|(other, at)| other != sequence && now.since(at) < MEMORY);
+        let has_others = before.is_some_and(|(other, at)| other != sequence && now.since(at) < REJECTION_WINDOW);
         let may_be_rate = (has_others || is_limited || self.is_overloaded()) && now >= self.ignores_503_until;
-        if !is_stated && !may_be_rate || overtaken >= if is_stated || is_limited { OVERTAKEN } else { 1 } {
-            return Cause::Other;
+        if !is_stated && !may_be_rate || overtaken >= if is_stated || is_limited { MAX_OVERTAKEN } else { 1 } {
+            return FailureCause::Other;
         }
         // `Retry-After` is rounded up to seconds.
         let rounding = failure.retry_after.unwrap_or_default().min(Duration::from_secs(1)) / 2;
         let overload =
             self.overload.get_or_insert(Overload { since: start.at, rounds: 0, after: 0, is_stated, rounding });
         if start.number <= overload.after {
-            return Cause::Rate;
+            return FailureCause::Rate;
         }
-        let longest = if is_stated { limits.longest_pause.max(OUTAGE.0) } else { OUTAGE.0 };
-        if overload.rounds >= OUTAGE.1 && now.since(overload.since) >= longest {
-            return Cause::Outage;
+        let max_backoff = if is_stated { limits.longest_pause.max(OUTAGE_THRESHOLD.0) } else { OUTAGE_THRESHOLD.0 };
+        if overload.rounds >= OUTAGE_THRESHOLD.1 && now.since(overload.since) >= max_backoff {
+            return FailureCause::Outage;
         }
         (overload.rounds, overload.after) = (overload.rounds + 1, self.last_start.number);
-        let pause = self.interval.max(FIRST_PAUSE).saturating_mul(2_u32.saturating_pow((overload.rounds - 1) / 2));
-        // The untried event follows at once. If that one is accepted, it is not because of a pause.
-        self.next_at = if is_stated || overload.rounds % 2 == 1 { now + pause.min(longest) } else { now };
-        Cause::Rate
+        let pause = self.interval.max(INITIAL_BACKOFF).saturating_mul(2_u32.saturating_pow((overload.rounds - 1) / 2));
+        // The untried event follows immediately. If it is accepted, waiting was not the reason.
+        self.next_at = if is_stated || overload.rounds % 2 == 1 { now + pause.min(max_backoff) } else { now };
+        FailureCause::Rate
     }
 
-    /// The target has taken a request, which may be a retry of one that it had rejected.
-    pub(super) fn accepted(&mut self, start: Start, was_rejected: bool, now: Time) {
+    /// Records that the target has accepted a request, which may be the retry of a rejected one.
+    pub(super) fn on_accepted(&mut self, start: RequestStart, was_rejected: bool, now: Time) {
         if let Some(overload) = self.overload.take_if(|overload| start.number > overload.after) {
             if overload.is_stated || was_rejected {
                 self.credit = (self.credit + 2).min(CREDIT.1);
@@ -182,9 +187,9 @@ impl Pace {
             } else {
                 self.credit -= 1;
             }
-            if self.credit == 0 || self.futile >= FUTILE {
+            if self.credit == 0 || self.futile >= MAX_FUTILE_SLOWDOWNS {
                 self.reset();
-                self.ignores_503_until = now + MEMORY;
+                self.ignores_503_until = now + REJECTION_WINDOW;
             }
             self.next_at = start.at + self.interval;
         } else if !self.interval.is_zero() && !self.is_overloaded() {
@@ -201,8 +206,8 @@ impl Pace {
         let has_fallen = previous.is_some_and(|(_, interval)| self.interval > interval.mul_f64(1.03));
         self.futile = if has_fallen { self.futile + 1 } else { self.futile.saturating_sub(3) };
         // A single overload may have been a restart. Only a second one shows how much the target takes.
-        let is_repeated = previous.is_some_and(|(at, _)| began.since(at) < MEMORY);
-        // The time of waiting is shared among the events. A few of them are a small sample, so they count less.
+        let is_repeated = previous.is_some_and(|(at, _)| began.since(at) < REJECTION_WINDOW);
+        // The waiting time is divided among the accepted events. A few events are a small sample, so they count less.
         let share = waited / accepted.saturating_add(4);
         self.calm = 0;
         if is_repeated && waited >= self.interval.saturating_mul(accepted) {
@@ -212,6 +217,6 @@ impl Pace {
             self.interval += share.min(self.interval / 4);
             self.calm = (10.0 * waited.div_duration_f64(self.interval)).min(200.0) as u32;
         }
-        self.interval = self.interval.mul_f64(SLOWER).min(INTERVALS.1);
+        self.interval = self.interval.mul_f64(SLOWDOWN_FACTOR).min(INTERVALS.1);
     }
 }

@@ -1,8 +1,8 @@
-//! Who reads which part of the stream.
+//! Decides which reader reads which part of the stream, and applies backpressure to the readers.
 //!
-//! The main reader serves all targets that keep up. One that has no room falls behind, and delays nobody. When it has
-//! room again, a scan reads the stream for it, page by page. A page serves every target whose position is on it, so
-//! targets that are close share their scans.
+//! The main reader serves all targets that keep up. A target whose buffer is full falls behind, and delays no other.
+//! When it has capacity again, a catch-up scan reads the stream for it, page by page. A page serves every target whose
+//! position is on it, so targets that are close together share their scans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,36 +11,37 @@ use std::time::Duration;
 use super::Scheduler;
 use crate::rules::backlog::{Arrival, Matched};
 use crate::rules::outcome::Notice;
-use crate::rules::target::{Shared, Target, Visits};
+use crate::rules::target::{SharedState, TargetState, Visits};
 use crate::rules::{Sequence, TargetId, Time};
 
-/// Each reader reads at least one page in this time. So slow targets fall behind, and their events are counted.
-const PATIENCE: Duration = Duration::from_millis(50);
+/// The maximum time for which backpressure stops a reader. So slow targets fall behind instead of blocking it, and
+/// their events are still counted.
+const MAX_READ_DELAY: Duration = Duration::from_millis(50);
 /// How many pages are read for one target before the next one is served.
 const PAGES_IN_A_ROW: u32 = 32;
 /// A scan begins up to this many messages earlier, if other targets can then share it.
-const NEAR: Sequence = 2000;
-/// The targets of a reader have plenty with as many events in memory as this many windows take.
-const PLENTY: usize = 3;
+const MAX_SHARED_SCAN_DISTANCE: Sequence = 2000;
+/// A reader's targets have plenty of events when their buffers together hold this many read-ahead windows.
+const PLENTY_WINDOWS: usize = 3;
 
 /// What a target needs from the stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Demand {
-    /// It follows the main reader, but cannot send.
+    /// The target follows the main reader, but cannot send.
     #[default]
     Nothing,
-    /// It follows the main reader, and could use more events.
+    /// The target follows the main reader, and could use more events.
     More,
-    /// It follows the main reader, and has enough for now.
+    /// The target follows the main reader, and has enough events for now.
     Enough,
-    /// It is behind, and has enough for now.
+    /// The target is behind, and has enough events for now.
     Later,
-    /// It is behind, and needs the messages after this sequence.
+    /// The target is behind, and needs the messages after this sequence.
     Scan(Sequence),
 }
 
 impl Demand {
-    pub(super) fn of<B: Clone>(target: &Target<B>, shared: &Shared) -> Self {
+    pub(super) fn of<B: Clone>(target: &TargetState<B>, shared: &SharedState) -> Self {
         match target.next_scan(shared) {
             Some(after) => Self::Scan(after),
             None if target.backlog.behind.is_some() => Self::Later,
@@ -52,7 +53,7 @@ impl Demand {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct ReaderState {
     /// The main reader has read everything up to this sequence.
     pub(super) head: Sequence,
     read_at: Time,
@@ -60,16 +61,16 @@ pub(super) struct Reading {
     /// The events in memory of the targets that could use more from the main reader, and from scans.
     from_main: usize,
     from_scans: usize,
-    /// How many targets have these demands.
+    /// The number of targets with [`Demand::More`], and with [`Demand::Enough`].
     more: usize,
     enough: usize,
     behind: BTreeSet<TargetId>,
     scans: BTreeMap<TargetId, Sequence>,
-    /// The target that is read for, and for how many more pages.
+    /// The target that is being scanned for, and for how many more pages.
     current: (TargetId, u32),
 }
 
-impl Reading {
+impl ReaderState {
     pub(super) fn new(head: Sequence) -> Self {
         Self { head, ..Self::default() }
     }
@@ -82,7 +83,7 @@ impl Reading {
         }
     }
 
-    /// Takes the demand of a target and its events in memory, before and after a change.
+    /// Updates the totals from a target's demand and buffered events, before and after a change.
     pub(super) fn update(&mut self, id: TargetId, (known, had): (&mut Demand, usize), (demand, has): (Demand, usize)) {
         if let Some(sum) = self.sum_for(*known) {
             *sum -= had;
@@ -114,32 +115,34 @@ impl Reading {
 }
 
 impl<B: Clone> Scheduler<B> {
-    /// Returns whether hundreds of targets are being sent to, and these events keep them busy. Reading on would leave no
-    /// memory for bodies, so most events would be read a second time, one by one. Fewer or slow targets never cause this.
+    /// Returns whether hundreds of targets are being sent to, and `events` are enough to keep them busy. Reading on
+    /// would leave no memory for bodies, so most events would be read a second time, one by one. A few targets, or slow
+    /// ones, never cause this.
     fn is_plenty(&self, events: usize) -> bool {
-        let Shared { busy, limits, .. } = &self.shared;
-        *busy >= limits.requests.div_ceil(4) && events >= PLENTY * limits.window
+        let SharedState { busy, limits, .. } = &self.shared;
+        *busy >= limits.requests.div_ceil(4) && events >= PLENTY_WINDOWS * limits.window
     }
 
-    /// Returns whether the main reader should slow down. Besides for a large save, it only does if more events would not
-    /// be sent sooner: reading on would make fast targets fall behind, and their events would be read twice.
+    /// Returns whether the main reader should slow down (backpressure). Apart from waiting for a large save, it slows
+    /// down only if more events would not be sent sooner. Reading on would then make fast targets fall behind, and
+    /// their events would be read twice.
     pub(crate) fn has_read_enough(&self) -> bool {
-        let Reading { more, enough, from_main, .. } = self.reading;
+        let ReaderState { more, enough, from_main, .. } = self.readers;
         more == 0 && enough > 0 || self.permits.are_all_used() || self.is_plenty(from_main) || self.has_large_save()
     }
 
     /// Returns until when the main reader should wait.
     pub(crate) fn reader_waits_until(&self) -> Option<Time> {
-        Some(self.reading.read_at + PATIENCE).filter(|until| self.has_read_enough() && *until > self.shared.now)
+        Some(self.readers.read_at + MAX_READ_DELAY).filter(|until| self.has_read_enough() && *until > self.shared.now)
     }
 
     pub(super) fn scans_wait_until(&self) -> Option<Time> {
-        let Reading { scanned_at, from_scans, .. } = self.reading;
-        Some(scanned_at + PATIENCE).filter(|until| self.is_plenty(from_scans) && *until > self.shared.now)
+        let ReaderState { scanned_at, from_scans, .. } = self.readers;
+        Some(scanned_at + MAX_READ_DELAY).filter(|until| self.is_plenty(from_scans) && *until > self.shared.now)
     }
 
-    /// Takes the next messages of the main reader, which has now read everything up to `to`.
-    pub(crate) fn read<F: FnOnce() -> Arrival<B>>(
+    /// Accepts the next page of the main reader, which has now read everything up to `to`.
+    pub(crate) fn on_page<F: FnOnce() -> Arrival<B>>(
         &mut self,
         messages: impl Iterator<Item = Matched<B, F>>,
         to: Sequence,
@@ -147,7 +150,7 @@ impl<B: Clone> Scheduler<B> {
         for message in messages {
             for id in &message.targets {
                 self.update(*id, |target, shared| {
-                    if target.backlog.behind.is_none() && target.backlog.ahead.len() < target.room(shared) {
+                    if target.backlog.behind.is_none() && target.backlog.ahead.len() < target.capacity(shared) {
                         target.push(&message.arrival, message.memory, shared);
                     } else {
                         target.backlog.miss(message.sequence, message.stored_at);
@@ -155,7 +158,7 @@ impl<B: Clone> Scheduler<B> {
                 });
             }
         }
-        (self.reading.head, self.reading.read_at) = (to, self.shared.now);
+        (self.readers.head, self.readers.read_at) = (to, self.shared.now);
     }
 
     /// Returns after which sequence the next page of a scan should begin, if a target needs one.
@@ -163,35 +166,36 @@ impl<B: Clone> Scheduler<B> {
         if self.has_large_save() || self.scans_wait_until().is_some() {
             return None;
         }
-        let Reading { scans, current, scanned_at, .. } = &mut self.reading;
+        let ReaderState { scans, current, scanned_at, .. } = &mut self.readers;
         *scanned_at = self.shared.now;
         if current.1 == 0 || !scans.contains_key(&current.0) {
-            let mut in_turn = scans.range((Bound::Excluded(current.0), Bound::Unbounded)).chain(&*scans);
-            // Those that are close have just had their turn, too.
-            let (served, first) = (scans.get(&current.0), in_turn.clone().next());
-            let (next, _) =
-                in_turn.find(|(_, at)| served.is_none_or(|served| (*at - served).abs() > NEAR)).or(first)?;
+            let mut round_robin = scans.range((Bound::Excluded(current.0), Bound::Unbounded)).chain(&*scans);
+            // Skip the targets close to the last one, because they have just shared its scan.
+            let (served, first) = (scans.get(&current.0), round_robin.clone().next());
+            let (next, _) = round_robin
+                .find(|(_, at)| served.is_none_or(|served| (*at - served).abs() > MAX_SHARED_SCAN_DISTANCE))
+                .or(first)?;
             *current = (*next, PAGES_IN_A_ROW);
         }
         current.1 -= 1;
         let after = *scans.get(&current.0)?;
-        scans.values().copied().filter(|other| (after - NEAR..=after).contains(other)).min()
+        scans.values().copied().filter(|other| (after - MAX_SHARED_SCAN_DISTANCE..=after).contains(other)).min()
     }
 
-    /// Takes a page of a scan: all messages after one sequence and up to another.
-    pub(crate) fn scanned<F: FnOnce() -> Arrival<B>>(
+    /// Accepts a page of a scan, which has all messages in `after + 1..=to`.
+    pub(crate) fn on_scan_page<F: FnOnce() -> Arrival<B>>(
         &mut self,
         after: Sequence,
         messages: impl Iterator<Item = Matched<B, F>>,
         to: Sequence,
     ) {
-        // What the main reader has not read yet comes from there.
-        let to = to.min(self.reading.head);
+        // Messages beyond the head will come from the main reader.
+        let to = to.min(self.readers.head);
         let mut visits = self.visits(after, to);
         for message in messages.take_while(|message| message.sequence <= to) {
             for id in &message.targets {
                 let Some(visit) = visits.get_mut(id) else { continue };
-                self.update(*id, |target, shared| target.offer(visit, &message, shared));
+                self.update(*id, |target, shared| target.offer_event(visit, &message, shared));
             }
         }
         self.end_visits(visits, to);
@@ -199,7 +203,7 @@ impl<B: Clone> Scheduler<B> {
 
     /// A scan has found that the stream has no messages up to this sequence any more.
     pub(crate) fn expired(&mut self, to: Sequence) {
-        let to = to.min(self.reading.head);
+        let to = to.min(self.readers.head);
         self.removed(Sequence::MIN, to);
         self.end_visits(self.visits(Sequence::MIN, to), to);
     }
@@ -217,14 +221,14 @@ impl<B: Clone> Scheduler<B> {
     }
 
     fn visits(&self, after: Sequence, to: Sequence) -> BTreeMap<TargetId, Visits> {
-        let visit = |id: &TargetId| Some((*id, self.targets.get(id)?.target.visit(after, to)?));
-        self.reading.behind.iter().filter_map(visit).collect()
+        let visit = |id: &TargetId| Some((*id, self.targets.get(id)?.target.begin_page(after, to)?));
+        self.readers.behind.iter().filter_map(visit).collect()
     }
 
     fn end_visits(&mut self, visits: BTreeMap<TargetId, Visits>, to: Sequence) {
-        let head = self.reading.head;
+        let head = self.readers.head;
         for (id, visit) in visits {
-            self.update(id, |target, shared| target.leave(visit, (to, head), shared));
+            self.update(id, |target, shared| target.end_page(visit, (to, head), shared));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! When a search of the stream may run, and for how long. The time in which it waits is not taken from it.
+//! Admission control for searches of the stream: one search per customer, each with a time budget. Waiting does not use
+//! up the budget.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -7,20 +8,22 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// For how long the stream is searched.
-const SEARCH_TIME: Duration = Duration::from_secs(8);
-/// For how long a search waits for the other searches of its customer. Both times fit into the limit of a route.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// The time budget of one search.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a search waits for the other searches of its customer. Both timeouts together fit into the timeout of an
+/// HTTP route.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each search that runs or waits has a reference to the semaphore of its customer.
 static BY_CUSTOMER: Mutex<BTreeMap<Customer, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
-/// Each step keeps a core busy, and has some pages in memory. So customers take turns, step by step.
+/// Limits the concurrent steps of all searches, because each step keeps a core busy and holds pages in memory.
+/// Customers alternate step by step.
 static STEPPING: Semaphore = Semaphore::const_new(2);
 
-/// Whose search it is.
+/// The customer for whom a search runs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Customer {
     Tenant(String),
-    /// The number of a target that has no tenant.
+    /// The id of a target that has no tenant.
     Target(i64),
 }
 
@@ -35,20 +38,20 @@ impl Customer {
     }
 }
 
-/// The right to search. A customer has one at a time.
-pub(super) struct Turn {
+/// The permit to search the stream. A customer has at most one at a time.
+pub(super) struct SearchPermit {
     _of_customer: OwnedSemaphorePermit,
     time_left: Duration,
 }
 
-impl Turn {
+impl SearchPermit {
     /// Waits for the earlier searches of a customer. `None` if they take too long.
-    pub(super) async fn take(customer: Customer) -> Option<Self> {
-        let permit = timeout(LONGEST_WAIT, customer.semaphore().acquire_owned()).await.ok()?.ok()?;
-        Some(Self { _of_customer: permit, time_left: SEARCH_TIME })
+    pub(super) async fn acquire(customer: Customer) -> Option<Self> {
+        let permit = timeout(PERMIT_TIMEOUT, customer.semaphore().acquire_owned()).await.ok()?.ok()?;
+        Some(Self { _of_customer: permit, time_left: SEARCH_TIMEOUT })
     }
 
-    /// Runs one step of the search. `None` if the steps have used up its time.
+    /// Runs one step of the search. Returns `None` if the time budget is used up.
     pub(super) async fn step<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let _permit = STEPPING.acquire().await;
         let began = Instant::now();
@@ -65,11 +68,11 @@ mod tests {
 
     use super::*;
 
-    /// Returns how many steps of three seconds a search completes, or `None` if it gets no turn.
+    /// Returns how many steps of three seconds a search completes, or `None` if it gets no permit.
     async fn steps(customer: Customer) -> Option<u32> {
-        let (mut turn, mut count) = (Turn::take(customer).await?, 0);
+        let (mut permit, mut count) = (SearchPermit::acquire(customer).await?, 0);
         // A sleep counts from its creation, so it is created only when the step begins.
-        while turn.step(async { sleep(Duration::from_secs(3)).await }).await.is_some() {
+        while permit.step(async { sleep(Duration::from_secs(3)).await }).await.is_some() {
             count += 1;
         }
         Some(count)

@@ -1,0 +1,64 @@
+//! A memory budget for the data that TLS buffers while it reads.
+//!
+//! The server decides how much is buffered, up to 64 KiB for each of thousands of connections. So an unusually large
+//! handshake or response must first reserve memory from a fixed budget (a semaphore). All others need no reservation,
+//! and never wait.
+
+use std::fmt;
+use std::task::{Context, Poll, ready};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// The number of bytes that can be read without a reservation. The certificate chains of public authorities are half
+/// this size.
+pub(super) const USUAL: usize = 12 << 10;
+/// The size of the largest TLS message.
+pub(super) const LARGEST: usize = 64 << 10;
+const BUDGET_BYTES: usize = 12 << 20;
+
+/// There are two budgets, so that a connection never waits for a budget from which it already has a reservation (a
+/// deadlock).
+pub(super) static FOR_CERTIFICATES: Semaphore = Semaphore::const_new(BUDGET_BYTES);
+pub(super) static FOR_RESPONSES: Semaphore = Semaphore::const_new(BUDGET_BYTES);
+
+/// The memory reservation of one handshake or one response.
+pub(super) struct TlsReservation {
+    from: &'static Semaphore,
+    asked: Option<BoxFuture<'static, Option<SemaphorePermit<'static>>>>,
+    given: Option<SemaphorePermit<'static>>,
+}
+
+impl fmt::Debug for TlsReservation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsReservation").field("given", &self.given).finish_non_exhaustive()
+    }
+}
+
+impl TlsReservation {
+    pub(super) fn new(from: &'static Semaphore) -> Self {
+        Self { from, asked: None, given: None }
+    }
+
+    /// Waits until more may be read after `read` bytes. The maximum is reserved at once, so that no connection waits
+    /// while it holds a partial reservation.
+    pub(super) fn poll_after(&mut self, read: usize, cx: &mut Context<'_>) -> Poll<()> {
+        if read >= USUAL && self.given.is_none() {
+            let ask = || self.from.acquire_many((LARGEST - USUAL) as u32).map(Result::ok).boxed();
+            self.given = ready!(self.asked.get_or_insert_with(ask).as_mut().poll(cx));
+            self.asked = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Releases the part of the reservation that `read` bytes did not need.
+    pub(super) fn shrink_to(&mut self, read: usize) {
+        self.given = self.given.as_mut().and_then(|given| given.split(read.clamp(USUAL, LARGEST) - USUAL));
+    }
+
+    /// Returns whether this reservation holds memory while the budget is running low.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.given.is_some() && self.from.available_permits() < BUDGET_BYTES / 4
+    }
+}

@@ -1,0 +1,115 @@
+//! Buffers events from the stream in a target's two backlogs (new events and repeats), within the memory limits. A full
+//! buffer is the target's backpressure: it falls behind the main reader.
+
+use std::time::Duration;
+
+use super::{MIN_BUFFERED_EVENTS, SharedState, TargetState};
+use crate::rules::backlog::{Arrival, Backlog, Matched, Visit};
+use crate::rules::{Sequence, Time};
+
+/// The maximum total size of the bodies in memory.
+const BODY_BYTES: usize = 12 << 20;
+/// All targets together may buffer this many read-ahead windows of events.
+const SHARED_WINDOWS: usize = 40;
+/// A target with a success within this window may use the second half of the memory, which stuck targets cannot take.
+const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(2);
+/// A target that has had no response for this long does not buffer the bodies of later events.
+const HANG_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// What a scan page is still used for by a target's backlog, and by its repeats.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::rules) struct Visits {
+    backlog: Option<Visit>,
+    repeats: Option<Visit>,
+}
+
+impl<B: Clone> TargetState<B> {
+    fn has_recent_success(&self, now: Time) -> bool {
+        self.health.last_success_at.is_some_and(|at| now.since(at) <= RECENT_SUCCESS_WINDOW)
+    }
+
+    /// Returns how many events of the target's backlogs are in memory.
+    pub(in crate::rules) fn ahead(&self) -> usize {
+        self.backlog.ahead.len() + self.repeats.backlog.ahead.len()
+    }
+
+    /// Returns how many events of one backlog the target may currently have in memory.
+    pub(in crate::rules) fn capacity(&self, shared: &SharedState) -> usize {
+        if self.is_paused() {
+            // During a long pause, buffer one event, which is then parked immediately.
+            return self.parks_all(shared).into();
+        }
+        let window = shared.limits.window;
+        let all = window * if self.has_recent_success(shared.now) { SHARED_WINDOWS } else { SHARED_WINDOWS / 2 };
+        if self.health.is_unhealthy() || shared.ahead >= all { MIN_BUFFERED_EVENTS.min(window) } else { window }
+    }
+
+    /// Returns whether a backlog's buffer is less than a quarter full.
+    pub(in crate::rules) fn is_low(&self, backlog: &Backlog<B>, shared: &SharedState) -> bool {
+        backlog.ahead.len() < self.capacity(shared).div_ceil(4)
+    }
+
+    /// Returns the sequence after which the target needs a scan. Repeats have the lower priority.
+    pub(in crate::rules) fn next_scan(&self, shared: &SharedState) -> Option<Sequence> {
+        [&self.backlog, &self.repeats.backlog].into_iter().find_map(|backlog| {
+            let behind = backlog.behind?;
+            // It can take a long scan to fill a window. A target that is stuck needs only one event.
+            let takes =
+                self.is_low(backlog, shared) && (backlog.ahead.is_empty() || self.has_recent_success(shared.now));
+            if takes { Some(behind.after) } else { behind.counted_to }
+        })
+    }
+
+    /// Adds an event to those of the backlog that are in memory.
+    pub(in crate::rules) fn push(&mut self, arrival: &Arrival<B>, memory: usize, shared: &SharedState) {
+        let is_soon = self.has_recent_success(shared.now) || self.backlog.ahead.is_empty();
+        let hangs =
+            !is_soon && self.in_flight > 0 && shared.now.since(self.rate_limiter.last_start()) >= HANG_THRESHOLD;
+        let keeps_body =
+            !hangs && !self.health.is_unhealthy() && memory < if is_soon { BODY_BYTES } else { BODY_BYTES / 2 };
+        self.backlog.ahead.push_back(if keeps_body { arrival.clone() } else { arrival.without_body() });
+    }
+
+    /// Begins a page that has all messages in `after + 1..=to`. Returns `None` if the page is of no use to the target.
+    pub(in crate::rules) fn begin_page(&self, after: Sequence, to: Sequence) -> Option<Visits> {
+        let backlog = self.backlog.begin_page(after, to);
+        let repeats = self.repeats.backlog.begin_page(after, to.min(self.repeats.until));
+        backlog.or(repeats).map(|_| Visits { backlog, repeats })
+    }
+
+    /// Offers one event of a page to both backlogs.
+    pub(in crate::rules) fn offer_event<F: FnOnce() -> Arrival<B>>(
+        &mut self,
+        visits: &mut Visits,
+        message: &Matched<B, F>,
+        shared: &SharedState,
+    ) {
+        let (position, capacity) = ((message.sequence, message.stored_at), self.capacity(shared));
+        if visits.backlog.as_mut().is_some_and(|visit| self.backlog.offer_event(visit, position, capacity)) {
+            self.push(&message.arrival, message.memory, shared);
+        }
+        let of_repeats = visits.repeats.as_mut().filter(|_| message.sequence <= self.repeats.until);
+        if of_repeats.is_some_and(|visit| self.repeats.backlog.offer_event(visit, position, capacity)) {
+            let keeps_body = !self.repeats.is_failing() && message.memory < BODY_BYTES / 2;
+            let arrival: &Arrival<B> = &message.arrival;
+            self.repeats.backlog.ahead.push_back(if keeps_body { arrival.clone() } else { arrival.without_body() });
+        }
+    }
+
+    /// Ends a page. A repeat that was removed from the stream does not count as expired, because it was delivered
+    /// before.
+    pub(in crate::rules) fn end_page(
+        &mut self,
+        visits: Visits,
+        (to, head): (Sequence, Sequence),
+        shared: &mut SharedState,
+    ) {
+        if let Some(visit) = visits.repeats {
+            self.repeats.backlog.end_page(visit, to.min(self.repeats.until), self.repeats.until);
+        }
+        if let Some(visit) = visits.backlog {
+            let missing = self.backlog.end_page(visit, to, head);
+            self.expire(missing, shared);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Handles the result of a request: retries or dead-letters the event, and updates the target's circuit breaker and
+//! limits.
+
+use std::time::Duration;
+
+use super::{MIN_BUFFERED_EVENTS, ScheduledRequest, SharedState, TargetState};
+use crate::rules::Sequence;
+use crate::rules::circuit_breaker::{CircuitState, FailedTry};
+use crate::rules::concurrency::{ConcurrencyLimiter, LatencySample};
+use crate::rules::outcome::{FailureReason, Notice, PauseCause, RequestFailure, RequestOutcome};
+use crate::rules::rate_limiter::{FailureCause, Rejection};
+use crate::rules::retry::{FailureAttribution, FailureContext, RetryState};
+
+/// The pause after an event could not be read.
+const REREAD_DELAY: Duration = Duration::from_secs(1);
+
+impl<B: Clone> TargetState<B> {
+    pub(in crate::rules) fn finish_request(
+        &mut self,
+        request: &ScheduledRequest<B>,
+        outcome: RequestOutcome,
+        shared: &mut SharedState,
+    ) {
+        let sequence = request.sequence;
+        self.latency = shared.now.since(request.start.at);
+        self.in_flight = self.in_flight.saturating_sub(1);
+        // Later events may now wait for one that has failed, and their rows show that.
+        self.backlog.tail.cut_after(if outcome == RequestOutcome::Delivered { sequence } else { Sequence::MAX });
+        match outcome {
+            RequestOutcome::Delivered => self.on_delivered(request, shared),
+            RequestOutcome::Failed(failure) if request.is_repeat => self.repeat_failed(request, failure, shared),
+            RequestOutcome::Failed(failure) => self.on_failed(request, failure, shared),
+            RequestOutcome::NotSent => {
+                // Later than the others, since this event alone may be unreadable.
+                self.lanes_of(sequence).retry_at(sequence, shared.now + 2 * REREAD_DELAY);
+                self.health.wait_until(shared.now + REREAD_DELAY);
+            }
+            RequestOutcome::Unwanted => self.lanes_of(sequence).remove(sequence),
+            RequestOutcome::Expired => {
+                self.lanes_of(sequence).remove(sequence);
+                self.expire((!request.is_repeat).into(), shared);
+            }
+        }
+    }
+
+    fn on_delivered(&mut self, request: &ScheduledRequest<B>, shared: &mut SharedState) {
+        self.lanes_of(request.sequence).remove(request.sequence);
+        if request.is_repeat || self.health.is_unhealthy() {
+            self.repeats.forget_failures();
+        }
+        if self.health.is_unhealthy() {
+            shared.notices.push((self.id, Notice::Healthy));
+            // Retry the events that may have failed only because of the target.
+            self.lanes.release_if(|retry_state| retry_state.counted == 0 || retry_state.was_refused());
+        }
+        self.health.succeeded(shared.now);
+        self.on_response(request, shared);
+    }
+
+    /// Updates the rate and concurrency limits after the endpoint has accepted or refused an event.
+    pub(super) fn on_response(&mut self, request: &ScheduledRequest<B>, shared: &SharedState) {
+        self.last_responded = self.last_responded.max(request.start.number);
+        self.rate_limiter.on_accepted(request.start, request.was_rejected, shared.now);
+        let sample = LatencySample { latency: self.latency, before: request.others, after: self.in_flight };
+        self.concurrency.on_response(sample, &self.policy);
+    }
+
+    fn on_failed(&mut self, request: &ScheduledRequest<B>, failure: RequestFailure, shared: &mut SharedState) {
+        let sequence = request.sequence;
+        // An operator may have discarded it meanwhile.
+        let retry_state = self.lanes.get_mut(sequence).map(|entry| entry.retry_state).unwrap_or_default();
+        if failure.is_refusal() {
+            self.on_response(request, shared);
+        }
+        let is_final = self.is_final(failure);
+        let cause = if is_final { FailureCause::Other } else { self.cause_of(request, failure, &retry_state, shared) };
+        let is_queued = failure.reason.is_slow() && self.timed_out(request, failure, shared);
+        let is_about_target = failure.is_gone() || failure.is_throttled() || is_queued || cause != FailureCause::Other;
+        let attribution = match is_final {
+            _ if is_about_target || self.health.is_unhealthy() => FailureAttribution::Target,
+            true => FailureAttribution::Final,
+            false => FailureAttribution::Event,
+        };
+        let others_arrive = retry_state.others_have_arrived(self.health.delivered);
+        let failed = FailedTry { failure, cause, sequence, is_first: retry_state.attempts == 0, others_arrive };
+        self.retry_or_dead_letter(failed, attribution, shared);
+        self.update_circuit_breaker(failed, shared);
+        if let Some(entry) = self.lanes.get_mut(sequence) {
+            entry.bytes = request.bytes;
+        }
+    }
+
+    pub(super) fn is_final(&self, failure: RequestFailure) -> bool {
+        failure.status.is_some_and(|status| self.policy.final_statuses.contains(status))
+    }
+
+    /// Passes a 429 or 503 to the rate limiter, and returns the likely cause of the failure.
+    pub(super) fn cause_of(
+        &mut self,
+        request: &ScheduledRequest<B>,
+        failure: RequestFailure,
+        retry_state: &RetryState,
+        shared: &SharedState,
+    ) -> FailureCause {
+        if !failure.may_be_overload() || self.health.is_unhealthy() {
+            return FailureCause::Other;
+        }
+        let (was_overloaded, overtaken) =
+            (self.rate_limiter.is_overloaded(), retry_state.overtaken(self.health.delivered));
+        let rejection = Rejection { failure, start: request.start, sequence: request.sequence, overtaken };
+        let cause = self.rate_limiter.on_rejected(rejection, shared.now, &shared.limits);
+        if cause == FailureCause::Rate && !was_overloaded {
+            self.concurrency.halve();
+        }
+        cause
+    }
+
+    /// Lowers the concurrency after a timeout. Returns whether the request has probably waited behind others.
+    pub(super) fn timed_out(
+        &mut self,
+        request: &ScheduledRequest<B>,
+        failure: RequestFailure,
+        shared: &SharedState,
+    ) -> bool {
+        // If a later request has overtaken this one, this one was not waiting in a queue.
+        if self.last_responded > request.start.number {
+            return false;
+        }
+        self.concurrency.halve();
+        let is_queued = failure.reason == FailureReason::Timeout && request.others > 0;
+        if is_queued {
+            self.health.wait_until(shared.now + self.concurrency.overflowed(request.others, &self.policy));
+        }
+        is_queued
+    }
+
+    /// Makes the event a dead letter, or sets the time of its next try.
+    fn retry_or_dead_letter(
+        &mut self,
+        FailedTry { failure, cause, sequence, .. }: FailedTry,
+        attribution: FailureAttribution,
+        shared: &mut SharedState,
+    ) {
+        let SharedState { now, limits, random, notices, .. } = shared;
+        let Some(entry) = self.lanes.get_mut(sequence) else { return };
+        let (delivered, up_since) = (self.health.delivered, self.up_since);
+        if entry.retry_state.record_failure(
+            failure,
+            FailureContext { attribution, delivered, up_since, now: *now },
+            limits,
+        ) {
+            self.lanes.make_dead_letter(sequence, limits.after_dead_letter);
+            notices.push((self.id, Notice::DeadLetter(sequence, failure)));
+        } else {
+            // The rate limiter decides when a rejected event is sent again.
+            let pause =
+                if cause == FailureCause::Rate { Duration::ZERO } else { entry.retry_state.backoff(limits, random) };
+            self.lanes.retry_at(sequence, *now + pause);
+        }
+    }
+
+    pub(super) fn pause(&mut self, cause: PauseCause, shared: &mut SharedState) {
+        if !self.is_paused() {
+            self.health.pause_cause = Some(cause);
+            shared.notices.push((self.id, Notice::Paused(cause)));
+            self.free_memory(0);
+        }
+    }
+
+    fn update_circuit_breaker(&mut self, failed: FailedTry, shared: &mut SharedState) {
+        let before = self.health.condition();
+        if let Some(cause) = self.health.record_failure(failed, shared.now, &shared.limits) {
+            self.pause(cause, shared);
+        }
+        match (before, self.health.condition()) {
+            (CircuitState::Up, CircuitState::Up) => return,
+            (_, CircuitState::Up) => return shared.notices.push((self.id, Notice::Healthy)),
+            (CircuitState::Up, _) => {
+                shared.notices.push((self.id, Notice::Unhealthy(failed.failure)));
+                self.concurrency = ConcurrencyLimiter::new();
+                self.rate_limiter.reset();
+                self.free_memory(MIN_BUFFERED_EVENTS);
+            }
+            _ => {}
+        }
+        // Requests that were in flight together are one failure of the target, not several probes.
+        if self.in_flight == 0 {
+            self.health.plan_probe(shared.now, &shared.limits, &mut shared.random);
+        }
+    }
+}
