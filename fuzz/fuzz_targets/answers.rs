@@ -8,13 +8,13 @@
 
 #[path = "../../crates/deliver/src/http"]
 mod http {
-    pub(crate) mod answer;
-    mod reading;
+    pub(crate) mod response;
+    mod response_reader;
     mod wire;
 
-    pub(crate) async fn read_answer(socket: &mut crate::Socket<'_>) -> (answer::Answer, std::time::Duration) {
+    pub(crate) async fn read_answer(socket: &mut crate::Socket<'_>) -> (response::HttpResponse, std::time::Duration) {
         // The socket never lets the reader wait, so the deadline does not matter.
-        reading::read_answer(socket, tokio::time::Instant::now()).await
+        response_reader::read_response(socket, tokio::time::Instant::now()).await
     }
 }
 
@@ -25,7 +25,7 @@ mod mask;
 mod rules {
     mod outcome;
 
-    pub(crate) use outcome::{Failure, Reason};
+    pub(crate) use outcome::{FailureReason, RequestFailure};
 
     type Sequence = i64;
 }
@@ -37,7 +37,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use httparse::{EMPTY_HEADER, Response, Status, parse_chunk_size};
-use rules::Reason;
+use rules::FailureReason;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 
@@ -67,7 +67,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 #[derive(Clone, Debug, PartialEq)]
 struct Read {
     status: Option<u16>,
-    failure: Option<Reason>,
+    failure: Option<FailureReason>,
     body: Vec<u8>,
     explanation: Option<Box<str>>,
     /// The next request would be sent over the same connection.
@@ -84,7 +84,7 @@ fn read(bytes: &[u8], piece: usize) -> Read {
         assert!(matches!(status, 101 | 200..1000), "{status} is not the status of a final answer");
         assert!(memchr::memmem::find(bytes, status.to_string().as_bytes()).is_some());
     }
-    assert!(answer.body.len() <= mask::READ_OF_ANSWER);
+    assert!(answer.body.len() <= mask::BODY_PREFIX_BYTES);
     let stored = mask::masked(&answer.body, [SECRET.as_bytes()].into_iter());
     assert!(stored.len() <= 1024 && !stored.contains(SECRET), "{stored}");
     assert!(keep_alive <= Duration::from_secs(4));
@@ -128,7 +128,7 @@ fn compare_with_httparse(bytes: &[u8], read: &Read) {
         assert!(!lengths.is_empty() && lengths.iter().all(|length| length.parse() == Ok(rest.len())), "{lengths:?}");
         rest.to_vec()
     };
-    assert_eq!(read.body, body[..body.len().min(mask::READ_OF_ANSWER)]);
+    assert_eq!(read.body, body[..body.len().min(mask::BODY_PREFIX_BYTES)]);
 }
 
 /// Returns the items of all headers with this name, in lower case.

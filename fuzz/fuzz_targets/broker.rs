@@ -3,7 +3,7 @@
 #![no_main]
 
 #[allow(dead_code, reason = "the crate uses all of it")]
-#[path = "../../crates/jetstream/src/connect/link/protocol.rs"]
+#[path = "../../crates/jetstream/src/connect/raw_connection/protocol.rs"]
 mod protocol;
 
 use bytes::BytesMut;

@@ -31,7 +31,7 @@ mod requested {
 /// The settings that the check of a URL reads. The real ones would bring the whole deliverer.
 mod options {
     #[derive(Default)]
-    pub struct Access {
+    pub struct NetworkAccess {
         pub allow_http: bool,
         pub allow_low_ports: bool,
     }

@@ -9,10 +9,11 @@ use waljet_config::keys::KEYS;
 use super::Cli;
 
 /// Words that may follow "waljet" in an ordinary sentence. Any other word after it is treated as a command.
-const SENTENCES: [&str; 46] = [
+const SENTENCES: [&str; 48] = [
     "accepts",
     "and",
     "answers",
+    "before",
     "called",
     "cannot",
     "compares",
