@@ -1,6 +1,7 @@
 //! The log: lines for a person or for a machine, on standard error.
 
 mod hints;
+mod targets;
 
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
@@ -14,7 +15,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 use waljet_config::error::CONFIG_VALUE;
-use waljet_config::{Config, Log};
+use waljet_config::{Config, LogConfig};
 use waljet_fault::{Fault, plain_output, plain_text};
 use waljet_job::error::START;
 use waljet_job::{Exit, halt};
@@ -44,8 +45,8 @@ pub(crate) enum Results {
 }
 
 /// Starts the log of `waljet dev`, and prints the results of workers and webhooks.
-pub(crate) fn start_with_results(config: &Config, place: Results) -> Result<(), Fault> {
-    let writer = match place {
+pub(crate) fn start_with_results(config: &Config, destination: Results) -> Result<(), Fault> {
+    let writer = match destination {
         Results::ToStdout => BoxMakeWriter::new(io::stdout),
         Results::ToStderr => BoxMakeWriter::new(Stderr::default),
     };
@@ -88,7 +89,7 @@ fn install(layer: impl Layer<Registry> + Send + Sync) -> Result<(), Fault> {
 }
 
 /// Returns whether a program reads the log.
-pub(crate) fn is_for_machines(log: &Log) -> bool {
+pub(crate) fn is_for_machines(log: &LogConfig) -> bool {
     is_json(&log.format, io::stderr().is_terminal())
 }
 
@@ -106,12 +107,12 @@ fn is_json(format: &str, terminal: bool) -> bool {
 const QUIETER: &str = "async_nats=warn,async_nats::connector=off";
 
 /// Reads the filter. `RUST_LOG` has priority over the setting, as in other programs.
-fn filter(log: &Log, variable: Option<String>) -> Result<EnvFilter, Fault> {
+fn filter(log: &LogConfig, variable: Option<String>) -> Result<EnvFilter, Fault> {
     let variable = variable.filter(|text| !text.trim().is_empty());
     let (name, text) = variable.as_ref().map_or(("log.level", &log.level), |text| ("RUST_LOG", text));
     let chatty = matches!(text.parse(), Ok(LevelFilter::INFO | LevelFilter::DEBUG | LevelFilter::TRACE));
     let full = if chatty { format!("{text},{QUIETER}") } else { text.clone() };
-    EnvFilter::try_new(full).map_err(|error| {
+    EnvFilter::try_new(targets::with_current_paths(&full)).map_err(|error| {
         halt(CONFIG_VALUE, format!("{name}: expected a level or a filter, found {text:?}"))
             .cause(error)
             .hint("write a level such as info, or a filter such as info,waljet_postgres=debug")
@@ -179,8 +180,8 @@ impl FormatTime for Utc {
 mod tests {
     use super::*;
 
-    fn log(level: &str) -> Log {
-        Log { format: "auto".into(), level: level.into() }
+    fn log(level: &str) -> LogConfig {
+        LogConfig { format: "auto".into(), level: level.into() }
     }
 
     #[test]
